@@ -101,8 +101,10 @@ class StatefulEngine(Protocol):
     def take_user_state(self) -> dict[str, list[Tensor]]:
         """Return a copy of their states, by name and rank."""
 
-    def load_user_state(self, checkpoint: Path | None) -> None:
-        """Restore them from a checkpoint's folder, and warn of those that it does not have."""
+    def load_user_state(
+        self, checkpoint: Path | None, copy: bytes = b"", *, has_donor: bool = False
+    ) -> None:
+        """Restore them, and warn of those that are missing; see `StateSource`."""
 
 
 @runtime_checkable

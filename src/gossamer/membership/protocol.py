@@ -38,10 +38,13 @@ PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one messa
 PAIRS_REPORTED = 64  # with their rates, by one process
 PAIRS_SHOWN = 1024  # in a status: all those of 32 processes
 EVENTS_SENT = 256  # for the history, in one message
+RATES_REPORTED = 8  # a worker's newest learning rates
+STATE_COPY_BYTES = 1 << 17  # of a site's `state=`, over its ranks
 EVENT_BYTES_MAX = 1 << 14
 SERIES_REPORTED = 1024  # of a process's checkpoints, the newest
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
 _SHORT_MAX = 256
+_BASE64 = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?$"
 _COMPARED = ("configuration", "task")  # fields with settings, which must arrive as they are
 
 Index = Annotated[int, Field(ge=0, lt=1 << EPOCH_BITS)]
@@ -515,6 +518,14 @@ class Blame(Message):
     reason: Text
 
 
+class UsedRate(Message):
+    """The learning rate that a program has trained with at a point of the run."""
+
+    step: float
+    epoch: Counter | None = None
+    rate: float
+
+
 class ProgressReport(Figures):
     """A process's progress, as it reports it. A lease is renewed by `progress`."""
 
@@ -537,6 +548,7 @@ class ProgressReport(Figures):
     effort: Effort | None = None  # None: before its first round
     sums: RoundSums = RoundSums(rounds=0)
     size: ModelSize | None = None  # of a worker
+    learning_rates: Annotated[tuple[UsedRate, ...], Field(max_length=RATES_REPORTED)] = ()
     platform: Short = ""  # its versions and device
 
 
@@ -562,6 +574,18 @@ class EarlyLosses(FromProcess):
     """The losses of a worker's first steps; see `cluster.coordinator.same_batches`."""
 
     losses: Annotated[tuple[float, ...], Field(min_length=8, max_length=256)]
+
+
+class StateContent(Message):
+    """A site's small `state=`; see `cluster.coordinator.state_copies`. Empty: there is none."""
+
+    content: Annotated[str, Field(max_length=2 * STATE_COPY_BYTES, pattern=_BASE64)] = ""
+
+
+class StateCopy(StateContent, FromProcess):
+    """A copy for the coordinator to keep; if it is empty, a request for the one of that round."""
+
+    round: Counter
 
 
 class DataClaim(FromProcess):
@@ -796,6 +820,8 @@ KINDS: dict[str, type[Message]] = {
     "sketch": Sketch,
     "early_losses": EarlyLosses,
     "data_claim": DataClaim,
+    "state_copy": StateCopy,
+    "state_content": StateContent,
     "data_answer": DataAnswer,
     "accepted": Accepted,
     "events": EventBatch,

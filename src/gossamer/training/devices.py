@@ -213,6 +213,11 @@ class Generators:
         for generator in self._all:
             generator.manual_seed(seed)
 
+    def seed_each(self, seeds: list[int]) -> None:
+        """Give each generator a seed of its own, in the order of `states`."""
+        for generator, seed in zip(self._all, seeds, strict=True):
+            generator.manual_seed(seed)
+
     def states(self) -> list[Tensor]:
         """Return the generators' states, for `restore`."""
         # `get_state` holds the generator's lock while Python 3.11 may collect garbage, and so pass

@@ -135,7 +135,6 @@ def test_one_leaves_and_comes_back_with_the_others_state(tmp_path: Path) -> None
     """Whoever leaves the `with` early leaves the run; the same worker joins again from a donor."""
     method = gm.LocalSGD(inner_steps=60)  # rounds long enough for news to get around
     joined: list[dict[str, Any]] = []
-    warned: list[str] = []
     due_s = time.monotonic() + PATIENCE_S
 
     def goal() -> float:
@@ -146,8 +145,6 @@ def test_one_leaves_and_comes_back_with_the_others_state(tmp_path: Path) -> None
     def hear(kind: str, fields: dict[str, Any]) -> None:
         if kind == "joined":
             joined.append(fields)
-        if kind == "warning":
-            warned.append(fields["message"])
 
     with (
         coordinator(tmp_path, method, workers=2, rounds=10**6) as address,
@@ -156,16 +153,10 @@ def test_one_leaves_and_comes_back_with_the_others_state(tmp_path: Path) -> None
         staying = threads.submit(own_worker, address, method, goal, worker=0, seed=1)
         own_worker(address, method, lambda: 3, worker=1, seed=2)
         assert not staying.done()
-        with noticed(
-            "learning_rate_jumps", match=r"rate of 0\.02, and .* with 0\.05 up to"
-        ) as told:
-            seen, steps = own_worker(
-                address, method, goal, worker=1, seed=3, learning_rate=0.02, events=hear
-            )
+        seen, steps = own_worker(address, method, goal, worker=1, seed=3, events=hear)
         others, _ = staying.result(PATIENCE_S)
     first = joined[0]["round"]
     assert len(joined) == 1 and joined[0]["donor"] == 0 and first > 3
-    assert told.texts("learning_rate_jumps") == warned  # once
     assert steps == 60 * (first + 3)  # counted on from the donor's
     # After the very last round one of them may have left before the other had heard of it.
     for rounds in (first + 1, first + 2):
@@ -375,22 +366,6 @@ def test_a_worker_that_comes_back_after_the_end_holds_the_final_model(tmp_path: 
             own_worker(address, method, lambda: 9, worker=0)  # without its folder
     assert torch.equal(nn.utils.parameters_to_vector(model.parameters()), seen[3])
     assert run.summary["rounds_completed"] == 3 and run.summary["train_loss"] is not None
-
-
-def test_rates_are_compared_once_after_a_state_was_taken_over() -> None:
-    model = nn.Linear(2, 1)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    own = UserEngine(model, UserOptimizer(optimizer))
-    own.end(EndOfPart())
-    assert own.rate_warning() is None  # the start is its own
-    own.replica.steps_completed, own.replica.learning_rate = 100, 0.06
-    assert own.rate_warning() is None
-    own.replica.learning_rate = 0.04
-    assert "rate of 0.1, and the state" in str(own.rate_warning())
-    optimizer.param_groups[0]["lr"] = 0.0  # a warm-up that begins anew
-    assert "up to step 100" in str(own.rate_warning())
-    own.replica.learning_rate = 0.0  # a donor that has shown no optimizer
-    assert own.rate_warning() is None
 
 
 Move = Callable[[nn.Module], object]

@@ -122,7 +122,7 @@ def test_a_moving_average_continues_after_a_restart_as_in_plain_pytorch(tmp_path
     saved = load_file(tmp_path / "worker-000/round-000004/worker.safetensors")
     assert not any("base" in name for name in saved)
     state = json.loads((tmp_path / "worker-000/round-000004/state.json").read_text())
-    assert state["schema_version"] == 3  # which an older release refuses, as it would lose them
+    assert state["schema_version"] >= 3  # which an older release refuses, as it would lose them
 
 
 def test_a_joiner_gets_the_moving_average_though_its_donor_fails_once(

@@ -68,9 +68,9 @@ def test_a_schedule_waits_and_skips(kind: str, is_replaced: bool) -> None:
             loop = Loop(kind)
             loop.paced.load(state, step)
         loop.paced.move_to(position)
-        loop.paced.begin_turn(may_undo=True)
+        loop.paced.remember()
         rates.append(loop.step())
-        loop.paced.end_turn(1)
+        loop.paced.after_step()
     assert rates == rates_at(kind, positions)
 
 
@@ -82,9 +82,8 @@ def test_a_schedule_that_was_saved_without_a_position_goes_on_from_its_step() ->
     rates = []
     for position in (3, 8):
         loop.paced.move_to(position)
-        loop.paced.begin_turn(may_undo=False)
         rates.append(loop.step())
-        loop.paced.end_turn(1)
+        loop.paced.after_step()
     assert rates == rates_at("cosine", [3, 8])
 
 

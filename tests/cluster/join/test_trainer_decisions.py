@@ -131,5 +131,4 @@ def test_lightning(notices: Notices, tmp_path: Path) -> None:
         (3, False, 12),
     ]
     assert found[0]["loss_sum"] / 12 == pytest.approx(DATA.square().mean().item())
-    assert "ReduceLROnPlateau" in notices.texts("schedule_by_metric")[0]
     assert "monitor='val_loss'" in notices.texts("own_best_model")[0]

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -23,15 +24,18 @@ from torch import nn
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer as gm
+from gossamer.cluster.coordinator.state_copies import StateCopies
+from gossamer.cluster.join.generators import GlobalGenerators
 from gossamer.cluster.join.site import ALONE
 from gossamer.cluster.join.user_state import UserState
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import write_tensors
-from gossamer.cluster.storage.user_state import USER_FILE, user_tensors
+from gossamer.cluster.storage.user_state import USER_FILE, StateSource, small_copy, user_tensors
 from gossamer.errors import ConfigError
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.notices import Notices
+from harnesses.polling import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -116,7 +120,7 @@ def state_of(**objects: Any) -> UserState:
 
 
 def save(state: UserState, folder: Path) -> None:
-    write_tensors(folder / USER_FILE, user_tensors(state.take(pytest.fail)))
+    write_tensors(folder / USER_FILE, user_tensors(state.take()))
 
 
 def test_values_come_back_with_their_types() -> None:
@@ -146,13 +150,20 @@ def test_a_resumed_worker_reads_the_batches_of_an_uninterrupted_loop(
     assert label["schema_version"] == 4
 
 
+@pytest.mark.parametrize("has_url", [False, True])
 def test_a_joiner_on_a_new_disk_has_its_own_position_and_not_its_donors(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    has_url: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     done, kinds = threading.Event(), []
-    own = {"worker": 1, "folder": f"file://{tmp_path}/bucket"}
+    own = {"worker": 1, "folder": f"file://{tmp_path}/bucket" if has_url else "runs"}
     first, second, donors = shuffled(1), shuffled(2), shuffled(3)
+
+    def is_copied(seen: list[Any]) -> bool:
+        if len(seen) == 4:
+            wait_until(lambda: any(tmp_path.glob("*.states/*/1/[0-9]*-2.safetensors")))
+        return len(seen) == 4
+
     with (
         coordinator(tmp_path, METHOD, workers=2, rounds=10**6, linger_s=0.0) as address,
         ThreadPoolExecutor(1) as thread,
@@ -161,7 +172,7 @@ def test_a_joiner_on_a_new_disk_has_its_own_position_and_not_its_donors(
             train, address, donors, lambda _: done.wait(0.02), worker=0, folder="donor"
         )
         try:
-            seen = train(address, first, lambda seen: len(seen) == 4, **own)
+            seen = train(address, first, is_copied, **own)
             shutil.rmtree("runs")
             own["events"] = lambda kind, _: kinds.append(kind)
             seen += train(address, second, lambda seen: len(seen) == 6, **own)
@@ -182,8 +193,53 @@ def test_a_loop_that_is_under_way_goes_back_with_the_run(num_workers: int, tmp_p
         state.stepped()
         save(state, tmp_path)
         abandoned = list(islice(source, 9))
-        state.load(tmp_path, pytest.fail)
+        state.load(StateSource(tmp_path))
         assert list(islice(source, 9)) == abandoned
+
+
+def test_the_coordinators_copy_has_the_small_objects_and_goes_back(
+    notices: Notices, tmp_path: Path
+) -> None:
+    run: Any = SimpleNamespace(run_id="run", generation=1, rollbacks=())
+    run.seats = [SimpleNamespace(kept=[SimpleNamespace(rounds=[2])])]  # a milestone
+    for number in range(1, 10):
+        states = state_of(big=Holder(torch.ones(10**5)), small=Holder(number)).take()
+        StateCopies(tmp_path / "store", run, 0).keep(number, small_copy(states))
+    assert len(list(tmp_path.rglob("*.safetensors"))) == 5
+
+    def restored(round_index: int | None) -> Any:
+        copy, small = StateCopies(tmp_path / "store", run, 0).find(round_index), Holder()
+        state_of(big=Holder(), small=small).load(StateSource(copy=copy))
+        return small.value
+
+    assert [restored(None), restored(7)] == [9, 7]
+    assert "'big'" in notices.problems[0] and "128 KiB" in notices.problems[0]
+    for skip_data, expected in ((False, 2), (True, 9)):
+        run.rollbacks = [SimpleNamespace(generation=2, to_round=2, skip_data=skip_data)]
+        assert restored(7) == expected
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_a_resize_begins_changed_shards_anew_and_keeps_other_states(
+    is_released: bool, notices: Notices, tmp_path: Path
+) -> None:
+    for workers in (2, 4):
+        sliced, own = (
+            StatefulDataLoader(range(20)[::workers], shuffle=True),
+            StatefulDataLoader(range(9)),
+        )
+        state = state_of(sliced=sliced, own=own)
+        state.num_shards = workers
+        if not is_released:
+            state.generators = GlobalGenerators(torch.device("cpu"))
+            state.generators.close()
+        if workers == 2:
+            list(islice(zip(sliced, own, strict=False), 7))
+            save(state, tmp_path)
+    state.load(StateSource(tmp_path))
+    assert (sorted(map(int, sliced)), list(map(int, own))) == ([0, 4, 8, 12, 16], [7, 8])
+    assert "another shard" in notices.texts("state_not_restored")[0]
+    assert is_released or "4 workers in place of 2" in notices.texts("shards_changed")[0]
 
 
 def test_the_position_outlasts_a_return_at_an_earlier_round(tmp_path: Path) -> None:
@@ -212,8 +268,8 @@ def test_what_cannot_be_stored_is_refused_before_the_run(tmp_path: Path) -> None
 def test_what_cannot_be_restored_is_named(notices: Notices, tmp_path: Path) -> None:
     save(state_of(data=shuffled(num_workers=1)), tmp_path)
     with pytest.raises(ConfigError, match=f"'data'.*{tmp_path}"):
-        state_of(data=shuffled()).load(tmp_path, pytest.fail)
-    state_of(other=Holder()).load(tmp_path)
+        state_of(data=shuffled()).load(StateSource(tmp_path))
+    state_of(other=Holder()).load(StateSource(tmp_path))
     assert (
         len(notices.problems) == 2
         and "'data'" in notices.problems[0]
@@ -290,5 +346,5 @@ def test_each_rank_has_its_own_and_another_number_of_ranks_is_named(
         with coordinator(tmp_path, METHOD, workers=1, rounds=1 + start, linger_s=0.0) as address:
             command = [sys.executable, "-c", TWO_RANKS, address, str(tmp_path), str(start)]
             subprocess.run(command, check=True)
-    state_of(data=Holder()).load(tmp_path / "worker-000/round-000002")
+    state_of(data=Holder()).load(StateSource(tmp_path / "worker-000/round-000002"))
     assert "'data'" in notices.problems[-1] and "from 2 to 1" in notices.problems[-1]

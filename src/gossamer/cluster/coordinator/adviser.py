@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gossamer.cluster.coordinator.learning_rates import RateComparison
 from gossamer.cluster.coordinator.same_batches import SameBatches
 from gossamer.membership.protocol import EarlyLosses, ModelSize, Report, RoundSums
 from gossamer.membership.records import MemberRecord, workers_of
@@ -15,7 +16,7 @@ PERIOD_LEAST_S = 2.0
 
 
 class Adviser:
-    """The coordinator's watch for bottlenecks, and for workers with the same batches.
+    """The coordinator's watch for bottlenecks, equal batches and unequal learning rates.
 
     Args:
         method: the run's; None: it is unknown, and there is no advice.
@@ -29,14 +30,20 @@ class Adviser:
         if method is not None:
             self._watch = BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
         self._same_batches = SameBatches()
+        self._learning_rates = RateComparison()
         self._sums: dict[int, RoundSums] = {}
         self._size: ModelSize | None = None
         self.lines: tuple[str, ...] = ()
 
-    def note(self, report: Report) -> None:
-        """Keep the measurements of a report."""
+    def note(self, report: Report, generation: int = 0) -> None:
+        """Keep the measurements of a report, and compare its learning rates."""
         self._sums[report.worker] = report.sums
         self._size = report.size or self._size
+        if generation != self._learning_rates.generation:
+            self._learning_rates = RateComparison(generation)
+        if line := self._learning_rates.warning(report.worker, report.learning_rates):
+            self.lines += (line,)
+            notify("advice", line)
 
     def compare(self, early: EarlyLosses) -> None:
         """Warn if a worker's first losses are those of another."""

@@ -16,6 +16,7 @@ import logging
 import math
 import random
 import uuid
+from base64 import b64decode, b64encode
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, TypeVar
@@ -69,6 +70,8 @@ from gossamer.membership.protocol import (
     Series,
     SettingsRequest,
     Sketch,
+    StateContent,
+    StateCopy,
     Status,
     StatusRequest,
     View,
@@ -385,6 +388,17 @@ class Client:
         except (_Away, ConfigError, OutOfSync, RunFailed) as error:
             _log.debug("the claim on data is not delivered: %s", error)
             return None
+
+    async def copy_state(self, round_index: int, content: bytes = b"") -> bytes:
+        """Send a `StateCopy`, without retries, and return the answer; empty if it fails."""
+        request = StateCopy(
+            **self._identity(), round=round_index, content=b64encode(content).decode()
+        )
+        try:
+            return b64decode((await self._call("CopyState", request, StateContent)).content)
+        except (_Away, ConfigError, OutOfSync, RunFailed) as error:
+            _log.debug("the copy of the state is not exchanged: %s", error)
+            return b""
 
     async def send_events(self, timeout_s: float | None = None) -> None:
         """Empty the outbox, until a call fails or takes `timeout_s`; the rest stays for later."""

@@ -16,6 +16,7 @@ import logging
 import random
 import time
 import uuid
+from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
@@ -47,6 +48,7 @@ from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.run_settings import settings_to_share
+from gossamer.cluster.coordinator.state_copies import StateCopies
 from gossamer.cluster.coordinator.step_offsets import StepOffsets
 from gossamer.cluster.coordinator.store import Store, address_file
 from gossamer.cluster.coordinator.trackers import TrackerFeed
@@ -105,6 +107,8 @@ from gossamer.membership.protocol import (
     SettingsRequest,
     Sketch,
     Stage,
+    StateContent,
+    StateCopy,
     Status,
     StatusRequest,
     View,
@@ -618,6 +622,7 @@ class Coordinator:
             "Sketch": (Sketch, self._sketch),
             "Compare": (EarlyLosses, self._compare_losses),
             "ClaimData": (DataClaim, self._claim_data),
+            "CopyState": (StateCopy, self._copy_state),
             "Record": (EventBatch, self._record),
             "History": (HistoryRequest, self._history_page),
             "Reassign": (ReassignRequest, self._reassign),
@@ -811,7 +816,7 @@ class Coordinator:
         if request.round_started >= 0:  # others join again
             self._request_restore(request.run_id)
         self.membership.report(request, self._clock.now())
-        self._adviser.note(request)
+        self._adviser.note(request, self.membership.generation)
         if request.platform:
             self._platforms[request.worker] = request.platform
         self._offsets.note_report(request.worker, request.step_offset)
@@ -858,6 +863,17 @@ class Coordinator:
             present=membership.log.present(request.claim.round).workers,
         )
         return DataAnswer(answer=self._data.answer(request.worker, request.claim, sites))
+
+    async def _copy_state(self, request: StateCopy, context: Any) -> StateContent:
+        self._certified(context, request.worker)
+        self.membership.living(request)
+        copies = StateCopies(self._store.path, self.membership, request.worker)
+        if request.content:
+            await asyncio.to_thread(copies.keep, request.round, b64decode(request.content))
+            return StateContent()
+        # A learner's donor may be rounds behind it.
+        until = None if self.settings.syncers else request.round
+        return StateContent(content=b64encode(await asyncio.to_thread(copies.find, until)).decode())
 
     async def _record(self, request: EventBatch, context: Any) -> Accepted:
         """Store a process's events, even if it was evicted: they may say why."""

@@ -4,7 +4,7 @@
 user's model as a replica, with `parameters`, `master_weights` and `optimizer`. Only the user's
 thread touches the model: the network thread asks it for steps, optimizer state or model state
 (`handoff`). `site` and `process_group` let several processes be one worker, by rank 0's `commands`.
-`schedule_pacing` keeps the user's schedulers at the run's position. `events` calls the user's
+`loop_rates` keeps the user's schedulers at the run's position. `events` calls the user's
 listener. `watchdog` ends the program at `signals`, and at the `hangs` that `heartbeats` show.
 `options` checks the arguments of `join`, and fills in those that were left out.
 `hyperparameters` finds and applies the edits of a program that is resumed.

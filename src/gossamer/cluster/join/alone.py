@@ -49,6 +49,8 @@ class AloneRun(Loops):
         unused: the given arguments of `gm.join` that have an effect only between sites.
     """
 
+    _given_model: nn.Module | None = None
+    _optimizers: Sequence[object] = ()
     is_alone = True
     num_workers = 1
     batch_sizes = tokens = None
@@ -75,7 +77,7 @@ class AloneRun(Loops):
 
     def use(
         self,
-        model: nn.Module | None,
+        model: nn.Module | None = None,
         *,
         optimizer: Optimizers = None,
         scheduler: Schedulers = None,
@@ -83,8 +85,10 @@ class AloneRun(Loops):
     ) -> None:
         """See `Run.use`. The program's scheduler is always at the run's step by itself."""
         self._check_new()
-        self._given_model = model
-        self._optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+        if model is not None:
+            self._given_model = model
+        if model is not None or optimizer is not None:
+            self._optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
         if state:
             self._unused.add("state")
 

@@ -8,14 +8,12 @@ from functools import partial
 
 import torch
 from torch import Tensor, nn
-from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.hooks import RemovableHandle
 
 from gossamer.cluster.join.commands import SiteCommand
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
 from gossamer.cluster.join.evaluation import leaving_no_trace
 from gossamer.cluster.join.parameters import MasterWeights, Slots, UserParameters
-from gossamer.cluster.join.schedule_pacing import count_of, schedulers_in
 from gossamer.cluster.join.site import Site, is_same_memory, named_parameters
 from gossamer.cluster.join.state_device import StateOn
 from gossamer.errors import ConfigError, NonFiniteError
@@ -119,14 +117,6 @@ def _loss_of(returned: object) -> float:
     )
 
 
-def _catch_up(given: object, steps_completed: int) -> None:
-    """Step each scheduler that counts steps, if it is one behind `steps_completed`."""
-    for scheduler in schedulers_in(given):
-        is_behind = count_of(scheduler) == steps_completed - 1
-        if is_behind and not isinstance(scheduler, ReduceLROnPlateau):
-            scheduler.step()
-
-
 class ClosureEngine(UserEngine):
     """The engine of a user's loop whose steps the method makes.
 
@@ -138,14 +128,12 @@ class ClosureEngine(UserEngine):
     _values_type = PointParameters
     values: PointParameters
     _method: Method
-    _schedulers: Schedulers
     _points: Sequence[Tensor] = ()
     _sums: Sequence[Tensor] = ()  # of the turn's gradients at each point
     _own_points: Sequence[Tensor] = ()  # this process's shares of both, during the turn
     _own_sums: Sequence[Tensor] = ()
     _announced_rate: float | None = None  # what the method was told of the next step
     _hooks: Sequence[RemovableHandle] = ()
-    _begins_again = False  # the run has gone back to its first step
 
     @classmethod
     def for_method(
@@ -171,7 +159,8 @@ class ClosureEngine(UserEngine):
         )
         assert isinstance(engine, cls)
         engine._method = method
-        engine._schedulers = scheduler
+        if engine.rates.schedule is not None:
+            engine.rates.schedule.expects_late_calls = True
         if engine.optimizer is not None:  # otherwise `Run.use` may still give one
             engine._check_optimizer()
         return engine
@@ -197,6 +186,9 @@ class ClosureEngine(UserEngine):
             means = [total.div_(report.num_steps) for total in self._sums]
         finally:
             self._points = self._sums = ()
+        if not report.num_steps:  # a short last round has no batch left, and so takes no step
+            replica.learning_rate = 0.0
+            return [new_like(point).zero_() for point in points], report
         if not math.isfinite(report.loss) or not all(is_finite(mean) for mean in means):
             raise NonFiniteError(
                 "gradient" if math.isfinite(report.loss) else "training loss",
@@ -227,9 +219,7 @@ class ClosureEngine(UserEngine):
         points = self._own_points
         if self.outcome is not None or self._num_steps == 0 or not points:  # no turn is under way
             return self.step(math.nan, num_samples)
-        if self._begins_again and self._schedule is not None:
-            self._schedule.load(self._first_schedule, 0)  # the loop has stepped it since
-        self._begins_again = False
+        self.rates.before_step()
         rate = self._rate()
         if self._announced_rate not in (None, rate):
             raise ConfigError(
@@ -276,15 +266,6 @@ class ClosureEngine(UserEngine):
         self._own_points = self._own_sums = ()
         del sums
         super()._end_turn()
-
-    def _load_state(self, command: SiteCommand) -> None:
-        super()._load_state(command)
-        if self._schedule is None or command.schedule is None:
-            return
-        if self.steps_here:
-            self._begins_again = command.steps_completed == 0
-        else:  # the state is from within `run.step`, and this loop begins before that call
-            _catch_up(self._schedulers, command.steps_completed)
 
     def _optimizers(self) -> list[torch.optim.Optimizer]:
         """Return the user's optimizers, without the wrapper of Accelerate."""

@@ -46,6 +46,7 @@ class SiteCommand:
     steps_completed: int = 0
     step_offset: int | None = None
     worker: int = 0
+    skipped_steps: int = 0
     share_of_run: float | None = None
     schedule: dict[str, Any] | None = None
     moments: Sequence[Form] | None = None

@@ -23,9 +23,10 @@ from gossamer.cluster.join.evaluation import (
     leaving_no_trace,
     sum_and_count,
 )
+from gossamer.cluster.join.generators import GlobalGenerators
 from gossamer.cluster.join.handoff import Asked, EndOfPart, Handoff
-from gossamer.cluster.join.hyperparameters import Hyperparameters, overruled_warning
 from gossamer.cluster.join.kept_state import FrozenCheck, KeptState
+from gossamer.cluster.join.loop_rates import LoopRates
 from gossamer.cluster.join.master_weights import OverwriteCheck
 from gossamer.cluster.join.optimizer import (
     KeepsSchedule,
@@ -36,14 +37,13 @@ from gossamer.cluster.join.optimizer import (
 )
 from gossamer.cluster.join.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.run_length import RunLength, TokenCheck
-from gossamer.cluster.join.schedule_pacing import DriftCheck, PacedSchedule
 from gossamer.cluster.join.site import ALONE, Site, described, notify_of_site, raisable
 from gossamer.cluster.join.state_device import StateOn
 from gossamer.cluster.join.step_check import StepCheck
 from gossamer.cluster.join.tensor_parallel import ranks_per_batch
 from gossamer.cluster.join.user_state import UserState
 from gossamer.cluster.process.position import Position
-from gossamer.cluster.storage.user_state import RankStates
+from gossamer.cluster.storage.user_state import RankStates, StateSource
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import to_device, to_host
@@ -57,9 +57,6 @@ T = TypeVar("T")
 Predict = Callable[[nn.Module], Tensor]
 Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
 Schedulers = KeepsSchedule | Sequence[KeepsSchedule] | None
-
-RATES_APART = 2.0
-"""Learning rates that differ by a larger factor are assumed to be from different schedules."""
 
 OVER_READS_MAX = 1000  # reads of `Run.over` without a step between them: the loader is empty
 
@@ -110,12 +107,10 @@ class UserEngine:
     ) -> None:
         self.site = site
         self.user_state = UserState(site)
-        self._to_load: Path | None = None  # the checkpoint of a request to load it
+        self._to_load = StateSource()  # of a request to load it
         self._predict = predict
         self.optimizer = optimizer
-        self._schedule = None if schedule is None else PacedSchedule(schedule)
-        self._program = None if optimizer is None else Hyperparameters(optimizer, self._schedule)
-        self.drift = DriftCheck(optimizer, self._schedule)
+        self.rates = LoopRates(optimizer, schedule, site)
         self._tokens = TokenCheck()
         self.values = self._values_type(model, master_weights, site, state_on)
         self._has_copies = master_weights is not None  # the optimizer may have only these
@@ -137,7 +132,6 @@ class UserEngine:
         self._own_kept = self.replica.kept
         self._kept: KeptState | None = None  # from `begin` on
         self._frozen = FrozenCheck()
-        self._first_schedule = {} if self._schedule is None else self._schedule.state()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
         self._watched: set[int] | None = None  # slots that the check samples; None: all
@@ -163,7 +157,6 @@ class UserEngine:
         self._loss_sum: Tensor | float = 0.0
         self._num_steps = self._num_samples = 0
         self._is_overwritten = False
-        self._own_steps = 0  # `steps_completed` as the user's last step left it
         self._steps: StepCheck | None = None  # inside the run's `with`
         self._num_over_reads = 0  # calls of `is_over` since the last step
 
@@ -217,7 +210,7 @@ class UserEngine:
         if replica.steps_completed:
             replica.steps_completed = replica.samples_completed = 0
             replica.learning_rate = 0.0
-            replica.schedule = dict(self._first_schedule)
+            replica.schedule = dict(self.rates.first_state)
             if self._moments is not None:
                 self._moments.load_state_tensors({})
         return replica.parameters.unsqueeze(0), [replica]
@@ -314,11 +307,14 @@ class UserEngine:
 
     def take_user_state(self) -> RankStates:
         """See `gossamer.cluster.job.StatefulEngine`."""
-        return self._ask(Asked("save")) if self.user_state.objects else {}
+        states: RankStates = self._ask(Asked("save"))
+        return states
 
-    def load_user_state(self, checkpoint: Path | None) -> None:
+    def load_user_state(
+        self, checkpoint: Path | None, copy: bytes = b"", *, has_donor: bool = False
+    ) -> None:
         """See `gossamer.cluster.job.StatefulEngine`."""
-        self._to_load = checkpoint
+        self._to_load = StateSource(checkpoint, copy, has_donor)
         self._ask(Asked("load"))
 
     def end(self, outcome: EndOfPart) -> None:
@@ -340,6 +336,8 @@ class UserEngine:
         self.replica.model = self.values.about(self.tokenizer)
         weights = self.values.model.parameters()
         self.replica.model_device = next((p.device for p in weights if not p.is_cpu), None)
+        device = self.replica.model_device or torch.device("cpu")
+        self.user_state.generators = GlobalGenerators(device)
         self._kept = KeptState(self.values.model, self.site, self.values.names)
         self.replica.kept_numel_max = self._kept.numel_max
         self._steps = StepCheck(self.values.model)
@@ -351,6 +349,9 @@ class UserEngine:
     def close(self) -> None:
         """Stop watching the user's loop."""
         self._copies.close()
+        self.rates.close()
+        if self.user_state.generators is not None:
+            self.user_state.generators.close()
         if self._steps is not None:
             self._steps.end()
 
@@ -368,8 +369,8 @@ class UserEngine:
 
     def check_loop(self) -> None:
         """Warn of mistakes in the user's loop; call it once for each step, before `step`."""
-        if (warning := self.rate_warning()) is not None:
-            notify_of_site(self.site, "learning_rate_jumps", warning)
+        if not self.steps_here:
+            self.rates.check_passed(self.user_state.objects.values())
         if self._steps is not None and self._steps.called():
             notify_of_site(
                 self.site,
@@ -390,26 +391,18 @@ class UserEngine:
                 f"(`requires_grad_(False)`) before `gm.join`",
             )
 
-    def rate_warning(self) -> str | None:
-        """Return a warning if the copied state was trained with a very different learning rate.
+    def begin_pass(self, epoch: int | None) -> None:
+        """Prepare the schedule and the generators for a pass of `Run.epochs` or `Run.steps`.
 
-        Call it before `step`: it is about the first step after a state was copied from another
-        worker or a checkpoint.
+        Each epoch, or else each round, has seeds of its own. So sites draw different numbers, and
+        a restart misses none that the loop draws after `run.step`, as for an evaluation.
         """
-        replica = self.replica
-        if self.optimizer is None or replica.steps_completed == self._own_steps:
-            return None
-        own_rate, copied_rate = self.optimizer.learning_rate, replica.learning_rate
-        if copied_rate <= 0 or max(own_rate, copied_rate) <= RATES_APART * min(
-            own_rate, copied_rate
-        ):
-            return None
-        return (
-            f"this worker trains with a learning rate of {own_rate:g}, and the state that it has "
-            f"copied was trained with {copied_rate:g} up to step {replica.steps_completed}: its "
-            f"schedule has probably started again. Pass `scheduler=` on all workers, and it is "
-            f"copied too"
-        )
+        if epoch is not None:
+            self.rates.begin_epoch(epoch)
+        part = self.rounds_completed if epoch is None else epoch
+        generators, replica = self.user_state.generators, self.replica
+        assert generators is not None
+        generators.begin_stream(replica.worker, replica.skipped_steps, part)
 
     def step(self, loss: Tensor | float, num_samples: int) -> bool:
         """Count an inner step, and return whether the run continues; wait between rounds."""
@@ -460,19 +453,17 @@ class UserEngine:
     def _advance(self) -> None:
         """Advance the run's step after one of the loop's, and the schedule with it."""
         self._num_done += 1
+        self.rates.after_step()
         if self.position is None:
             self.replica.steps_completed += 1
             self._turn_goes_on = self._num_done < self._num_steps
         else:
             self._turn_goes_on = self.position.advance()
             self.position.show_in(self.replica)
-            if self._schedule is not None:
-                self._schedule.end_turn(1)
-                if self.share_of_run is None:
-                    self._schedule.move_to(self.replica.steps_completed)
-                if self._turn_goes_on:
-                    self._schedule.begin_turn(may_undo=not self.position.is_regular)
-        self._own_steps = self.replica.steps_completed
+            if self.share_of_run is None:
+                self.rates.move_to(self.replica.steps_completed)
+            if self._turn_goes_on and not self.position.is_regular:
+                self.rates.expect_repeat()
 
     def wait(self) -> bool:
         """Wait until more steps are asked for. Returns False if the run is over."""
@@ -534,7 +525,9 @@ class UserEngine:
         if command.what == "save":
             self._answer(self.user_state.take())
         if command.what == "load":
-            self.user_state.load(self._to_load)
+            replica = self.replica
+            stream = replica.worker, replica.skipped_steps, replica.steps_completed
+            self.user_state.load(self._to_load, stream)
             self._answer(None)
 
     def _answer(self, value: object) -> None:
@@ -563,7 +556,7 @@ class UserEngine:
         self._method_is_new = False
         if isinstance(asked, Asked) and asked.what != "train":
             return replace(command, slots=asked.slots, to_write=asked.to_write)
-        is_new = self._program is not None and replica.schedule is not self._own_schedule
+        is_new = self.optimizer is not None and replica.schedule is not self._own_schedule
         command = replace(
             command,
             steps_completed=replica.steps_completed,
@@ -571,6 +564,7 @@ class UserEngine:
             schedule=replica.schedule if is_new else None,
             entry=None if self.position is None else self.position.take_entry(),
             worker=replica.worker,
+            skipped_steps=replica.skipped_steps,
             step_offset=self.step_offset,
             moments=None if self._moments is None else self._moments.forms(),
         )
@@ -599,48 +593,13 @@ class UserEngine:
             self.optimizer.load_state_tensors(given, copy=False, forms=command.moments)
             self.optimizer.move_points()  # from the weights that they were saved with
         self.step_offset = command.step_offset
+        self.replica.worker, self.replica.skipped_steps = command.worker, command.skipped_steps
+        self.share_of_run = command.share_of_run
         if command.schedule is not None:
-            self._load_schedule(command.schedule, command)
-        self._follow_run(command)
-
-    def _load_schedule(self, given: dict[str, Any], command: SiteCommand) -> None:
-        """Load a checkpoint's or a donor's schedule, and settle how the program differs from it."""
-        assert self._program is not None
-        self._own_schedule = self.replica.schedule
-        if self._schedule is not None and "schedulers" in given:
-            self._schedule.load(given, command.steps_completed)
-        if given.get("worker", command.worker) != command.worker:
-            if overruled := self._program.follow(given.get("program")):
-                notify_of_site(self.site, "settings_overruled", overruled_warning(overruled))
-        elif changes := self._program.resume(given.get("program")):
-            self._own_steps = command.steps_completed  # the rate may jump: no `rate_warning`
-            if command.what == "train" and self.on_changes is not None:
-                self.on_changes(changes)
-        length, share = self.length, command.share_of_run
-        if self._schedule is not None and length is not None and share is not None:
-            now = [length.tokens, length.num_steps]
-            if given.get("length", now) != now:  # the position may be an earlier one
-                self._schedule.replay(int(share * length.num_steps))
-
-    def _schedule_state(self) -> dict[str, Any]:
-        assert self._program is not None
-        state = {} if self._schedule is None else self._schedule.state()
-        if self.length is not None:
-            state["length"] = [self.length.tokens, self.length.num_steps]
-        return state | {"worker": self.replica.worker, "program": self._program.state()}
-
-    def _follow_run(self, command: SiteCommand) -> None:
-        """Bring the schedule to the run's position, which is not always the loop's own count."""
-        if self.length is None:
-            return
-        share = self.share_of_run = command.share_of_run
-        position = command.steps_completed if share is None else int(share * self.length.num_steps)
-        if self._schedule is not None and self._schedule.move_to(position):
-            self._own_steps = command.steps_completed  # the rate may jump: no `rate_warning`
-        if command.schedule is not None:
-            self.drift.begin_again()
-        if warning := self.drift.warning(self.length, position, self.steps_here):
-            notify_of_site(self.site, "schedule_drifts", warning)
+            self._own_schedule = self.replica.schedule
+        changes = self.rates.follow(command, self.length, self.replica.learning_rate)
+        if changes and command.what == "train" and self.on_changes is not None:
+            self.on_changes(changes)
 
     def _begin_turn(self, command: SiteCommand) -> None:
         self._load_state(command)
@@ -650,8 +609,10 @@ class UserEngine:
             self._turn_goes_on = self.position.begin_turn(command.num_steps, self.rounds_completed)
             self.position.show_in(self.replica)
             may_undo |= not self.position.is_regular
-        if self._schedule is not None:
-            self._schedule.begin_turn(may_undo=may_undo)
+        if command.schedule is not None and self._turn_goes_on:
+            self.rates.catch_up()
+        if may_undo:
+            self.rates.expect_repeat()
         self._in_parts = command.in_parts
         if (frozen := self.values.frozen()) and self._frozen.exchanged(self.values.sample(frozen)):
             notify_of_site(
@@ -673,8 +634,6 @@ class UserEngine:
         """Return the changed state and the losses of the steps to the network thread."""
         if self.optimizer is not None:
             self.optimizer.mark_points()
-        if self._schedule is not None and self.position is None:
-            self._schedule.end_turn(self._num_done)
         if self._turn_goes_on and not self._is_overwritten:
             self._turns.answer(Stopped())
             return
@@ -716,8 +675,8 @@ class UserEngine:
         self._behind -= wanted
         if slots is None and self._kept is not None:
             self.replica.kept = self._own_kept = self._kept.take()
-        if slots is None and self._program is not None:
-            self.replica.schedule = self._own_schedule = self._schedule_state()
+        if slots is None and self.optimizer is not None:
+            self.replica.schedule = self._own_schedule = self.rates.state(self.replica.worker)
 
     def _watch(self, slots: set[int]) -> None:
         """Begin a check for overwritten weights with these slots, unless one of others is open."""

@@ -16,7 +16,8 @@ from torch import Tensor
 
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.join.optimizer import UserOptimizer, plain_part
-from gossamer.cluster.join.schedule_pacing import PacedSchedule, schedulers_in
+from gossamer.cluster.join.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.scheduler_kinds import schedulers_in
 from gossamer.notices import notify
 
 _OF_GROUPS = ("lr", "weight_decay", "betas", "momentum", "eps", "max_lr", "min_lr", "max_momentum")
@@ -133,7 +134,7 @@ class Hyperparameters:
         """Yield the lists in which schedulers keep a group's rate, with its index."""
         for _, scheduler in self._schedulers():
             groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", ())
-            rates = getattr(scheduler, "base_lrs", [])
+            rates = getattr(scheduler, "base_lrs", getattr(scheduler, "base_values", []))  # timm
             yield from ((rates, i) for i, own in enumerate(groups[: len(rates)]) if own is group)
 
     def _schedulers(self) -> list[tuple[str, Any]]:

@@ -68,6 +68,9 @@ class Loops(ABC):
     def _pass_step(self) -> None:
         """Count a step whose batches the loop has drawn and left out."""
 
+    def _begin_pass(self, epoch: int | None) -> None:  # noqa: B027
+        """Prepare for the body of the loop: an epoch, or with None a step."""
+
     def prepare(self, loader: Iterable[Any], *, shard: bool = True) -> PreparedLoader:
         """Return a training loader that reads this rank's part of the run's data order.
 
@@ -131,6 +134,7 @@ class Loops(ABC):
         with self._training(count, None):
             while (queue := self._queue()) is not None:
                 calls = self._num_step_calls
+                self._begin_pass(None)
                 yield queue.step
                 if calls == self._num_step_calls:
                     self._check_steps(calls)
@@ -140,6 +144,7 @@ class Loops(ABC):
         with self._training(count * loader.batching().epoch_steps, count):
             while (epoch := self._epoch()) is not None:
                 calls, queue = self._num_step_calls, self._queue()
+                self._begin_pass(epoch)
                 yield epoch
                 self._check_steps(self._num_step_calls - calls)
                 while self._epoch() == epoch and loader.has_ended and loader.has_drawn_step:

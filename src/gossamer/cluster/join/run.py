@@ -61,7 +61,6 @@ from gossamer.cluster.join.run_length import RunLength
 from gossamer.cluster.join.schedules import (
     check_pace,
     length_warning,
-    metric_warning,
     steps_left_in,
 )
 from gossamer.cluster.join.site import Site, notify_of_site
@@ -147,7 +146,7 @@ def join(
     must match them if given. Without `method` this call waits for the coordinator.
 
     A worker that joins late or returns copies the parameters, the optimizer state and the scheduler
-    state of another worker. Step the scheduler before `run.step`.
+    state of another worker.
 
     A method that makes its own steps, such as `local_mixvr`, takes `run.step(closure)` in place of
     `optimizer.step()`, and only the learning rate from the optimizer. Step the scheduler after it.
@@ -171,12 +170,13 @@ def join(
             are fp32 on the CPU; otherwise they are copied from and to it in each round. The model
             may be moved or cast later, but names and shapes of its parameters must not change.
             Until the run is entered it may be empty, on the meta device, or left to `Run.use`.
-        optimizer: one or several; a worker that joins later copies their state. It gets a warning
-            if its learning rate and its donor's differ by more than a factor of 2.
+        optimizer: one or several; a worker that joins later copies their state. The run warns if
+            the sites' learning rates differ.
         scheduler: one or several learning-rate schedulers, whose state is copied too. They follow
             `Run.progress` where this worker does more or fewer steps than `Run.num_steps`.
         state: objects with `state_dict` and `load_state_dict` by name, such as a data loader. They
-            are saved per rank, and restored only from this worker's own checkpoints.
+            are saved per rank, and never taken from another site. The coordinator keeps a copy of
+            up to 128 KiB, for a site that loses its disk.
         master_weights: function that returns the optimizer's own copies of the parameters by name,
             if it has such copies (Apex, Transformer Engine, Megatron). `Run.step` raises an error
             if this is needed and missing.
@@ -375,6 +375,7 @@ class Run(Loops):
     _declared_data: SiteData | None = None
     _awaits_loop = False  # it was entered without a length, so `steps` or `epochs` will start it
     _last_loss: Tensor | float | Closure = math.nan
+    _given: tuple[nn.Module | None, Optimizers, Schedulers] = None, None, None
     _has_asked_to_end = False
     _has_logged_late = False
     _is_at_boundary = True  # no step has been done in this round
@@ -405,7 +406,7 @@ class Run(Loops):
 
     def use(
         self,
-        model: nn.Module | None,
+        model: nn.Module | None = None,
         *,
         optimizer: Optimizers = None,
         scheduler: Schedulers = None,
@@ -413,13 +414,17 @@ class Run(Loops):
     ) -> None:
         """Set the model and the optimizer, if the program creates them after `gm.join`.
 
-        The objects of `state` are added to those that were given before.
+        Without `model`, what is not named stays, as in `run.use(scheduler=scheduler)`. The objects
+        of `state` are always added to those that were given before.
         Raises `ConfigError` inside the run's `with` and after it, and as `join` does.
         """
         self._check_new()
+        if model is None:
+            model = self._given[0]
+            optimizer = self._given[1] if optimizer is None else optimizer
+            scheduler = self._given[2] if scheduler is None else scheduler
         check_pace(scheduler, self._site.size, lambda: self._known_rounds and self.num_steps)
         self._schedule_steps = steps_left_in(scheduler)
-        self._metric_warning = metric_warning(scheduler)
         self._state.add({} if state is None else state)
         self._given = model, optimizer, scheduler
         self._engine = None
@@ -465,6 +470,7 @@ class Run(Loops):
         self._is_inside = True
         try:
             self._own.begin()
+            self._own.rates.begin(self._method.inner_steps, self._own.position)
             self._watchdog.watch_ranks()
             if self._site.is_leader:
                 if note := self._own.values.device_note:
@@ -481,6 +487,7 @@ class Run(Loops):
                 self._result.add_done_callback(self._on_result)
             else:
                 self._own.length = self._length()
+                self._note_shards()
             if not self._own.wait():
                 self._raise_failure()
                 if self._site.is_leader:
@@ -727,8 +734,8 @@ class Run(Loops):
 
     @property
     def num_workers(self) -> int:
-        """Workers that the run was planned for; can be read before `with`, like `worker`."""
-        return self._reservation().num_workers
+        """The planned workers, or `worker + 1` on a site that was added; known before `with`."""
+        return max(self._reservation().num_workers, self.worker + 1)
 
     @property
     def method(self) -> Method:
@@ -741,7 +748,7 @@ class Run(Loops):
 
     @property
     def seed(self) -> int:
-        """The run's seed, known before `with`. The program seeds its generators itself."""
+        """The run's seed, known before `with`."""
         return self._run_settings().seed
 
     @property
@@ -804,7 +811,7 @@ class Run(Loops):
     @property
     def progress(self) -> float:
         """The fraction of the run that is done, 0 to 1: of its `tokens`, or else of `num_steps`."""
-        self._own.drift.is_over = True
+        self._own.rates.drift.is_over = True
         share = self._own.share_of_run
         return self.steps_completed / self.num_steps if share is None else share
 
@@ -882,7 +889,7 @@ class Run(Loops):
     def _course(self) -> Course:
         loader, inner_steps = self._loader, self._method.inner_steps
         steps, epochs = (self._agreed.steps, self._agreed.epochs) if self._agreed else (None, None)
-        no_data = Batching(ENDLESS, (1,) * self.num_workers)
+        no_data = Batching(ENDLESS, (1,) * self._reservation().num_workers)
         return Course(
             batching=no_data if loader is None else loader.batching(),
             size=1 if loader is None else loader.site_batch * loader.accumulate,
@@ -891,7 +898,7 @@ class Run(Loops):
             rounds=self.num_rounds,
             inner_steps=inner_steps,
             is_by_epochs=epochs is not None and self.tokens is None,
-            is_asynchronous=self._method.is_asynchronous(self.num_workers),
+            is_asynchronous=self._method.is_asynchronous(self._reservation().num_workers),
             shares_data=loader is not None and loader.cursor is None,
             cursor=None if loader is None else loader.cursor,
         )
@@ -900,6 +907,22 @@ class Run(Loops):
         if not self._is_inside or self._own.outcome is not None or self._own.position is None:
             return None
         return self._own.position.queue
+
+    def _begin_pass(self, epoch: int | None) -> None:
+        self._own.begin_pass(epoch)
+
+    def _note_shards(self) -> None:
+        """Prepare for a program that may divide its data by hand."""
+        if self._loader is not None:
+            return
+        self._state.num_shards = self.num_workers
+        if self.num_workers > (planned := self._reservation().num_workers) and self._site.is_leader:
+            notify(
+                "shards_overlap",
+                f"this added site is worker {self.worker} of {self.num_workers}, and the planned "
+                f"sites count {planned}: shards by `run.num_workers` overlap. "
+                f"`run.prepare(loader)` gives an added site examples of its own",
+            )
 
     def _pass_step(self) -> None:
         self.step(self._last_loss, num_samples=0)
@@ -917,7 +940,7 @@ class Run(Loops):
         return self._settings
 
     def _length(self) -> RunLength:
-        return RunLength(self.num_steps, self.num_workers, self.tokens)
+        return RunLength(self.num_steps, self._reservation().num_workers, self.tokens)
 
     async def _reserve(self, client: Client) -> Reserved:
         """Fetch the run's settings, and reserve a worker index until `_holder` is closed."""
@@ -984,10 +1007,9 @@ class Run(Loops):
         options = self._options
         reserved = self._reservation()
         self._own.length = self._length()
+        self._note_shards()
         if warning := length_warning(self._schedule_steps, self._own.length):
             notify("schedule_length", warning)
-        if self._metric_warning and reserved.num_workers > 1:
-            notify("schedule_by_metric", self._metric_warning)
         assert self._holder is not None
         with self._holder:
             free_port(self._holder, options.listen)
@@ -1019,6 +1041,7 @@ class Run(Loops):
             self._process.notices = options.events.notices
             self._watchdog.watch_worker(self._process, self._in_network_thread, self._stop)
             self._process.position = self._own.position
+            self._process.used_rates = lambda: self._own.rates.used
             self._process.on_step_offset = self._set_step_offset
             announce: Callable[..., None] = self._process.announce
             self._own.on_changes = partial(self._loop.call_soon_threadsafe, announce)

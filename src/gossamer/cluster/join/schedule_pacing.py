@@ -1,194 +1,315 @@
-"""Keeps a user's learning-rate schedule at the run's position.
+"""Keeps a user's learning-rate schedule at the run's step and epoch.
 
-The loop steps its schedulers once for each of its own steps. The run's position differs from that
-count where a method skips a straggler's steps, and where the tokens of all workers end the run.
-Between two turns, a scheduler that is behind is stepped further, and one that is ahead has its last
-step undone. Stepping works for every kind, also those that derive a rate from the one before.
+The loop steps its schedulers, and in an undisturbed run nothing else does. They are moved where the
+run's step or epoch repeats or skips: forward by stepping, which works also for kinds that derive a
+rate from the one before, and back by loading a remembered state.
+
+A state is saved within `run.step`. A call of a scheduler between there and the next step of the
+optimizer is *late*, as at an epoch's end. A loop that begins from the state misses such a call, so
+the call is made in advance, and taken back if the loop makes it after all.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
 from typing import Any
 
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
-
-from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
-from gossamer.cluster.join.run_length import RunLength
+from gossamer.cluster.join.optimizer import UserSchedule
+from gossamer.cluster.join.scheduler_kinds import (
+    count_of,
+    is_counting,
+    is_timed,
+    needs_metric,
+    offset_of,
+    schedulers_in,
+    set_time,
+)
 from gossamer.errors import ConfigError
 
-DRIFT_SHARE = 0.1  # of the run; a schedule that is further off gets a warning
+_REMEMBERED = 3  # states
+_PAUSE_MAX = 16  # steps in a row that a `GradScaler` may leave out
 
 
-def schedulers_in(given: object) -> Iterator[Any]:
-    """Yield the schedulers in lists and torchtitan's containers, without Accelerate's wrappers."""
-    if isinstance(given, Iterable):
-        for each in given:
-            yield from schedulers_in(each)
-    elif given is not None:
-        yield given if isinstance(given, LRScheduler) else getattr(given, "scheduler", given)
+@dataclass
+class _Cadence:
+    """When loops have stepped one scheduler, here or at a donor; times are in their steps."""
 
+    calls: int = 0
+    last_call: int = 0
+    period: int = 0  # between the last two calls
+    is_late: bool = False
+    is_by_epoch: bool | None = None  # called at the end of the newest of `Run.epochs`
+    restarted_at: int = 0  # before the first call
+    offset: int | None = 0  # of a timed scheduler; see `offset_of`
 
-def count_of(scheduler: Any) -> int | None:
-    """Return how often a scheduler has been stepped; None if it does not count as PyTorch's do."""
-    while not hasattr(scheduler, "last_epoch") and getattr(scheduler, "_schedulers", None):
-        scheduler = scheduler._schedulers[0]  # `ChainedScheduler`
-    return getattr(scheduler, "last_epoch", None) if isinstance(scheduler, LRScheduler) else None
+    def note(self, calls: int, step: int, *, is_late: bool) -> None:
+        if calls:
+            self.calls += calls
+            self.period, self.last_call = step - self.last_call or self.period, step
+            self.is_late = is_late
 
 
 class PacedSchedule:
     """A user's schedulers, and the position in the run at which they are.
 
-    Only those that the loop steps with each step are moved: others go by epochs or by a metric.
+    Attributes:
+        expects_late_calls: the loop is told to step its schedulers after `run.step`.
     """
+
+    expects_late_calls = False
 
     def __init__(self, schedule: UserSchedule) -> None:
         self._schedule = schedule
         self.schedulers = list(schedulers_in(schedule.schedulers))
-        self._position = 0
+        self._are_counting = [is_counting(own) for own in self.schedulers]
+        self._timed = [index for index, own in enumerate(self.schedulers) if is_timed(own)]
+        self._cadences = [_Cadence() for _ in self.schedulers]
+        self._position = self._wanted = 0
+        self._epoch: int | None = None  # None without `Run.epochs`
         self._num_steps = 0  # that loops have done with this schedule, here or at a donor
-        self._calls = [0] * len(self.schedulers)  # of each one's `step` by these loops
-        self._counts = self._read_counts()  # when the turn began
-        self._before: dict[str, Any] | None = None  # the state then, if the turn may be undone
+        self._counts = self._read_counts()  # up to which calls are noted
+        self._in_advance = [0] * len(self.schedulers)
+        self._remembered: dict[tuple[int, ...], dict[str, Any]] = {}  # by counts
+        self._awaits_late_calls = self._is_in_step = self._is_disturbed = False
         self._first = schedule.state(), self._counts  # as the program has made it
+
+    # ------------------------------------------------------------------------------------- restarts
 
     def state(self) -> dict[str, Any]:
         """Return `UserSchedule.state`, with the position."""
-        pace = {"position": self._position, "steps": self._num_steps, "calls": self._calls}
+        pace = {
+            "position": self._position,
+            "epoch": self._epoch,
+            "steps": self._num_steps,
+            "calls": [own.calls for own in self._cadences],  # all that 0.4.0 has of the cadences
+            "cadences": [asdict(own) for own in self._cadences],
+        }
         return {**self._schedule.state(), "pace": pace}
 
-    def load(self, given: Mapping[str, Any], steps_completed: int) -> None:
-        """Load a `state`; one without a position, as before 0.4.0, is at `steps_completed`."""
-        self._schedule.load(given)
-        pace = given.get("pace", {"position": steps_completed, "calls": ()})
-        self._position = pace["position"]
-        if len(pace["calls"]) == len(self._calls):
-            self._num_steps, self._calls = pace.get("steps", 0), list(pace["calls"])
-        self._before = None
+    def load(self, given: Mapping[str, Any], steps: int, wanted: int | None = None) -> None:
+        """Load a `state`; call `catch_up` before the loop goes on.
 
-    def replay(self, position: int | None = None) -> bool:
-        """Step the schedulers from how the program has made them to where they are, or `position`.
+        Args:
+            steps: the position of a state that has none, as before 0.4.0.
+            wanted: the run's position, if that may be another.
+        """
+        # A running loop that is sent back to the first step makes one late call too many.
+        each = zip(self._paces(), self._cadences, strict=True)
+        self._in_advance = [pace if own.is_late and not steps else 0 for pace, own in each]
+        self._schedule.load(given)
+        self._counts = self._read_counts()
+        first_epoch = 0 if self._epoch is not None and not steps else None
+        saved = given.get("pace", {"position": steps, "steps": steps, "calls": self._counts})
+        self._position = saved["position"]
+        self._epoch = saved.get("epoch") if steps else first_epoch
+        self._wanted = self._position if wanted is None else wanted
+        if len(saved["calls"]) == len(self._cadences):
+            self._num_steps = saved["steps"]
+            former = [{"calls": calls, "last_call": self._num_steps} for calls in saved["calls"]]
+            self._cadences = [_Cadence(**own) for own in saved.get("cadences", former)]
+        for own in self._cadences if self.expects_late_calls else ():
+            if own.calls == self._num_steps - 1:
+                own.last_call, own.period, own.is_late = own.calls, 1, True
+        self._remembered.clear()
+        self._awaits_late_calls = self._is_disturbed = True
+
+    def replay(self) -> bool:
+        """Step the schedulers from how the program has made them to the run's position.
 
         Returns False, and does nothing, if one does not go by a count, or was made further on.
         Raises `ConfigError` for one that ends before.
         """
         state, firsts = self._first
-        back = 0 if position is None else self._position - position
         each = zip(self._read_counts(), firsts, self._paces(), strict=True)
-        steps = [count - first - back * pace for count, first, pace in each]
-        if min(steps, default=0) < 0 or any(
-            count_of(own) is None or isinstance(own, ReduceLROnPlateau) for own in self.schedulers
-        ):
+        calls = [now - first + (self._wanted - self._position) * pace for now, first, pace in each]
+        if min(calls, default=0) < 0 or not all(self._are_counting):
             return False
         self._schedule.load(state)
-        self._position -= back
-        try:
-            with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", message=r".*optimizer\.step\(\)")
-                for step in range(max(steps, default=0)):
-                    for scheduler, count in zip(self.schedulers, steps, strict=True):
-                        if step < count:
-                            scheduler.step()
-        except ValueError as error:
-            raise ConfigError(
-                f"scheduler: it cannot reach the run's step {self._position}; make it for "
-                f"`run.num_steps` ({error})"
-            ) from None
+        self._position = self._wanted
+        self._call(calls)
         return True
 
-    def begin_turn(self, *, may_undo: bool) -> None:
-        """Note the schedulers' state before the loop's next steps."""
+    def catch_up(self, epoch: int | None, *, is_in_loop: bool) -> None:
+        """Make the late calls that a loaded state lacks.
+
+        Args:
+            epoch: that of the next step, if the run knows it.
+            is_in_loop: the loop goes on from within `run.step`.
+        """
+        self.remember()
+        missed = [0] * len(self.schedulers)
+        for index, (own, pace) in enumerate(zip(self._cadences, self._paces(), strict=True)):
+            if not self._are_counting[index] or (self._epoch is not None and self._by_epoch(index)):
+                continue
+            is_due = own.is_late and own.last_call + own.period == self._num_steps
+            if not own.calls:
+                own.restarted_at = self._num_steps
+            elif is_due and not (pace and is_in_loop):
+                missed[index] = self._in_advance[index] = max(1, pace)
+                own.note(missed[index], self._num_steps, is_late=True)
+        self._awaits_late_calls = is_in_loop
+        self._call(missed)
+        if epoch is not None and self._epoch is not None:
+            self._move_to_epoch(epoch, [0] * len(missed))
+
+    # ------------------------------------------------------------------------------------- the loop
+
+    def begin(self) -> None:
+        """Count the calls from now on."""
         self._counts = self._read_counts()
-        self._before = self._schedule.state() if may_undo else None
 
-    def end_turn(self, num_steps: int) -> None:
-        """Count the loop's steps, and how often it has stepped each scheduler in them."""
-        calls = [now - then for now, then in zip(self._read_counts(), self._counts, strict=True)]
-        self._calls = [old + new for old, new in zip(self._calls, calls, strict=True)]
-        self._position += num_steps
-        self._num_steps += num_steps
-        if any(new and not pace for new, pace in zip(calls, self._paces(), strict=True)):
-            self._before = None  # an epoch's decay would be undone too
+    def remember(self) -> None:
+        """Keep the present state, as the loop's next calls may have to be taken back."""
+        counts = tuple(self._read_counts())
+        self._remembered.pop(counts, None)
+        self._remembered[counts] = self._schedule.state()
+        if len(self._remembered) > _REMEMBERED:
+            del self._remembered[next(iter(self._remembered))]
 
-    def move_to(self, position: int) -> bool:
-        """Move the schedulers to a position, or one step back towards it; return if they moved."""
-        paces = self._paces()
-        if not any(paces) or position == self._position:
-            return False
-        if position < self._position and self._before is not None:
-            self._schedule.load(self._before)
-            self._position -= 1
-        self._before = None
-        while self._position < position:
-            self._position += 1
-            for scheduler, pace in zip(self.schedulers, paces, strict=True):
-                for _ in range(pace):
-                    scheduler.step()
-        return True
+    def begin_epoch(self, epoch: int) -> None:
+        """Follow `Run.epochs`, which may repeat an epoch or skip some."""
+        has_trained, calls = self._awaits_late_calls, self._note_late_calls()
+        for own, made in zip(self._cadences, calls, strict=True) if has_trained else ():
+            own.is_by_epoch = made > 0
+        if self._epoch is not None and epoch != self._epoch + 1:
+            self._move_to_epoch(epoch, calls)
+        elif has_trained:
+            self._set_times(epoch, in_epochs=True, learns=True)
+        self._epoch = epoch
+        self.remember()
+
+    def before_step(self) -> None:
+        """Settle the rates that the optimizer is about to use."""
+        self._note_late_calls()
+        self._in_advance = [0] * len(self.schedulers)
+        self._is_in_step = True
+        self.move_to(self._wanted)
+        if not self._is_disturbed and self._wanted.bit_count() == 1:
+            self._set_times(self._wanted, in_epochs=False, learns=True)
+
+    def after_step(self) -> None:
+        """Count a call of `run.step`."""
+        for own, made in zip(self._cadences, self._new_calls(), strict=True):
+            own.note(made, self._num_steps, is_late=own.is_late and not self._is_in_step)
+        self._in_advance = [0] * len(self.schedulers)
+        self._is_in_step, self._awaits_late_calls = False, True
+        self._num_steps += 1
+        self._position += 1
+        self._wanted += 1
+
+    def move_to(self, position: int) -> None:
+        """Move the schedulers that go by steps to a position, or else one step back towards it."""
+        self._wanted = position
+        if position != self._position:
+            self._is_disturbed = True
+            paces = self._paces()
+            for steps in (position - self._position, -1) if any(paces) else ():
+                if self._shift([steps * pace for pace in paces]):
+                    self._position += steps
+                    break
+        if self._is_disturbed:
+            self._set_times(position, in_epochs=False)
+
+    @property
+    def steps_left_out(self) -> int:
+        """The steps in which the loop has not called its schedulers, as after an overflow."""
+        each = zip(self._cadences, self._paces(), strict=True)
+        return max((self._num_steps - own.calls // pace for own, pace in each if pace), default=0)
 
     def unmoved(self) -> list[str]:
-        """Return the names of the schedulers that go by a count, and cannot be moved."""
+        """Return the names of the schedulers that go by time, and cannot follow the run's."""
         return [
-            type(scheduler).__name__
-            for scheduler, pace in zip(self.schedulers, self._paces(), strict=True)
-            if not pace and not isinstance(scheduler, ReduceLROnPlateau)
+            type(own).__name__
+            for index, (own, pace) in enumerate(zip(self.schedulers, self._paces(), strict=True))
+            if not (pace or needs_metric(own) or (index in self._timed and not own.t_in_epochs))
+            if self._epoch is None or not (self._by_epoch(index) or index in self._timed)
         ]
+
+    # -------------------------------------------------------------------------------------- helpers
+
+    def _note_late_calls(self) -> list[int]:
+        """Return the loop's new calls, without those that were made in advance."""
+        calls, corrections = self._new_calls(), []
+        for index, own in enumerate(self._cadences):
+            twice = max(0, min(calls[index], self._in_advance[index]))
+            calls[index] -= twice
+            own.note(calls[index] if self._num_steps else 0, self._num_steps, is_late=True)
+            # Only the second call shows that a restart was at the end of the first period.
+            missed = own.calls == 2 and own.last_call == 3 * own.period == 3 * own.restarted_at > 0
+            own.calls += missed
+            corrections.append(missed - twice)
+        self._awaits_late_calls = False
+        self._shift(corrections)
+        return calls
+
+    def _move_to_epoch(self, epoch: int, calls: Sequence[int]) -> None:
+        """Move the schedulers that go by epochs, on which the loop has just made `calls`."""
+        ahead = 0 if self._epoch is None else epoch - self._epoch
+        self._shift([ahead - made if self._by_epoch(i) else 0 for i, made in enumerate(calls)])
+        self._epoch = epoch
+        self._set_times(epoch, in_epochs=True)
+
+    def _by_epoch(self, index: int) -> bool:
+        own = self._cadences[index]
+        is_by_epoch = not own.calls if own.is_by_epoch is None else own.is_by_epoch
+        return is_by_epoch and self._are_counting[index] and not self._paces()[index]
+
+    def _set_times(self, time: int, *, in_epochs: bool, learns: bool = False) -> None:
+        """Tell timed schedulers the time, or learn how the loop counts while its time is right."""
+        for index in self._timed:
+            scheduler, own = self.schedulers[index], self._cadences[index]
+            if scheduler.t_in_epochs == in_epochs and own.offset is not None:
+                if not learns:
+                    set_time(scheduler, time + own.offset)
+                elif time:
+                    own.offset = offset_of(scheduler, time, own.offset)
+
+    def _shift(self, calls: Sequence[int]) -> bool:
+        """Make calls, and take negative ones back; return False without a state to go back to."""
+        if min(calls, default=0) >= 0:
+            self._call(calls)
+            return True
+        targets = [count + more for count, more in zip(self._read_counts(), calls, strict=True)]
+        for counts, state in reversed(self._remembered.items()):
+            left = [target - count for target, count in zip(targets, counts, strict=True)]
+            if all(
+                n >= 0 if can else n == 0 for n, can in zip(left, self._are_counting, strict=True)
+            ):
+                self._schedule.load(state)
+                self._call(left)
+                return True
+        return False
+
+    def _call(self, calls: Sequence[int]) -> None:
+        if any(calls):
+            try:
+                with warnings.catch_warnings():
+                    warnings.filterwarnings("ignore", message=r".*optimizer\.step\(\)")
+                    for number in range(max(calls)):
+                        for scheduler, count in zip(self.schedulers, calls, strict=True):
+                            if number < count:
+                                scheduler.step()
+            except ValueError as error:
+                raise ConfigError(
+                    f"scheduler: it cannot reach the run's step {self._wanted}; make it for all "
+                    f"steps of the run ({error})"
+                ) from None
+        self._counts = self._read_counts()
+
+    def _new_calls(self) -> list[int]:
+        before, self._counts = self._counts, self._read_counts()
+        return [now - then for now, then in zip(self._counts, before, strict=True)]
 
     def _read_counts(self) -> list[int]:
         return [count_of(scheduler) or 0 for scheduler in self.schedulers]
 
     def _paces(self) -> list[int]:
-        """Return each scheduler's steps in a step of the loop; a `GradScaler` leaves some out."""
+        """Return each scheduler's calls in a step of the loop; 0 unless it goes by steps."""
         return [
-            0 if isinstance(own, ReduceLROnPlateau) else round(calls / max(1, self._num_steps))
-            for own, calls in zip(self.schedulers, self._calls, strict=True)
+            round(own.calls / max(1, self._num_steps - (own.is_late and self._awaits_late_calls)))
+            if is_movable and self._num_steps - own.last_call <= _PAUSE_MAX
+            else 0
+            for own, is_movable in zip(self._cadences, self._are_counting, strict=True)
         ]
-
-
-class DriftCheck:
-    """Finds a learning rate that goes by the loop's own steps where the run does not.
-
-    Attributes:
-        is_over: the loop has been warned, or reads `Run.progress` to set its rate.
-    """
-
-    def __init__(self, optimizer: UserOptimizer | None, schedule: PacedSchedule | None) -> None:
-        self._optimizer = optimizer
-        self._schedule = schedule
-        self._first: tuple[int, int, float] | None = None  # position, own steps and rate
-        self.is_over = False
-
-    def begin_again(self) -> None:
-        """Compare from now on, as the schedule is a donor's or a checkpoint's."""
-        self._first = None
-
-    def warning(self, length: RunLength, position: int, own_steps: int) -> str | None:
-        """Return a warning, once, if the run has left the schedule behind or fallen behind it.
-
-        Args:
-            own_steps: the steps that this process has done.
-        """
-        if self.is_over or self._optimizer is None:
-            return None
-        rate = self._optimizer.learning_rate
-        began, earlier, first_rate = self._first = self._first or (position, own_steps, rate)
-        own_steps -= earlier
-        is_near = abs(position - began - own_steps) <= DRIFT_SHARE * length.num_steps
-        if is_near or own_steps < 3:  # fewer do not show how the loop steps its schedulers
-            return None
-        if self._schedule is not None:
-            what = " and ".join(self._schedule.unmoved())
-        else:  # without tokens, a rate that the loop computes may go by `steps_completed`
-            has_scheduler = "initial_lr" in self._optimizer.optimizers[0].param_groups[0]
-            is_off = rate != first_rate and (has_scheduler or length.tokens is not None)
-            what = "its learning-rate schedule" if is_off else ""
-        if not what:
-            return None
-        self.is_over = True
-        return (
-            f"the run has gone from step {began} to {position} of {length.num_steps} while this "
-            f"worker did {own_steps} steps, and {what} does not follow: pass a scheduler of "
-            f"PyTorch as `scheduler=` and step it with each step, or compute the rate from "
-            f"`run.progress`"
-        )

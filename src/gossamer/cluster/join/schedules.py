@@ -6,24 +6,12 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from gossamer.cluster.join.rate_checks import DRIFT_SHARE
 from gossamer.cluster.join.run_length import RunLength
-from gossamer.cluster.join.schedule_pacing import DRIFT_SHARE, count_of, schedulers_in
+from gossamer.cluster.join.scheduler_kinds import count_of
 from gossamer.errors import ConfigError
 
 _LENGTHS = ("T_max", "total_steps", "num_training_steps")  # in PyTorch's and in Transformers'
-
-
-def metric_warning(given: object) -> str | None:
-    """Return a warning, for runs of several sites, if a scheduler follows a metric."""
-    for scheduler in schedulers_in(given):
-        for kind in type(scheduler).__mro__:
-            if kind.__name__ in ("ReduceLROnPlateau", "GreedyLR"):
-                return (
-                    f"{kind.__name__}: each site changes its learning rate by its own metric, so "
-                    f"the sites' rates may come apart. Give all the same value, or use a schedule "
-                    f"of `run.num_steps` steps"
-                )
-    return None
 
 
 def check_pace(given: object, num_processes: int, num_steps: Callable[[], int]) -> None:

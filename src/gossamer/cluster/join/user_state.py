@@ -1,22 +1,31 @@
-"""The objects of `gm.join(state=...)`, such as data loaders: each rank's own, never a donor's."""
+"""The objects of `state=`, and the global generators: each rank's own, never a donor's."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from contextlib import contextmanager, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
+from gossamer.cluster.join.generators import GlobalGenerators
 from gossamer.cluster.join.site import Site, local_part, notify_of_site
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
-from gossamer.cluster.storage.user_state import RankStates, read_user_state
+from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, RankStates, StateSource
 from gossamer.errors import ConfigError
 
-_FAILURES = (AssertionError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+_OF_OTHER_SHARD = "its position is in another shard of the data"
+_FAILURES = (
+    AssertionError,
+    AttributeError,
+    LookupError,
+    RuntimeError,
+    StopIteration,
+    TypeError,
+    ValueError,
+)
 
 
 class Stateful(Protocol):
@@ -30,7 +39,15 @@ class Stateful(Protocol):
 
 
 class UserState:
-    """Saves and restores the user's objects, in the user's thread of all ranks at once."""
+    """Saves and restores the user's objects, in the user's thread of all ranks at once.
+
+    Attributes:
+        generators: from the run's start on.
+        num_shards: `Run.num_workers`, unless the run divides the data itself.
+    """
+
+    generators: GlobalGenerators | None = None
+    num_shards: int | None = None
 
     def __init__(self, site: Site) -> None:
         self.objects: dict[str, Stateful] = {}
@@ -91,17 +108,59 @@ class UserState:
                     f"its data from the start. If a loader's processes read copies of it, give "
                     f"`state=` that loader, as a StatefulDataLoader of torchdata",
                 )
+        if self.generators is not None:
+            states[GENERATORS] = self._site.collect(encode_state(self.generators.state_dict()))
+            states[SHARDS] = [encode_state({"count": self.num_shards, "lengths": self._lengths()})]
         return states
 
-    def load(self, checkpoint: Path | None) -> None:
-        """Restore the objects. Raises `ConfigError` on all ranks if one refuses its state.
+    def load(self, source: StateSource, stream: Sequence[int] = ()) -> None:
+        """Restore objects and generators. Raises `ConfigError` on all ranks if an object refuses.
 
         Args:
-            checkpoint: its folder, which only rank 0 passes and reads; None if there is none.
+            source: only rank 0's counts, and so does its `stream`.
+            stream: names new seeds for generators that cannot go on where the model was saved.
         """
-        states = {} if checkpoint is None else read_user_state(checkpoint)
+        states, origin = source.read()
+        shards = decode_state(states.pop(SHARDS)[0]) if SHARDS in states else {}
+        drawn = states.pop(GENERATORS, ())
+        lengths = self._lengths()
+        about = {
+            "origin": origin,
+            "shards": shards.get("count"),
+            "resliced": [k for k, n in shards.get("lengths", {}).items() if lengths.get(k) != n],
+            "goes_on": len(drawn) == self._site.size and not source.has_donor,
+            "stream": list(stream),
+        }
+        told = self._site.broadcast(about.copy)
+        is_resized = self.num_shards is not None and told["shards"] not in (None, self.num_shards)
+        if is_resized:
+            notify_of_site(
+                self._site,
+                "shards_changed",
+                f"the run has {self.num_shards} workers in place of {told['shards']}: if this "
+                f"program divides its data by `run.num_workers`, its shards have changed, so this "
+                f"epoch repeats some examples and skips others. `run.prepare(loader)` avoids that",
+            )
+        self._load_objects(states, told["origin"], told["resliced"] if is_resized else None)
+        if self.generators is not None:  # last, as a loader draws from them when it is restored
+            own = decode_state(self._site.hand_out(drawn)) if told["goes_on"] else None
+            if own is None or not self.generators.restore(own):
+                self.generators.restart(*told["stream"])
+
+    def _lengths(self) -> dict[str, int]:
+        """Return the lengths of the loaders that have one."""
+        lengths = {}
+        for name, own in self.objects.items():
+            if _is_loader(own) and isinstance(own, Sized):
+                with suppress(TypeError, NotImplementedError):  # of a stream
+                    lengths[name] = len(own)
+        return lengths
+
+    def _load_objects(
+        self, states: RankStates, source: str | None, resliced: Sequence[str] | None
+    ) -> None:
+        """Restore the objects; after a resize, `resliced` names the loaders of another length."""
         num_ranks = self._site.broadcast(lambda: {name: len(own) for name, own in states.items()})
-        source = self._site.broadcast(lambda: {"path": checkpoint and str(checkpoint)})["path"]
         for name in sorted(num_ranks.keys() - self.objects.keys()):
             notify_of_site(
                 self._site,
@@ -109,36 +168,46 @@ class UserState:
                 f"{source} has a state {name!r}, which is dropped: `state=` has no such name",
             )
         for name, own in self.objects.items():
-            anew = f"state[{name!r}] is not restored, and stays as the program has made it"
+            why = None
             if source is None:
-                notify_of_site(
-                    self._site,
-                    "state_not_restored",
-                    f"{anew}: this worker has no checkpoint of its own",
-                )
+                why = "this worker has no checkpoint of its own"
             elif name not in num_ranks:
-                notify_of_site(
-                    self._site, "state_not_restored", f"{anew}: {source} has no state of that name"
-                )
+                why = f"{source} has no state of that name"
             elif num_ranks[name] != self._site.size:
-                notify_of_site(
-                    self._site,
-                    "state_not_restored",
-                    f"{anew}: each rank has its own, and the number of ranks has changed from "
-                    f"{num_ranks[name]} to {self._site.size} since {source}",
+                why = (
+                    f"each rank has its own, and the number of ranks has changed from "
+                    f"{num_ranks[name]} to {self._site.size} since {source}"
                 )
+            elif name in (resliced or ()):
+                why = _OF_OTHER_SHARD
             else:
-                running = _running_iterator(own) if self._has_stepped else None
-                self._restore(name, self._site.hand_out(states.get(name, ())), source)
-                if running is not None:
-                    _redirect(running, own)
-                elif self._has_stepped and _is_loader(own) and not isinstance(own, Iterator):
-                    notify_of_site(
-                        self._site,
-                        "iteration_continues",
-                        f"state[{name!r}] has gone back to {source}, but an iteration that is "
-                        f"under way may go on where it was; that of a StatefulDataLoader goes back",
-                    )
+                try:
+                    self._continue(name, self._site.hand_out(states.get(name, ())), source)
+                except ConfigError as error:
+                    # Checkpoints up to 0.4.0 do not have the number of workers.
+                    is_beyond = self._site.sum([isinstance(error.__cause__, StopIteration)])[0]
+                    if name not in self._first or (resliced is None and not is_beyond):
+                        raise
+                    own.load_state_dict(decode_state(self._first[name]))
+                    why = _OF_OTHER_SHARD
+            if why is not None:
+                anew = f"state[{name!r}] is not restored, and stays as the program has made it"
+                notify_of_site(self._site, "state_not_restored", f"{anew}: {why}")
+
+    def _continue(self, name: str, encoded: Tensor, source: str) -> None:
+        """Restore an object, and an iteration over it that is under way."""
+        own = self.objects[name]
+        running = _running_iterator(own) if self._has_stepped else None
+        self._restore(name, encoded, source)
+        if running is not None:
+            _redirect(running, own)
+        elif self._has_stepped and _is_loader(own) and not isinstance(own, Iterator):
+            notify_of_site(
+                self._site,
+                "iteration_continues",
+                f"state[{name!r}] has gone back to {source}, but an iteration that is "
+                f"under way may go on where it was; that of a StatefulDataLoader goes back",
+            )
 
     def _restore(self, name: str, encoded: Tensor, source: str) -> None:
         own = self.objects[name]

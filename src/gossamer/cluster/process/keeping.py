@@ -12,7 +12,7 @@ from gossamer.cluster.storage.abandoned import abandoned_name, read_rollbacks, w
 from gossamer.cluster.storage.checkpoint import Checkpoints
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import abandon_results
-from gossamer.cluster.storage.user_state import USER_FILE
+from gossamer.cluster.storage.user_state import has_objects
 from gossamer.membership.lineage import Retention, last_generation, series_of
 from gossamer.membership.protocol import Rollback, Series, View
 from gossamer.membership.settings import CHECKPOINTS_KEPT
@@ -77,7 +77,7 @@ class Keeper:
         if has_saved_since or not rollbacks[-1].skip_data:
             return None
         newest = newest_whole(checkpoints.root / abandoned_name(rollbacks), checkpoints.versions)
-        if newest is not None and (newest / USER_FILE).exists():
+        if newest is not None and has_objects(newest):
             notify(
                 "data_skipped",
                 f"--skip-data: the objects of gm.join(state=...) continue from {newest}; data is "

@@ -9,21 +9,24 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from gossamer.cluster.job import spec_of
+from gossamer.cluster.job import StatefulEngine, spec_of
 from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners
-from gossamer.cluster.process.worker import REPORT_PAUSE_S, WorkerProcess
+from gossamer.cluster.process.worker import CLOSE_GRACE_S, REPORT_PAUSE_S, WorkerProcess
+from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.results import read_final, read_summary
+from gossamer.cluster.storage.user_state import small_copy
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.errors import Interrupted, OutOfSync
-from gossamer.membership.protocol import View
+from gossamer.membership.protocol import Entry, View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.utils.run_files import FINAL
@@ -33,6 +36,8 @@ class UserWorkerProcess(WorkerProcess):
     """A worker in a user's program; see `WorkerProcess` and `user_learners`."""
 
     _second_signal_note = ""
+    _unsent_copy: tuple[int, bytes] | None = None  # the newest `small_copy`, with its round
+    _sending_copies: asyncio.Task[None] | None = None
     position: Position | None = None  # of a program that has given its length or its loader
 
     @property
@@ -92,6 +97,36 @@ class UserWorkerProcess(WorkerProcess):
         await super()._boundary(ctx, state)
         if state.rounds_completed < ctx.num_rounds and await self._ends_early(state):
             await self._measure(state.rounds_completed, is_end=True)
+
+    async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
+        # A process that has trained is further in its data than its checkpoints are.
+        if isinstance(self._engine, StatefulEngine) and not self._engine.steps_here:
+            reason, own = "reading its own checkpoints", None
+            if self._checkpoints is not None:
+                own = await self._in_thread(reason, self._data_of, None)
+            copy = b"" if own else await self._client.copy_state(entry.round)
+            load = partial(self._engine.load_user_state, own, copy, has_donor=True)
+            await self._in_thread(reason, load)
+        await super()._joined(entry, state, seconds)
+
+    def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
+        snapshot = super()._snapshot(state, left_out)
+        states = self._engine.take_user_state() if isinstance(self._engine, StatefulEngine) else {}
+        if copy := small_copy(states):
+            self._unsent_copy = snapshot.number, copy
+        return snapshot.with_user_state(states)
+
+    async def _save(self, state: MethodState, *, may_overlap: bool, is_last: bool = False) -> None:
+        await super()._save(state, may_overlap=may_overlap, is_last=is_last)
+        if self._sending_copies is None or self._sending_copies.done():
+            self._sending_copies = asyncio.create_task(self._send_copies())
+        if is_last or state.rounds_completed >= self._last_round:
+            await asyncio.wait([self._sending_copies], timeout=CLOSE_GRACE_S)
+
+    async def _send_copies(self) -> None:
+        while self._unsent_copy is not None and self._client.connected:
+            copy, self._unsent_copy = self._unsent_copy, None
+            await self._client.copy_state(*copy)
 
     def end_early(self, reason: str) -> None:
         """Ask the coordinator to end the run for all; see `gossamer.membership.early_end`."""

@@ -55,6 +55,7 @@ from gossamer.membership.protocol import (
     Saving,
     SiteTime,
     Status,
+    UsedRate,
 )
 from gossamer.membership.records import Offer
 from gossamer.notices import notify
@@ -131,6 +132,7 @@ class WorkerProcess(Process, Worker):
         self._changes: Changes = {}  # since the checkpoint that it resumes from; to be announced
         self._step_offset: int | None = None
         self.on_step_offset: Callable[[int], None] = lambda _: None
+        self.used_rates: Callable[[], tuple[UsedRate, ...]] = tuple
         self._advised = set[str]()
         self._warned_of_equal_work = False
         self._equal_works = 0.0, 0.0  # counts of EQUAL_WORK at the last two boundaries
@@ -395,6 +397,7 @@ class WorkerProcess(Process, Worker):
             size=size,
             platform=self._platform,
             step_offset=self._step_offset,
+            learning_rates=self.used_rates(),
             **self._rates.for_report(),
         )
 
@@ -603,9 +606,6 @@ class WorkerProcess(Process, Worker):
             def take_over() -> Path | None:
                 if self.job.moments == "keep":
                     self._moments_of = checkpoints.load_moments(self._replica)
-                # A process that has trained is further in its data than its checkpoints are.
-                if isinstance(self._engine, StatefulEngine) and not self._engine.steps_here:
-                    self._engine.load_user_state(self._data_of(None))
                 return checkpoints.set_aside(after=entry.round)
 
             kept = await self._in_thread("reading its own checkpoints", take_over)
@@ -766,10 +766,7 @@ class WorkerProcess(Process, Worker):
             await self._saver.save(take, is_last=is_last)
 
     def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
-        snapshot = Snapshot.at_boundary(self._replica, state, left_out)
-        if isinstance(self._engine, StatefulEngine):
-            return snapshot.with_user_state(self._engine.take_user_state())
-        return snapshot
+        return Snapshot.at_boundary(self._replica, state, left_out)
 
     def _workers_here(self) -> int:
         """Return the number of workers that take part and listen at this one's host."""

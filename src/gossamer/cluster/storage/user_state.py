@@ -2,16 +2,59 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
+import safetensors.torch
 from torch import Tensor
 
+from gossamer.membership.protocol import STATE_COPY_BYTES
+from gossamer.notices import notify
 from gossamer.utils.stored_tensors import StoredTensors
 
 USER_FILE = "user.safetensors"
+GENERATORS, SHARDS = "gossamer.generators", "gossamer.shards"  # states that are no user's object
 
 RankStates = dict[str, list[Tensor]]
 """The encoded `state_dict` of each object, by its name and by rank."""
+
+
+@dataclass(frozen=True)
+class StateSource:
+    """Where a worker's objects and generators continue from.
+
+    Args:
+        checkpoint: the folder of one of its own.
+        copy: the coordinator's, a result of `small_copy`, if there is no checkpoint.
+        has_donor: the model is another worker's, and may have been trained beyond the checkpoint.
+    """
+
+    checkpoint: Path | None = None
+    copy: bytes = b""
+    has_donor: bool = False
+
+    def read(self) -> tuple[RankStates, str | None]:
+        """Return the states, and their origin for messages. Raises `CheckpointError`."""
+        if self.checkpoint is not None:
+            return read_user_state(self.checkpoint), str(self.checkpoint)
+        if self.copy:
+            try:
+                origin = f"the coordinator's copy (at most {STATE_COPY_BYTES >> 10} KiB)"
+                return _by_rank(safetensors.torch.load(self.copy)), origin
+            except (safetensors.SafetensorError, ValueError) as error:
+                notify("state_not_restored", f"the coordinator's copy is damaged: {error}")
+        return {}, None
+
+
+def small_copy(states: RankStates) -> bytes:
+    """Return the smallest objects that fit into `STATE_COPY_BYTES`; empty if there are none."""
+    sizes = {name: sum(map(len, ranks)) for name, ranks in states.items() if name != GENERATORS}
+    small, room = {}, STATE_COPY_BYTES
+    for name in sorted(sizes, key=sizes.__getitem__):
+        if (room := room - sizes[name] - len(name) * len(states[name])) >= 0:
+            small[name] = [own.clone() for own in states[name]]
+    return safetensors.torch.save(user_tensors(small)) if sizes.keys() - {SHARDS} else b""
 
 
 def user_tensors(states: RankStates) -> dict[str, Tensor]:
@@ -21,9 +64,19 @@ def user_tensors(states: RankStates) -> dict[str, Tensor]:
 
 def read_user_state(checkpoint: Path) -> RankStates:
     """Return the states in a checkpoint's folder, if it has any. Raises `CheckpointError`."""
+    path = checkpoint / USER_FILE
+    return _by_rank(StoredTensors(path)) if path.exists() else {}
+
+
+def has_objects(checkpoint: Path) -> bool:
+    """Return whether a checkpoint has states of `state=`. Raises `CheckpointError`."""
+    path = checkpoint / USER_FILE
+    keys = StoredTensors(path) if path.exists() else ()
+    return any(not key.startswith((GENERATORS, SHARDS)) for key in keys)
+
+
+def _by_rank(stored: Mapping[str, Tensor]) -> RankStates:
     states: RankStates = {}
-    if (checkpoint / USER_FILE).exists():
-        stored = StoredTensors(checkpoint / USER_FILE)
-        for key in sorted(stored, key=lambda key: int(key.rpartition("@")[2])):
-            states.setdefault(key.rpartition("@")[0], []).append(stored[key])
+    for key in sorted(stored, key=lambda key: int(key.rpartition("@")[2])):
+        states.setdefault(key.rpartition("@")[0], []).append(stored[key])
     return states

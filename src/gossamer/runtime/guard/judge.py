@@ -168,7 +168,7 @@ class Judge:
             return False
         warms_up = round_.index == 1 and self._replica.learning_rate > 5 * history.learning_rate
         if history.usual and not warms_up:
-            is_large = norm > max(RATIO * history.usual, self._harmless())
+            is_large = norm > self._workload * max(RATIO * history.usual, self._harmless())
             return is_large and not await self._is_due_to_rate(norm, weights_norm)
         if self._weights_norm is None:
             self._weights_norm = await weights_norm()
@@ -196,6 +196,11 @@ class Judge:
         """Return the inner steps of this round so far, with one whose gradient is being checked."""
         done = max(0, self._replica.steps_completed - self._round.first_step)
         return done + (self.pending_rate is not None)
+
+    @property
+    def _workload(self) -> float:
+        """Return the steps done for each of the run's: over 1 with the data of absent sites."""
+        return max(1.0, self._round.steps / max(1, self._steps))
 
     @property
     def _mean_rate(self) -> float:
@@ -232,7 +237,7 @@ class Judge:
         """Return `RATIO` times the most that Adam could have moved the weights in this round."""
         replica = self._replica
         rate = self.pending_rate or replica.learning_rate
-        return RATIO * rate * max(1, self._steps) * math.sqrt(replica.layout.numel)
+        return RATIO * rate * max(1, self._steps) * self._workload * math.sqrt(replica.layout.numel)
 
     def _reject(self, norm: float, expected: float, *, is_confirmed: bool) -> None:
         history, round_, worker = self.history, self._round, self._replica.worker

@@ -1,0 +1,191 @@
+"""The learning rates of a user's loop: restored with a state, kept at the run's step, reported."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from torch.utils.hooks import RemovableHandle
+
+from gossamer.cluster.changes import Changes
+from gossamer.cluster.join.commands import SiteCommand
+from gossamer.cluster.join.hyperparameters import Hyperparameters, overruled_warning
+from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
+from gossamer.cluster.join.rate_checks import DriftCheck, call_before_steps, unpassed_warning
+from gossamer.cluster.join.run_length import RunLength
+from gossamer.cluster.join.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.site import Site, notify_of_site
+from gossamer.cluster.process.position import Position
+from gossamer.membership.protocol import RATES_REPORTED, UsedRate
+
+RATES_APART = 2.0
+"""Learning rates that differ by a larger factor are assumed to be from different schedules."""
+
+
+class LoopRates:
+    """The part of the engine that knows the rates, in the user's thread of each rank.
+
+    Attributes:
+        used: the first rate of each recent round, which the coordinator compares.
+    """
+
+    _position: Position | None = None
+    _length: RunLength | None = None
+    _hooks: Sequence[RemovableHandle] = ()
+    _inner_steps = 1
+
+    def __init__(
+        self, optimizer: UserOptimizer | None, schedule: UserSchedule | None, site: Site
+    ) -> None:
+        self._optimizer = optimizer
+        self._site = site
+        self.schedule = None if schedule is None else PacedSchedule(schedule)
+        self.first_state = {} if self.schedule is None else self.schedule.state()
+        self._program = None if optimizer is None else Hyperparameters(optimizer, self.schedule)
+        self.drift = DriftCheck(optimizer, self.schedule)
+        self.used: tuple[UsedRate, ...] = ()
+        self._step = 0.0  # the run's; between two steps if tokens end the run
+        self._epoch: int | None = None  # of `Run.epochs`
+        self._steps_here = 0
+        self._sees_optimizer = False
+        self._saved_rate = 0.0  # of an own checkpoint without a schedule, until the next step
+
+    def begin(self, inner_steps: int, position: Position | None) -> None:
+        """Start to watch the loop."""
+        self._inner_steps, self._position = inner_steps, position
+        if self._optimizer is not None:
+            self._hooks = call_before_steps(self._optimizer, self.before_step)
+        if self.schedule is not None:
+            self.schedule.begin()
+
+    def close(self) -> None:
+        """Stop watching the loop."""
+        for hook in self._hooks:
+            hook.remove()
+
+    # -------------------------------------------------------------------------------- between turns
+
+    def state(self, worker: int) -> dict[str, Any]:
+        """Return what checkpoints and joiners get, as JSON."""
+        assert self._program is not None
+        state = {} if self.schedule is None else self.schedule.state()
+        if self._length is not None:
+            state["length"] = [self._length.tokens, self._length.num_steps]
+        return state | {"worker": worker, "program": self._program.state(), "plan": self._plan()}
+
+    def follow(self, command: SiteCommand, length: RunLength | None, saved_rate: float) -> Changes:
+        """Take a command's state and position; return how the program has changed since."""
+        self._length, share = length, command.share_of_run
+        step = command.steps_completed if share is None or not length else share * length.num_steps
+        changes: Changes = {}
+        if (given := command.schedule) is not None:
+            changes = self._load(given, command, int(step))
+            is_own = given.get("worker", command.worker) == command.worker
+            self._saved_rate = saved_rate if is_own and not (changes or self.schedule) else 0.0
+            self.used = ()
+            self.drift.begin_again()
+        self.move_to(step)
+        if length and (warning := self.drift.warning(length, int(step), self._steps_here)):
+            notify_of_site(self._site, "schedule_drifts", warning)
+        return changes
+
+    def catch_up(self) -> None:
+        """Complete a loaded state, once the next step is known; see `PacedSchedule.catch_up`."""
+        queue = None if self._position is None else self._position.queue
+        step = None if queue is None else queue.peek(0)
+        if step is not None and self._epoch is not None:  # the loader goes on in that epoch
+            self._epoch = step.epoch
+        if self.schedule is not None:
+            self.schedule.catch_up(step and step.epoch, is_in_loop=self._steps_here > 0)
+
+    def _plan(self) -> list[int | None] | None:
+        """Return the numbers that a program derives its schedule from, and a resume may change."""
+        course = None if self._position is None else self._position.course
+        if course is None:
+            return None
+        return [course.steps, course.batching.epoch_steps if course.is_by_epochs else None]
+
+    def _load(self, given: dict[str, Any], command: SiteCommand, step: int) -> Changes:
+        """Load a checkpoint's or a donor's schedule, and settle how the program differs from it."""
+        assert self._program is not None
+        if self.schedule is not None and "schedulers" in given:
+            self.schedule.load(given, command.steps_completed, step)
+        # After a resize even a donor may have no other schedule yet than that of the former plan.
+        is_outdated = given.get("plan", self._plan()) != self._plan()
+        changes: Changes = {}
+        if is_outdated or given.get("worker", command.worker) == command.worker:
+            changes = self._program.resume(given.get("program"))
+        elif overruled := self._program.follow(given.get("program")):
+            notify_of_site(self._site, "settings_overruled", overruled_warning(overruled))
+        if self._length is not None and command.share_of_run is not None:
+            now = [self._length.tokens, self._length.num_steps]
+            is_outdated |= given.get("length", now) != now
+        if self.schedule is not None and is_outdated and not changes:
+            self.schedule.replay()
+        return changes
+
+    # ------------------------------------------------------------------------------------- the loop
+
+    def check_passed(self, state: Iterable[object]) -> None:
+        """Warn of a scheduler that is neither in `scheduler=` nor among the objects of `state`."""
+        passed = [own for own in state if hasattr(own, "optimizer")]
+        passed += self.schedule.schedulers if self.schedule else []
+        if self._optimizer and (warning := unpassed_warning(self._optimizer, passed)):
+            notify_of_site(self._site, "scheduler_not_passed", warning)
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Follow `Run.epochs`."""
+        self._epoch = epoch
+        if self.schedule is not None:
+            self.schedule.begin_epoch(epoch)
+
+    def before_step(self) -> None:
+        """Settle and note the rate that the optimizer, or the method, is about to use."""
+        self._sees_optimizer = True
+        if self.schedule is not None:
+            self.schedule.before_step()
+        self._note_rate(0.0)
+
+    def after_step(self) -> None:
+        """Count a call of `run.step`."""
+        if not self._sees_optimizer:  # this may be the next step's rate: compare it with its like
+            self._note_rate(0.5)
+        self._step += 1
+        self._steps_here += 1
+        if self.schedule is not None:
+            self.schedule.after_step()
+
+    def move_to(self, step: float) -> None:
+        """Follow the run's step, which is not always the loop's own count."""
+        self._step = step
+        if self.schedule is not None:
+            self.schedule.move_to(int(step))
+
+    def expect_repeat(self) -> None:
+        """Prepare for a step of the loop after which the run's step may be the same."""
+        if self.schedule is not None:
+            self.schedule.remember()
+
+    def _note_rate(self, within: float) -> None:
+        step = self._step
+        if self.schedule is not None:
+            step = int(step) - self.schedule.steps_left_out
+        is_noted = (
+            self.used and self.used[-1].step // self._inner_steps == step // self._inner_steps
+        )
+        if self._optimizer is None or is_noted:
+            return
+        rate, saved, self._saved_rate = self._optimizer.learning_rate, self._saved_rate, 0.0
+        if math.isfinite(rate):
+            used = UsedRate(step=step + within, epoch=self._epoch, rate=rate)
+            self.used = (*self.used, used)[-RATES_REPORTED:]
+        # If all sites have begun their schedules again, the coordinator sees no difference.
+        if saved > 0 and max(rate, saved) > RATES_APART * min(rate, saved):
+            notify_of_site(
+                self._site,
+                "learning_rate_jumps",
+                f"this worker trains with a learning rate of {rate:g}, and its checkpoint was "
+                f"trained with {saved:g} up to step {int(step)}: its schedule has probably started "
+                f"again. Pass it as `scheduler=`, or compute it from the run's step",
+            )

@@ -1,0 +1,66 @@
+"""The kinds of learning-rate schedulers: those that count their calls, and those told the time."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler
+
+
+def schedulers_in(given: object) -> Iterator[Any]:
+    """Yield the schedulers in lists and torchtitan's containers, without Accelerate's wrappers."""
+    if isinstance(given, Iterable):
+        for each in given:
+            yield from schedulers_in(each)
+    elif given is not None:
+        yield given if isinstance(given, LRScheduler) else getattr(given, "scheduler", given)
+
+
+def count_of(scheduler: Any) -> int | None:
+    """Return how often a scheduler has been stepped; None if it does not count as PyTorch's do."""
+    while not hasattr(scheduler, "last_epoch") and getattr(scheduler, "_schedulers", None):
+        scheduler = scheduler._schedulers[0]  # `ChainedScheduler`
+    return getattr(scheduler, "last_epoch", None) if isinstance(scheduler, LRScheduler) else None
+
+
+def needs_metric(scheduler: Any) -> bool:
+    """Return whether only the program can step a scheduler, as `ReduceLROnPlateau`."""
+    step = getattr(getattr(scheduler, "lr_scheduler", scheduler), "step", None)  # timm wraps it
+    return step is not None and "metrics" in inspect.signature(step).parameters
+
+
+def is_counting(scheduler: Any) -> bool:
+    """Return whether a scheduler's rate follows from the number of calls of `step()`."""
+    if count_of(scheduler) is None or needs_metric(scheduler):
+        return False
+    try:
+        inspect.signature(scheduler.step).bind()
+    except TypeError:
+        return False
+    return True
+
+
+def is_timed(scheduler: Any) -> bool:
+    """Return whether a scheduler is told the epoch or the step, as timm's are."""
+    has_interface = hasattr(scheduler, "step_update") and hasattr(scheduler, "t_in_epochs")
+    return has_interface and not needs_metric(scheduler)
+
+
+def set_time(scheduler: Any, time: int) -> None:
+    """Let a timed scheduler set the rates of an epoch or a step, whichever is its unit."""
+    (scheduler.step if scheduler.t_in_epochs else scheduler.step_update)(max(0, time))
+
+
+def offset_of(scheduler: Any, time: int, likely: int | None) -> int | None:
+    """Return by how much the time that a loop has given differs from `time`; None: by over 1."""
+    groups, name = scheduler.optimizer.param_groups, scheduler.param_group_field
+    given = [group[name] for group in groups]
+    for offset in () if likely is None else (likely, 0, -1, 1):
+        set_time(scheduler, time + offset)
+        if [group[name] for group in groups] == given:
+            return offset
+    for group, value in zip(groups, given, strict=True):
+        group[name] = value
+    return None
