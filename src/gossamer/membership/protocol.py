@@ -449,6 +449,7 @@ class Figures(Message):
     sent_to: Annotated[tuple[Index, ...], Field(max_length=PEERS_SHOWN)] = ()  # in the newest round
     saves_at_signal: bool = False  # it has unsaved rounds, and would complete this one first
     ends_at_signal: bool = False  # it has got a signal, and does so
+    loop_has_ended: bool = False  # before the run; it completes its round without steps
     trains: bool = False  # steps are under way
     step: Counter = 0  # inner steps that are done
     share_done: Annotated[float, Field(ge=0, le=1)] = 0.0  # of the run

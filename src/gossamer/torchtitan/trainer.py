@@ -76,7 +76,9 @@ class SiteTrainer:
                 f"{run.method.name} makes its own steps, in place of torchtitan's optimizer; "
                 f"choose another method, or call `gm.join` in a loop of your own"
             )
-        if training.steps != run.num_steps:
+        if not run._has_given_rounds:
+            run._wanted = training.steps, None
+        elif training.steps != run.num_steps:
             self._note(f"training.steps is the run's {run.num_steps}, in place of {training.steps}")
             training.steps = run.num_steps
         return result

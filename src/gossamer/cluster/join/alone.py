@@ -22,6 +22,7 @@ from gossamer.cluster.join.evaluation import (
     sum_and_count,
 )
 from gossamer.cluster.join.loop import Loops
+from gossamer.cluster.join.loop_exit import is_left_by_break
 from gossamer.cluster.join.options import NEEDS_ADDRESS, allowance_s
 from gossamer.cluster.join.parameters import unwrapped
 from gossamer.cluster.join.tensor_parallel import data_rank, ranks_per_batch
@@ -253,8 +254,10 @@ class AloneRun(Loops):
             notify("trains_alone", self._announcement(), severity="info")
         try:
             yield
-        except GeneratorExit:  # a `break`, or an error: other ranks may not take part in a save
-            if not self.over and self._results.home is not None:
+        except GeneratorExit:  # after an error other ranks may not take part in a save
+            if is_left_by_break():
+                self.finish()
+            elif not self.over and self._results.home is not None:
                 notify(
                     "left_early",
                     f"the loop was left after {self.steps_completed} of {steps} steps, so no model "

@@ -183,7 +183,7 @@ class ClosureEngine(UserEngine):
         self._points = points
         try:
             report = self.train(replica, num_batches, on_step)
-            means = [total.div_(report.num_steps) for total in self._sums]
+            means = [total.div_(max(1, report.num_steps)) for total in self._sums]
         finally:
             self._points = self._sums = ()
         if not report.num_steps:  # a short last round has no batch left, and so takes no step
@@ -261,6 +261,9 @@ class ClosureEngine(UserEngine):
         self._own_points = self.site.divide([(p, self.values.shapes) for p in self._points])
 
     def _end_turn(self) -> None:
+        if not self._num_done:  # the loop has ended, so the method's remaining steps move nothing
+            self._own_sums = [torch.zeros_like(point) for point in self._own_points]
+            self.replica.learning_rate = 0.0
         sums = [self.site.combine(total, self.values.shapes) for total in self._own_sums]
         self._sums = sums if self.site.is_leader else ()
         self._own_points = self._own_sums = ()

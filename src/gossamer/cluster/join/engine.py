@@ -450,6 +450,14 @@ class UserEngine:
         self._end_turn()
         return self.wait()
 
+    def skip_turn(self) -> bool:
+        """End the turn without its remaining steps, and wait as `step` does."""
+        self._turn_goes_on = False
+        if self.replica.rounds_passed is not None:
+            self.replica.rounds_passed = self.rounds_completed + 1
+        self._end_turn()
+        return self.wait()
+
     def _advance(self) -> None:
         """Advance the run's step after one of the loop's, and the schedule with it."""
         self._num_done += 1

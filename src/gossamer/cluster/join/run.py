@@ -43,6 +43,7 @@ from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.job import UserJob, saving_warning
 from gossamer.cluster.join.loop import Loops
+from gossamer.cluster.join.loop_exit import is_left_by_break
 from gossamer.cluster.join.options import (
     Options,
     allowance_s,
@@ -363,7 +364,7 @@ class Run(Loops):
     """A worker's connection to a run, returned by `join`. Use it as a context manager.
 
     Entering the `with` waits until the run begins, or until the state of another worker has been
-    copied. Leaving it before the run is over ends this worker with a warning, and the others
+    copied. Leaving it before the last round ends this worker with a warning, and the others
     continue. It can be entered once. `start` and `finish` do the same without a `with`.
     """
 
@@ -541,12 +542,34 @@ class Run(Loops):
             return  # it has not come as far as joining
         if not self._is_inside:
             raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
-        self._finish(error)
+        try:
+            if error is None and not self.over:
+                self._complete_round()
+        finally:
+            self._finish(error)
+
+    def _complete_round(self) -> None:
+        """Do the rest of the round without steps; the run ends there if all loops have ended.
+
+        A loop that names no length may have left to resume later, unless it is in the last round.
+        """
+        is_in_last = self.rounds_completed + 1 == self.num_rounds and not self._is_at_boundary
+        if self.tokens is not None or not (is_in_last or (self._wanted and self._own.steps_here)):
+            return
+        process = self._process
+        if process is not None:
+            process.loop_has_ended = True
+            text = f"this loop has ended after {self._position()}; waiting for the round's end"
+            notify("loop_ended", text, severity="info")
+        while self._own.skip_turn():
+            if self._site.sum([process is not None and process.others_train_on])[0]:
+                return
+        self._raise_failure()
 
     def _finish_at_exit(self, pid: int, earlier: BaseException | None) -> None:
-        if os.getpid() == pid:  # a data loader's forked processes inherit this call
+        if os.getpid() == pid and not self._has_left:  # a loader's forks inherit this call
             error = _uncaught()
-            self.finish(None if error is earlier else error)
+            self._finish(None if error is earlier else error)
 
     def _leave_if_abandoned(self) -> None:
         """Leave if this thread has started the run, or an uncaught error has ended its set-up."""
@@ -883,7 +906,12 @@ class Run(Loops):
             )
         self._wanted = steps, epochs
         self.start()
-        yield  # after an exception the run is left as `start` says, when its cause is known
+        try:
+            yield  # after an exception the run is left as `start` says, when its cause is known
+        except GeneratorExit:
+            if is_left_by_break():
+                self.finish()
+            raise
         self.finish()
 
     def _course(self) -> Course:

@@ -38,6 +38,7 @@ class UserWorkerProcess(WorkerProcess):
     _second_signal_note = ""
     _unsent_copy: tuple[int, bytes] | None = None  # the newest `small_copy`, with its round
     _sending_copies: asyncio.Task[None] | None = None
+    others_train_on = False  # after this worker's loop has ended
     position: Position | None = None  # of a program that has given its length or its loader
 
     @property
@@ -95,6 +96,13 @@ class UserWorkerProcess(WorkerProcess):
                 self._replica, state.rounds_completed, is_last=is_last
             )
         await super()._boundary(ctx, state)
+        if self.loop_has_ended and state.rounds_completed < ctx.num_rounds:
+            # Learners do not reach their boundaries together, so those ahead get a round more.
+            limit = min(state.rounds_completed + bool(ctx.syncers), ctx.num_rounds)
+            if await self._all_loops_end(limit):
+                self.end_early("the loops of all sites have ended")
+            else:
+                self.others_train_on = True
         if state.rounds_completed < ctx.num_rounds and await self._ends_early(state):
             await self._measure(state.rounds_completed, is_end=True)
 
@@ -127,6 +135,22 @@ class UserWorkerProcess(WorkerProcess):
         while self._unsent_copy is not None and self._client.connected:
             copy, self._unsent_copy = self._unsent_copy, None
             await self._client.copy_state(*copy)
+
+    async def _all_loops_end(self, rounds: int) -> bool:
+        """Wait to see whether the others' loops end before any has completed so many rounds."""
+        self.progress.report_now.set()
+        while self._client.connected and self._newest_view().early_end is None:
+            self.progress.count()  # it is not this worker that holds the run up
+            with suppress(TimeoutError):  # the coordinator is away
+                async with asyncio.timeout(self.job.settings.keepalive_s):
+                    rows = (await self._client.status()).workers
+                workers = [row for row in rows if (row.role, row.phase) == ("worker", "running")]
+                others = [row for row in workers if row.worker != self.peer_id]
+                done = [row.rounds_completed for row in others if not row.loop_has_ended]
+                if not done or max(done) >= rounds:
+                    return not done
+            await asyncio.sleep(REPEAT_S / 4)
+        return self._client.connected
 
     def end_early(self, reason: str) -> None:
         """Ask the coordinator to end the run for all; see `gossamer.membership.early_end`."""

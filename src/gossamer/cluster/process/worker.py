@@ -94,6 +94,7 @@ class WorkerProcess(Process, Worker):
 
     finished = "did the last round"
     handles_signals = False  # in a user's program: they call `end_within`
+    loop_has_ended = False  # of a user's program; see `Figures`
     _second_signal_note = " (Ctrl-C again: at once)"
 
     _checkpoints: WorkerCheckpoints | None = None
@@ -374,6 +375,7 @@ class WorkerProcess(Process, Worker):
             progress=progress.counter,
             busy=busy,
             starting=progress.starting,
+            loop_has_ended=self.loop_has_ended,
             asks_to_end=self._asks_to_end,
             holds_at=self._next_boundary if self._newest_view().early_end else None,
             **progress.of_waiting(),

@@ -1,0 +1,70 @@
+"""The sites' agreement on batches and length, without a network."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from gossamer.cluster.coordinator.declarations import Declarations
+from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.membership.persistence import begun
+from gossamer.membership.protocol import Declaration, Length, SiteData, Stage
+from gossamer.membership.spec import EventRefused
+from gossamer.membership.state_machine import Membership
+
+
+class Desk:
+    """Declarations of two sites, with a clock that the test sets."""
+
+    def __init__(self, batch_sizes=None, **more):
+        self.settings = CoordinatorSettings(
+            store=Path("unused"), workers=2, rounds=None, deadline=60,
+            configuration={"train": {"batch_sizes": batch_sizes}}, **more,
+        )  # fmt: skip
+        self.now_s = 0.0
+        self.membership = Membership(self.settings.plan(), "0" * 32, now_s=0.0)
+        self.declarations = Declarations({}, lambda: self.now_s)
+
+    def ask(self, worker, batch=4, *, steps=95, examples=100, stage=Stage.START):
+        """Return the agreement; None while the site has to wait."""
+        data, length = SiteData(batch=batch, examples=examples), Length(steps=steps, inner_steps=10)
+        own = Declaration(worker=worker, stage=stage, data=data, length=length)
+        try:
+            return self.declarations.answer(own, self.membership, self.settings)
+        except EventRefused as refused:
+            if refused.permanent:
+                raise
+            return None
+
+
+def test_sites_wait_for_each_other_and_a_later_one_gets_the_stored_batches():
+    desk = Desk()
+    assert desk.ask(0) is None and "worker 1" in desk.declarations.note
+    assert desk.ask(1, 6, stage=Stage.BATCH) is not None and desk.ask(0) is None
+    agreed = desk.declarations.agreed = desk.ask(1, 6)
+    assert [site.batch for site in agreed.sites] == [4, 6] and desk.ask(0) == agreed
+    desk.declarations = Declarations(desk.declarations.dump(), lambda: 0.0)
+    desk.membership = begun(desk.settings.plan(), "0" * 32, now_s=0.0)
+    assert desk.ask(1, 2) == agreed
+    with pytest.raises(EventRefused, match="worker 1 asks for 96 steps, and worker 0 for 95"):
+        desk.ask(1, steps=96)
+
+
+def test_a_site_that_differs_is_refused_until_the_other_has_ended():
+    desk = Desk()
+    desk.ask(0)
+    with pytest.raises(EventRefused, match="worker 1 has 99 examples, and worker 0 has 100"):
+        desk.ask(1, examples=99)
+    with pytest.raises(EventRefused, match="worker 1 asks for 20 steps, and worker 0 for 95"):
+        desk.ask(1, steps=20)
+    desk.now_s = 60.0
+    assert desk.ask(1, steps=20) is None and desk.ask(0, steps=20).rounds == 2
+
+
+def test_an_absent_site_is_waited_for_once_and_counts_by_its_batch_size():
+    desk = Desk([2, 3], min_workers=1, start_timeout=5)
+    assert desk.ask(0, stage=Stage.BATCH) is None
+    desk.now_s = 5.0
+    assert desk.ask(0, stage=Stage.BATCH) is not None
+    assert [site.batch for site in desk.ask(0).sites] == [4, 6]

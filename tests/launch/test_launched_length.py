@@ -1,0 +1,63 @@
+"""`gossamer launch` without --rounds: the program gives the length."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from gossamer import cli
+
+PROGRAM = """
+import torch, gossamer as gm
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+run = gm.join(model=model, optimizer=optimizer)
+for step in run.steps({}):
+    optimizer.zero_grad()
+    loss = (model(torch.ones(1) + run.worker) - 5).square().sum()
+    loss.backward()
+    optimizer.step()
+    run.step(loss, num_samples=1)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_python", "undrawn_figures")
+@pytest.mark.parametrize("method", ["diloco", "decoupled_diloco"])
+def test_a_launched_run_follows_its_edited_program(tmp_path, monkeypatch, capsys, method):
+    def answer(*words):
+        capsys.readouterr()
+        assert cli.run([words[0], "--json", *words[1:]]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(PROGRAM.format(27))
+    asked = ["--method", f"{method}:inner_steps=5,outer=auto", "--workers", "2", "--out", "run"]
+    first = answer("launch", *asked, "--", "python", "train.py")
+    assert (first["rounds"], first["samples"]) == (6, 2 * 27)
+    Path("train.py").write_text(PROGRAM.format(34))
+    longer = answer("launch", "--resume", "run")
+    assert longer["samples"] == 2 * 34 and longer["status"]["outer"] == first["status"]["outer"]
+    assert answer("export", "run", "--out", "model")["round"] == longer["rounds"]
+    if method == "diloco":
+        assert longer["rounds"] == 6 + 2
+        answer("rollback", "run", "--to", "7")  # step 32
+        assert answer("launch", "--resume", "run", "--set", "method.inner_steps=1")["rounds"] == 9
+        assert "diloco" in str(answer("report", "run"))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize(
+    ("length", "words"), [("run.num_steps", "no --rounds"), ("9 + run.worker", "the same length")]
+)
+def test_a_refused_length_ends_the_launch_without_restarts(
+    tmp_path, monkeypatch, capsys, length, words
+):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(PROGRAM.format(length))
+    asked = ["--method", "diloco", "--workers", "2", "--out", "run"]
+    assert cli.run(["launch", *asked, "--", "python", "train.py"]) == 2
+    assert words in capsys.readouterr().err.splitlines()[-1] and not Path("run").exists()
