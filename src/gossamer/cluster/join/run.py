@@ -81,9 +81,10 @@ from gossamer.cluster.process.position import ENDLESS, Course, Position
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
-from gossamer.errors import ConfigError
+from gossamer.errors import ConfigError, Interrupted
 from gossamer.membership.protocol import (
     Declaration,
+    Declared,
     Length,
     Reserved,
     RunSettings,
@@ -450,7 +451,7 @@ class Run(Loops):
         if self._is_inside or self._has_left:
             raise ConfigError(
                 "this run has been entered; call `gm.join` again, and use what it returns (with a "
-                "Trainer: in a new callback)"
+                "Trainer: in a new callback). `run.prepare` and `run.use` go before `with`"
             )
 
     def _check_has_length(self) -> None:
@@ -542,8 +543,9 @@ class Run(Loops):
             return  # it has not come as far as joining
         if not self._is_inside:
             raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
+        cause = error or sys.exception()  # a program may call this in a `finally`
         try:
-            if error is None and not self.over:
+            if isinstance(cause, GeneratorExit | None) and not self.over:
                 self._complete_round()
         finally:
             self._finish(error)
@@ -874,7 +876,16 @@ class Run(Loops):
         self._declared_data = own
         stage = Stage.ACCUMULATION if is_final else Stage.BATCH
         asked = Declaration(worker=self.worker, stage=stage, data=own)
-        return declaring.declare(asked, self._options, self._site).agreement.sites
+        return self._declare(asked).agreement.sites
+
+    def _declare(self, own: Declaration) -> Declared:
+        try:
+            return declaring.declare(own, self._options, self._site)
+        except (ConfigError, Interrupted):
+            if self._holder is not None:  # a corrected attempt needs the index
+                self._holder.close()
+            self._reserved = self._holder = None
+            raise
 
     def _declare_length(self) -> None:
         """Agree with the other sites on the length, and take the rounds that the run then has."""
@@ -890,7 +901,7 @@ class Run(Loops):
             length=length,
             yields_to_rounds=self._yields_to_rounds,
         )
-        answer = declaring.declare(asked, self._options, self._site)
+        answer = self._declare(asked)
         self._settings, self._agreed = answer.settings, declaring.fitting_length(answer)
         if length and (text := declaring.overruled_warning(length, answer, self._planned_steps)):
             notify_of_site(self._site, "length_overruled", text)
