@@ -1,0 +1,56 @@
+"""Two epochs of a user's program between real processes, through failures.
+
+    python tests/stress/data_order.py [--keep FOLDER] [PART OF A CASE'S NAME ...]
+
+In "failures" and "resumed" one site has two ranks under FSDP2. The scenarios are in
+`tests/harnesses/order_scenarios.py`. The exit status is 1 if one fails.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+from harnesses import order_scenarios as scenarios
+from harnesses.order_scenarios import SYSTEMS
+
+GOSSIP, DECOUPLED = SYSTEMS[0], SYSTEMS[-1]
+CASES: list[tuple[str, Callable[[Path, str], str], tuple[str, ...]]] = [
+    ("failures", partial(scenarios.failures, ranks=2), SYSTEMS),
+    ("resumed", partial(scenarios.resumed, ranks=2), SYSTEMS[:3]),
+    ("rollback", partial(scenarios.rollback, skips=False), (GOSSIP,)),
+    ("skip-data", partial(scenarios.rollback, skips=True), (GOSSIP,)),
+    ("straggler", scenarios.straggler, ("gasloc:local_steps=by_time", DECOUPLED)),
+    ("coordinator-away", scenarios.coordinator_away, (GOSSIP, DECOUPLED)),
+    ("own-data", partial(scenarios.cursors, data="own"), (GOSSIP, DECOUPLED)),
+    ("stream", partial(scenarios.cursors, data="stream"), (GOSSIP,)),
+]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", default=[""])
+    parser.add_argument("--keep", type=Path, help="a new folder for the runs")
+    options, has_failed = parser.parse_args(), False
+    for kind, scenario, methods in CASES:
+        for method in methods:
+            name = f"{kind}-{method.partition(':')[0]}"
+            if not any(part in name for part in options.names):
+                continue
+            with tempfile.TemporaryDirectory() as folder:
+                try:
+                    line = scenario((options.keep or Path(folder)).absolute() / name, method)
+                except AssertionError as error:
+                    line, has_failed = f"FAILED: {error}", True
+            print(f"{name}: {line}", flush=True)
+    return has_failed
+
+
+if __name__ == "__main__":
+    sys.exit(main())
