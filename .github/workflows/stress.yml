@@ -42,6 +42,7 @@ jobs:
           - decoupled_soak.py plans --seeds 300
           - kill_everything.py --method diloco --kills 50
           - kill_everything.py --method decoupled_diloco --kills 50
+          - data_order.py
           - soak.py --rounds 1000 --kill-every 20
     steps:
       - uses: actions/checkout@v5

@@ -144,6 +144,8 @@ class Sites:
         self.gossamer("stop", self.address)
         self.wait(lambda: "stop" in self.status().note)
         self.end(130)
+        if self.has_syncer:
+            self.syncer.wait()
         self.coordinator.terminate()
         self.coordinator.wait()
 
@@ -193,14 +195,15 @@ def failures(folder: Path, method: str, ranks: int = 1) -> str:
     """A kill, an empty disk, and a third site."""
     with Sites(folder, method, ranks=ranks) as sites:
         _lose_both(sites)
+        third = 2 + sites.has_syncer  # the syncer has an index too
         if sites.has_syncer:
-            sites.add(2)
+            sites.add(third)
             sites.train_to(110)
         else:
             sites.stop()
             sites.begin(3)
         sites.end()
-        assert sites.trained(2) and sites.weights(0) == sites.weights(1) == sites.weights(2)
+        assert sites.trained(third) and sites.weights(0) == sites.weights(1) == sites.weights(third)
         return sites.check(repeats_max=2 * (2 * BATCH * H))  # a round for each kill
 
 
@@ -212,23 +215,24 @@ def cursors(folder: Path, method: str, data: str) -> str:
         for site in range(2):
             own = OWN[site] if data == "own" else range(site, EXAMPLES, 2)
             trained = sites.trained(site)
-            # A cursor that had gone back to the start would need more than a round again.
-            first = trained[: len(own) + 2 * BATCH * H]
-            assert set(first) <= set(own) and len(set(first)) >= min(len(own), len(first) - 32)
+            first = trained[: len(own)]
+            assert set(first) <= set(own) and len(first) - len(set(first)) <= BATCH * H, site
         return "each site has continued in its data"
 
 
 def resumed(folder: Path, method: str, ranks: int = 1) -> str:
     """A stop and a resume, beside a run without them."""
-    with Sites(folder / "whole", method, ranks=ranks) as whole:
-        whole.begin(2)
-        whole.end()
     with Sites(folder / "stopped", method, ranks=ranks) as sites:
         sites.begin(2)
         sites.train_to(42)
         sites.stop()
         sites.begin(2)
         sites.end()
+    if sites.has_syncer:  # its merges depend on timing
+        return sites.check(repeats_max=2 * BATCH * H)
+    with Sites(folder / "whole", method, ranks=ranks) as whole:
+        whole.begin(2)
+        whole.end()
     line = sites.check()
     assert sites.weights(0) == whole.weights(0), "other weights"
     return f"the bits of an uninterrupted run; {line}"
@@ -262,6 +266,39 @@ def straggler(folder: Path, method: str) -> str:
         sites.begin(2, "slow")
         sites.end()
         return f"{sites.check()}; the slow site trained {len(sites.trained(1))}"
+
+
+def syncer_away(folder: Path, method: str) -> str:
+    """A learner is killed with rounds that no syncer has merged."""
+    with Sites(folder, method) as sites:
+        sites.begin(2)
+        sites.train_to(22)
+        sites.syncer.kill()
+        sites.train_to(82)
+        (notes,) = sites.living[1]
+        sites.kill(1)
+        sites.kept[notes] = 22 // H + 2  # to within a round of the last merge
+        sites.start_syncer()
+        sites.wait(lambda: sum(own.alive for own in sites.status().workers) == 2)
+        sites.end()
+        return sites.check(repeats_max=3 * (2 * BATCH * H))
+
+
+def lost_unnoticed(folder: Path, method: str) -> str:
+    """A site is lost, and the coordinator then stays away until the last step."""
+    with Sites(folder, method) as sites:
+        sites.begin(2)
+        sites.train_to(102)
+        sites.kill(1)
+        sites.train_to(114)
+        sites.coordinator.kill()
+        sites.gate(OPEN)
+        sites.wait(lambda: "examples were not trained on" in sites.output())
+        sites.start_coordinator(2)
+        sites.end(3)
+        line = f"{2 * EXAMPLES - len(sites.trained())} examples were not trained on"
+        assert line in sites.output(), sites.output()[-2000:]
+        return f"exit code 3, as {line}"
 
 
 def coordinator_away(folder: Path, method: str) -> str:

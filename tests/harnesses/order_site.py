@@ -44,7 +44,7 @@ def main(address: str, site: str, notes: str, data: str, slow: str = "") -> None
         dist.init_process_group("gloo")
         group = dist.group.WORLD
         fully_shard(model)
-    optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.5)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.995)
     run = gm.join(
         address, model=model, optimizer=optimizer, scheduler=scheduler, site=group,

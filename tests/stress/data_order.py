@@ -23,11 +23,13 @@ from harnesses.order_scenarios import SYSTEMS
 GOSSIP, DECOUPLED = SYSTEMS[0], SYSTEMS[-1]
 CASES: list[tuple[str, Callable[[Path, str], str], tuple[str, ...]]] = [
     ("failures", partial(scenarios.failures, ranks=2), SYSTEMS),
-    ("resumed", partial(scenarios.resumed, ranks=2), SYSTEMS[:3]),
+    ("resumed", partial(scenarios.resumed, ranks=2), SYSTEMS),
     ("rollback", partial(scenarios.rollback, skips=False), (GOSSIP,)),
     ("skip-data", partial(scenarios.rollback, skips=True), (GOSSIP,)),
     ("straggler", scenarios.straggler, ("gasloc:local_steps=by_time", DECOUPLED)),
     ("coordinator-away", scenarios.coordinator_away, (GOSSIP, DECOUPLED)),
+    ("syncer-away", scenarios.syncer_away, (DECOUPLED,)),
+    ("skips-fail", scenarios.lost_unnoticed, (GOSSIP,)),
     ("own-data", partial(scenarios.cursors, data="own"), (GOSSIP, DECOUPLED)),
     ("stream", partial(scenarios.cursors, data="stream"), (GOSSIP,)),
 ]

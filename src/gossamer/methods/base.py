@@ -357,6 +357,10 @@ class Method(Settings):
         """Return whether workers step at their own pace, until `Replica.rounds_passed` rises."""
         return False
 
+    def unmerged_steps(self, state: MethodState) -> int:
+        """Return a worker's newest steps that would be lost with it, at a boundary."""
+        return 0
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         """Raise `ConfigError` where these hyperparameters do not fit the model or the run."""
 

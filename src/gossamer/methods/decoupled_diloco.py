@@ -225,6 +225,10 @@ class DecoupledDiLoCo(OuterMethod):
         # One worker alone has K = 1, the default, and others may come, whom it must not wait for.
         return not (self.quorum == num_workers > 1 if self.waits is None else self.waits)
 
+    def unmerged_steps(self, state: MethodState) -> int:
+        # A step counts once a fragment has it; the others follow within a round.
+        return int(state_of(LearnerState, state).steps.min())
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         count = len(self.cut(layout))
         Schedule(count, self.inner_steps)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Collection
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -42,6 +44,7 @@ class Account:
         self.claim = claim
         self.answer = Answer()
         self._due = 0  # of the newest grant
+        self._unmerged: deque[tuple[int, Ranges]] = deque()  # rounds, by their first own step
 
     def state(self) -> dict[str, Any]:
         """Return what a checkpoint or a joiner needs, as JSON."""
@@ -62,6 +65,24 @@ class Account:
             done=done.spans,
         )
         self._hold(answer.grant)
+
+    def merged(self, trained: Ranges, first_step: int, merged_steps: int) -> Ranges:
+        """Add an asynchronous site's round, and return those that its syncer has begun to merge.
+
+        The others stay held, so that they are granted again if the site is lost.
+
+        Args:
+            first_step, merged_steps: in the site's own count of steps.
+        """
+        self._unmerged.append((first_step, trained))
+        count = sum(first <= merged_steps for first, _ in self._unmerged)
+        return Ranges.union(self._unmerged.popleft()[1] for _ in range(count))
+
+    def missed(self, absent: Collection[int]) -> int:
+        """Return the places of absent sites that were due and are not known to be trained."""
+        claim, division = self.claim, self.claim.division
+        due = Ranges.union(division.shard(site, 0, claim.step) for site in absent)
+        return len(due - Ranges.of(claim.done + self.answer.taken))
 
     def complete_round(self, index: int, step: int, trained: Ranges, skipped: Ranges) -> None:
         """Enter a boundary: what was `trained` is in the model, and what was `skipped` is free."""

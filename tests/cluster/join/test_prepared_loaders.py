@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 import gossamer as gm
 from gossamer.cluster.join.loaders import LoaderRun, prepared_loader, streams
 from gossamer.cluster.join.tensor_parallel import data_rank
+from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.order.division import Division
 from gossamer.order.messages import Grant
 from gossamer.order.queue import QueueSettings, StepQueue
@@ -246,7 +247,8 @@ def test_a_long_stream_resumes_from_a_bookmark(make, monkeypatch):
 
     whole, first, second = (Rank(make(stream_of(4), 2, collate_fn=collate)) for _ in range(3))
     expected, before = whole.enter(40).epoch(), first.enter(22).epoch()
-    second.loader.stream.load_state_dict(first.loader.stream.state_dict())
+    (old,), (new,) = (own.loader.saved_objects().values() for own in (first, second))
+    new.load_state_dict(decode_state(encode_state(old.state_dict())))
     collated.clear()
     assert before + second.enter(40, step=22).epoch() == expected and len(collated) == 20
 

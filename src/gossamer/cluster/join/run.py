@@ -467,6 +467,8 @@ class Run(Loops):
             return self
         if self._wanted is not None or self._loader is not None:
             self._declare_length()
+            if self._loader is not None and self._options.folder is not None:
+                self._state.add(self._loader.saved_objects())
             self._own.position = Position(self._course(), self._site.broadcast)
         self._watchdog = RankWatchdog(self._own)
         self._is_inside = True

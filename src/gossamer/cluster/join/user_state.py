@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.join.generators import GlobalGenerators
+from gossamer.cluster.join.loaders import PreparedLoader
 from gossamer.cluster.join.site import Site, local_part, notify_of_site
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, RankStates, StateSource
@@ -262,7 +263,7 @@ class UserState:
 
 
 def _is_loader(own: object) -> bool:
-    return isinstance(own, Iterable) and not isinstance(own, torch.nn.Module)
+    return isinstance(own, Iterable) and not isinstance(own, torch.nn.Module | PreparedLoader)
 
 
 def _running_iterator(own: object) -> Any:

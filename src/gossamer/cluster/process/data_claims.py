@@ -49,6 +49,13 @@ class DataClaims:
         planned = range(len(self.account.claim.batching.sizes))
         return not self.account.answer.overdue and {*planned} <= {*self._view().running_workers()}
 
+    async def count_skipped(self) -> int:
+        """Return the places that are due and that nobody has; a lower bound without an answer."""
+        if (answer := await self.send(until=lambda answer: answer.has_all)) is not None:
+            return answer.overdue
+        there = {own.worker for own in self._view().peers if own.phase in ("running", "finished")}
+        return self.account.missed({*range(len(self.account.claim.batching.sizes))} - there)
+
     async def enter(self) -> None:
         """Learn the run's division. Only one that changes needs the coordinator."""
         claim = self.account.claim

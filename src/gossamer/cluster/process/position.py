@@ -8,6 +8,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from gossamer.cluster.process.data_claims import DataClaims
+from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.order.account import Account, division_from_json, stored_order
@@ -19,7 +20,6 @@ from gossamer.order.ranges import Ranges
 from gossamer.training.replica import Replica
 
 ENDLESS = 1 << 40  # more steps or examples than any run has
-_STORED = "order"  # in `Replica.schedule`, which checkpoints and joiners get
 
 Broadcast = Callable[[Callable[[], dict[str, Any]]], dict[str, Any]]
 
@@ -64,7 +64,7 @@ class Position:
         self._broadcast = broadcast
         self._entry: dict[str, Any] | None = None  # that the ranks have yet to be told
         self._next_grant: Future[Grant] | None = None
-        self._turn_end = 0
+        self._turn_end = self._own_steps = self._boundary_steps = 0
         self._has_skipped = False
 
     # --------------------------------------------------------------------------- the network thread
@@ -73,10 +73,11 @@ class Position:
         self, replica: Replica, round_index: int, connect: Callable[[Account], DataClaims]
     ) -> None:
         """Continue from the state that the replica has. Raises `ConfigError` for other data."""
-        course, saved = self.course, replica.schedule.get(_STORED)
+        course, saved = self.course, replica.schedule.get(ORDER)
         old = division_from_json(saved["division"]).batching if saved else course.batching
         is_same = saved and old.examples == course.batching.examples
-        if course.is_by_epochs and not is_same:  # as many epochs are done as with the old data
+        if course.is_by_epochs and not is_same and old.examples < ENDLESS:
+            # As many epochs are done as with the old data.
             replica.steps_completed *= course.batching.epoch_steps
             replica.steps_completed //= old.epoch_steps
         division, done = stored_order(saved, course.batching, replica.steps_completed)
@@ -142,43 +143,61 @@ class Position:
             )
         return cursor.position(self._done_at_entry) + skipped_steps * self.course.size
 
-    def _end_round(self, queue: StepQueue) -> tuple[Ranges, Ranges]:
+    def _end_round(self, queue: StepQueue, unmerged: int) -> tuple[Ranges, Ranges]:
         """Return the places that are done with this round, and those that the site has skipped."""
         course, (trained, skipped) = self.course, queue.end_round()
         if not (course.shares_data or course.is_asynchronous):  # nobody makes up for others' steps
             trained |= queue.settings.division.due_by(queue.step)
         if course.cursor is not None:
             trained |= course.cursor.advanced(self._done_at_entry, queue.read - queue.settings.read)
+        if course.is_asynchronous:
+            first, self._boundary_steps = self._boundary_steps, self._own_steps
+            trained = self.claims.account.merged(trained, first, self._own_steps - unmerged)
         return trained, skipped
 
-    async def pass_boundary(self, replica: Replica, round_index: int, *, is_last: bool) -> None:
+    async def pass_boundary(
+        self, replica: Replica, round_index: int, *, is_last: bool, unmerged: int
+    ) -> None:
         """Enter a completed round, and leave the account in the replica, for its checkpoint.
 
         The user's thread waits for its next turn meanwhile.
+
+        Args:
+            unmerged: see `Method.unmerged_steps`; a last checkpoint or average keeps them.
         """
         claims, queue = self.claims, self.queue
         if queue is not None and self._entry is None:
             queue.skip_to(replica.steps_completed)
             replica.steps_completed = queue.step
-            claims.account.complete_round(round_index, queue.step, *self._end_round(queue))
+            places = self._end_round(queue, 0 if is_last else unmerged)
+            claims.account.complete_round(round_index, queue.step, *places)
             claims.has_news.set()
             has_data = self.course.shares_data or self.course.cursor is not None
             if is_last and has_data:  # the run may resume without the other sites
                 await claims.send(until=lambda own: own.is_settled or self.course.is_asynchronous)
-        replica.schedule[_STORED] = claims.account.state()
+        replica.schedule[ORDER] = claims.account.state()
 
-    async def check_coverage(self) -> None:
-        """Tell the user of examples that no site was left to train, after the last round."""
-        if self.queue is None or not self.queue.is_over or not self.course.shares_data:
-            return
-        answer = await self.claims.send()
-        if answer.overdue if answer is not None else not self.claims.is_calm:
-            count = "some" if answer is None else answer.overdue
-            notify(
-                "examples_skipped",
-                f"{count} examples were not trained on: their site was lost in the last round, or "
-                f"while the coordinator was away. A run that resumes with more epochs trains them",
-            )
+    async def check_coverage(self) -> str | None:
+        """Tell of examples that were not trained on; return a failure if they exceed a round."""
+        queue, course = self.queue, self.course
+        if queue is None or not queue.is_over:
+            return None
+        if course.cursor is not None and course.is_by_epochs and not course.is_asynchronous:
+            planned = len(queue.settings.division.shard(queue.settings.site, 0, queue.step))
+            if queue.read < planned:
+                notify(
+                    "own_data_behind",
+                    f"this site has trained on {queue.read} of its {planned} planned examples: it "
+                    f"was away or slow, and no other site reads its data",
+                )
+        if not course.shares_data or not (count := await self.claims.count_skipped()):
+            return None
+        text = (
+            f"{count} examples were not trained on: their site was lost in the last round, or "
+            f"while the coordinator was away. A run that resumes with more epochs trains them"
+        )
+        notify("examples_skipped", text)
+        return text if count > course.inner_steps * sum(course.batching.sizes) else None
 
     # ---------------------------------------------------------------------------- the user's thread
 
@@ -227,6 +246,7 @@ class Position:
         queue = self.queue
         assert queue is not None
         queue.advance()
+        self._own_steps += 1
         if self.course.is_asynchronous or queue.is_over or queue.step >= self._turn_end:
             return False
         queue.prepare()

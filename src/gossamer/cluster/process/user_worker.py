@@ -62,7 +62,7 @@ class UserWorkerProcess(WorkerProcess):
         try:
             await self._train_and_average(state)
             if self.position is not None:
-                await self.position.check_coverage()
+                self.drift = self.drift or await self.position.check_coverage()
         finally:
             if self.position is not None:
                 self.position.claims.is_closed = True
@@ -93,7 +93,10 @@ class UserWorkerProcess(WorkerProcess):
         if self.position is not None:
             is_last = self._is_last(state) or state.rounds_completed >= ctx.num_rounds
             await self.position.pass_boundary(
-                self._replica, state.rounds_completed, is_last=is_last
+                self._replica,
+                state.rounds_completed,
+                is_last=is_last,
+                unmerged=self._method.unmerged_steps(state),
             )
         await super()._boundary(ctx, state)
         if self.loop_has_ended and state.rounds_completed < ctx.num_rounds:

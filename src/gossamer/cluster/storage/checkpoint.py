@@ -83,7 +83,9 @@ SHARE_VERSION = 2  # of a syncer's checkpoint that has only a part of the model
 KEPT_VERSION = 3  # of a worker's with kept tensors, which a reader of version 1 would lose
 USER_VERSION = 4  # of a worker's with the user's state, likewise
 CODEC_VERSION = 5  # of a state with the optional fields of a codec's differences
-VERSIONS = (SCHEMA_VERSION, SHARE_VERSION, KEPT_VERSION, USER_VERSION, CODEC_VERSION)
+ORDER_VERSION = 6  # of a worker's with its account of the data order
+VERSIONS = tuple(range(SCHEMA_VERSION, ORDER_VERSION + 1))
+ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
 _NEVER_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
@@ -113,13 +115,15 @@ class Snapshot(NamedTuple):
             "state": state_scalars(state),
             "left_out": list(left_out),
             "model": replica.model,
-            "schedule": replica.schedule,
+            "schedule": dict(replica.schedule),
             **progress_of(replica),
         }
         if replica.kept:
             document["schema_version"] = KEPT_VERSION
         if has_optional_fields(state):
             document["schema_version"] = CODEC_VERSION
+        if ORDER in replica.schedule:
+            document["schema_version"] = ORDER_VERSION
         return cls(state.rounds_completed, tensors, document)
 
     @classmethod
@@ -428,7 +432,7 @@ class WorkerCheckpoints(Checkpoints):
     digits = 6
     file = "worker.safetensors"
     kept = CHECKPOINTS_KEPT
-    versions = (SCHEMA_VERSION, KEPT_VERSION, USER_VERSION, CODEC_VERSION)
+    versions = (SCHEMA_VERSION, KEPT_VERSION, USER_VERSION, CODEC_VERSION, ORDER_VERSION)
 
     def save(self, replica: Replica, state: MethodState, left_out: Sequence[int] = ()) -> Path:
         """Write the boundary before round `state.rounds_completed`; see `Offer` for `left_out`.

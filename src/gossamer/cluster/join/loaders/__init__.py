@@ -17,7 +17,7 @@ from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 
-__all__ = ["LoaderRun", "PreparedLoader", "StreamLoader", "prepared_loader"]
+__all__ = ["LoaderRun", "PreparedLoader", "prepared_loader"]
 
 
 def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> PreparedLoader:

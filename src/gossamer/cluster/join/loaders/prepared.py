@@ -99,6 +99,10 @@ class PreparedLoader(ABC):
     def load_state_dict(self, state: object) -> None:  # noqa: B027
         """Do nothing; see `state_dict`."""
 
+    def saved_objects(self) -> dict[str, Any]:
+        """Return what the run adds to `state=` for this loader."""
+        return {}
+
     def use_epochs(self) -> None:
         """Note that the program counts epochs, which then need a length."""
         self._is_by_epochs = True

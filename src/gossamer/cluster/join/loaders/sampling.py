@@ -16,7 +16,7 @@ from torch.utils.data import BatchSampler, DistributedSampler, SubsetRandomSampl
 
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.errors import ConfigError
-from gossamer.notices import notify
+from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled, strided
 
 _LIBRARIES = ("torch", "torchdata", "accelerate")
@@ -93,8 +93,6 @@ class Sampling:
         caveat: what cannot be guaranteed.
     """
 
-    _has_varied = False
-
     def __init__(self, user: UserLoader, seed: int) -> None:
         self._seed = seed
         self._is_batched = stock_name(user.keys) == BatchSampler.__name__
@@ -135,9 +133,8 @@ class Sampling:
             else:
                 number = strided(place, self.length, stride, block if self.caveat else 1)
             listed = self._listed(place // self.length) if self._items is None else self._items
-            if len(listed) != self.length and not self._has_varied:
-                self._has_varied = True
-                notify(
+            if len(listed) != self.length:
+                notify_once(
                     "sampler_length_varies",
                     f"the loader's sampler gave {self.length} items in its first epoch, and so "
                     f"each epoch has as many: a longer one is cut, and a shorter one repeats some",

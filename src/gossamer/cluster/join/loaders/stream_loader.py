@@ -8,7 +8,13 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
-from gossamer.cluster.join.loaders.streams import Stream, declared_length, length_of, shards_of
+from gossamer.cluster.join.loaders.streams import (
+    SEEKS,
+    Stream,
+    declared_length,
+    length_of,
+    shards_of,
+)
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.notices import notify
 from gossamer.order.cursor import Cursor
@@ -46,12 +52,12 @@ class StreamLoader(PreparedLoader):
                 "each site reads its own part of the stream: nobody reads that of an absent site, "
                 "and a shorter part begins again sooner"
             )
+            if not self._stream.has_bookmarks:
+                text += f". After a restart it is read again up to its position; {SEEKS}"
             notify("stream_divided", text, severity="info")
 
-    @property
-    def stream(self) -> Stream:
-        """The reader, whose bookmarks the run saves."""
-        return self._stream
+    def saved_objects(self) -> dict[str, Any]:
+        return {"gossamer.stream": self._stream} if self._stream.has_bookmarks else {}
 
     def use_epochs(self) -> None:
         super().use_epochs()

@@ -16,10 +16,12 @@ from torch.utils.data import BatchSampler, IterableDataset, get_worker_info
 
 from gossamer.cluster.join.loaders.sampling import generators_kept, sampler_at
 from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.errors import ConfigError
-from gossamer.notices import notify
+from gossamer.notices import notify, notify_once
 
 BOOKMARK_EVERY = 1000  # batches
+SEEKS = "a stream with `state_dict` and enough shards, in a StatefulDataLoader, need not be"
 _UNEVEN_SHARDS_MIN = 8  # for each reader; with fewer, one more shard is too unequal a part
 _KEPT = 4  # batches that a loop may look at and draw again
 
@@ -102,8 +104,7 @@ class Stream:
         if number - self._next > BOOKMARK_EVERY:
             notify(
                 "stream_read_again",
-                f"reading {number - self._next} batches of the stream to find its position; a "
-                f"stream with `state_dict` and enough shards, in a StatefulDataLoader, seeks it",
+                f"{number - self._next} batches of the stream are read again; {SEEKS}",
                 severity="info",
             )
         if number > self._next:
@@ -130,20 +131,29 @@ class Stream:
             if hasattr(part, "set_epoch"):
                 part.set_epoch(number)
             if state is not None:
-                stateful.load_state_dict(copy.deepcopy(state))
+                stateful.load_state_dict(decode_state(state))
             first = self._next
             for batch in loader:
                 yield batch
                 if self._next % BOOKMARK_EVERY == 0 and self.has_bookmarks:
-                    # The one before stays, as the loop may not have trained this far.
-                    self._bookmarks = dict(list(self._bookmarks.items())[-1:])
-                    self._bookmarks[self._next] = number, copy.deepcopy(stateful.state_dict())
+                    self._mark(number, stateful)
             if first == self._next and state is None:
                 raise ConfigError(
                     f"run.prepare: this rank's part of the stream gives no batch in pass "
                     f"{number + 1}; it needs more examples, and an `__iter__` that begins again"
                 )
             state = None
+
+    def _mark(self, pass_number: int, stateful: Any) -> None:
+        """Add a bookmark. The one before stays, as the loop may not have trained this far."""
+        try:
+            state = encode_state(stateful.state_dict())
+        except (TypeError, ValueError) as error:
+            text = f"the stream's state cannot be stored ({error}), so a restart reads it again"
+            notify_once("stream_not_saved", text)
+        else:
+            self._bookmarks = dict(list(self._bookmarks.items())[-1:])
+            self._bookmarks[self._next] = pass_number, state
 
     def _part(self) -> Any:
         """Return a copy of the dataset or sampler that has this rank's items."""
