@@ -2,15 +2,13 @@ r"""A Hugging Face Llama, sharded by FSDP2 at each site, with any of the four sy
 
 This starts two sites of two processes each:
 
-    gossamer launch --method decoupled_diloco:inner_steps=10,outer=auto --workers 2 --rounds 4 \
-        --set train.tokens=40k --out runs/fsdp -- \
-        torchrun --standalone --nproc-per-node 2 examples/llama_fsdp.py
+    gossamer launch --method decoupled_diloco:inner_steps=10,outer=auto --workers 2 \
+        --out runs/fsdp -- torchrun --standalone --nproc-per-node 2 examples/llama_fsdp.py
 
 A site trains on GPUs if it sees one for each of its processes, and otherwise on the CPU. To use a
 single GPU, write `--nproc-per-node 1`; with four, `--gpus 2` gives each site its own.
 
-The sites end together when they have trained on 40,000 tokens. Without `--set train.tokens`, you
-can also name `factored_gossip` or `gasloc`, or `local_mixvr-stable` without `outer=auto`.
+You can also name `factored_gossip` or `gasloc`, or `local_mixvr-stable` without `outer=auto`.
 It takes about two minutes, and each site saves the model in runs/fsdp/worker-NNN/model.
 """
 
@@ -24,11 +22,12 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
-from torchdata.stateful_dataloader import StatefulDataLoader
+from torch.utils.data import DataLoader
 
 import gossamer as gm
 
 BATCH = 2  # sequences per rank
+STEPS = 40
 
 
 def own_device() -> torch.device:
@@ -63,28 +62,26 @@ def main() -> None:
     else:
         optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 
-    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, run.num_steps)
-    own = blocks[run.worker :: run.num_workers][dist.get_rank() :: dist.get_world_size()]
-    loader = StatefulDataLoader(own, BATCH, shuffle=True, drop_last=True)
-    run.use(model, optimizer=optimizer, scheduler=scheduler, state={"data": loader})
-    with run:
-        batches = chain.from_iterable(repeat(loader))  # epoch after epoch
-        while not run.over:
-            tokens = next(batches).to(device)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
+    run.use(model, optimizer=optimizer, scheduler=scheduler)
+    loader = run.prepare(DataLoader(blocks, BATCH, shuffle=True, drop_last=True))
+    batches = chain.from_iterable(repeat(loader))  # epoch after epoch
+    for _ in run.steps(STEPS):
+        tokens = next(batches).to(device)
 
-            def closure(tokens: torch.Tensor = tokens) -> torch.Tensor:
-                optimizer.zero_grad()
-                loss = model(input_ids=tokens, labels=tokens).loss
-                loss.backward()
-                return loss
+        def closure(tokens: torch.Tensor = tokens) -> torch.Tensor:
+            optimizer.zero_grad()
+            loss = model(input_ids=tokens, labels=tokens).loss
+            loss.backward()
+            return loss
 
-            if run.method.makes_own_steps:
-                run.step(closure, num_samples=tokens.numel())
-                scheduler.step()
-            else:
-                loss = optimizer.step(closure)
-                scheduler.step()
-                run.step(loss, num_samples=tokens.numel())
+        if run.method.makes_own_steps:
+            run.step(closure)
+            scheduler.step()
+        else:
+            loss = optimizer.step(closure)
+            scheduler.step()
+            run.step(loss)
     if dist.get_rank() == 0:
         print(f"training loss in the last round: {run.summary['train_loss']:.3f}")
     dist.destroy_process_group()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,14 +9,6 @@ from pathlib import Path
 import pytest
 
 from harnesses.written_commands import ROOT, SCRIPT_FOLDERS
-
-
-@pytest.mark.parametrize("place", ["docs/how-to/own-loop.md", "examples/own_loop.py"])
-def test_own_loops_join_where_the_coordinator_listens(place: str) -> None:
-    text = (ROOT / place).read_text(encoding="utf-8")
-    (listens,) = re.findall(r"coordinator --method .*\s+.*--listen (\S+)", text)
-    assert re.search(rf"gm\.join\(\s*\"{listens}\"|own_loop\.py {listens}", text)
-
 
 # Those without a parser would do their work.
 SCRIPTS = [

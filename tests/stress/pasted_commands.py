@@ -265,27 +265,27 @@ gossamer stop runs/cluster &
         launch digits --set method.name=examples/own_method.py:Towards
         compare digits --method examples/own_method.py:Towards --method diloco
         compare digits --method examples/own_method.py:Towards:length=0.5 --method local_sgd
-        launch --method diloco:inner_steps=50 --workers 2 --rounds 20 -- python examples/own_loop.py
+        launch --method diloco:inner_steps=50 --workers 2 -- python examples/own_loop.py
         $ rm -rf runs/mine
-        launch --method diloco:inner_steps=50 --workers 2 --rounds 20 --out runs/mine -- \
+        launch --method diloco:inner_steps=50 --workers 2 --out runs/mine -- \
 python examples/own_loop.py
         $ rm -rf runs/mine
         30s launch --method diloco:inner_steps=50 --workers 2 --rounds 300 --out runs/mine -- \
 python examples/own_loop.py
         400s launch --resume runs/mine
         $ cp examples/own_loop.py train.py
-        launch --method diloco:inner_steps=50 --workers 2 --rounds 20 -- python train.py
-        5s coordinator --method diloco:inner_steps=50 --workers 2 --rounds 20
+        launch --method diloco:inner_steps=50 --workers 2 -- python train.py
+        5s coordinator --method diloco:inner_steps=50 --workers 2
     """,
     "own loop": """
         init examples
-        coordinator --method diloco:inner_steps=50 --workers 2 --rounds 20 --listen 127.0.0.1:7700 &
+        coordinator --method diloco:inner_steps=50 --workers 2 --listen 127.0.0.1:7700 &
         $ python examples/own_loop.py 127.0.0.1:7700 &
         200s $ python examples/own_loop.py 127.0.0.1:7700
     """,
     "llama loop": """
         init examples
-        coordinator --method diloco:inner_steps=20 --workers 2 --rounds 8 --listen 127.0.0.1:7700 &
+        coordinator --method diloco:inner_steps=20 --workers 2 --listen 127.0.0.1:7700 &
         $ python examples/llama_loop.py 127.0.0.1:7700 runs/llama &
         900s $ python examples/llama_loop.py 127.0.0.1:7700 runs/llama
         $ python examples/llama_write.py runs/llama "ROMEO:"
@@ -296,12 +296,12 @@ python examples/own_loop.py
         $ awk '/^```diff/{p=1;next} /^```/{if(p)exit} p' $DOCS/how-to/real-models.md > sites.diff
         200s $ torchrun --standalone --nproc-per-node 2 train.py
         $ patch train.py sites.diff
-        prepare --method diloco:inner_steps=50,outer=auto --workers 2 --rounds 8 \
+        prepare --method diloco:inner_steps=50,outer=auto --workers 2 \
 --coordinator 127.0.0.1:7700 --out pair
         start pair/coordinator.json &
         start pair/site-0.json -- torchrun --standalone --nproc-per-node 2 train.py &
         900s start pair/site-1.json -- torchrun --standalone --nproc-per-node 2 train.py
-        launch --on ray --cpus 2 --method diloco:inner_steps=50 --workers 3 --rounds 20 -- \
+        launch --on ray --cpus 2 --method diloco:inner_steps=50 --workers 3 -- \
 torchrun --standalone --nproc-per-node 2 train.py
     """,
     "pretrained": """
