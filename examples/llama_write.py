@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import sys
 
-from transformers import AutoModelForCausalLM, AutoTokenizer
+import small_llama
+from transformers import AutoModelForCausalLM
 
 
 def main(folder: str, prompt: str) -> None:
     model = AutoModelForCausalLM.from_pretrained(f"{folder}/worker-000/model")
-    tokenizer = AutoTokenizer.from_pretrained(f"{folder}/tokenizer")
+    tokenizer = small_llama.make_tokenizer(small_llama.shipped_text())
     inputs = tokenizer(prompt, return_tensors="pt", return_token_type_ids=False)
     tokens = model.generate(**inputs, max_new_tokens=60, do_sample=True, top_k=40)
     print(tokenizer.decode(tokens[0]))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 import shlex
 import tomllib
@@ -34,6 +33,21 @@ SECTIONS = [
 TUTORIAL = sorted((ROOT / "docs" / "tutorial").glob("*.md"))
 CARRIED_OUT = {"init", "train", "compare", "sample", "report", "certs"}
 SHORTER = ("--set", "train.rounds=2", "--set", "method.inner_steps=2")
+BEFORE_LOOP = """
+import torch
+from torch.utils.data import DataLoader
+model, dataset = torch.nn.Linear(1, 1), torch.ones(160, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 60)
+loader = DataLoader(dataset, batch_size=8)
+loss_of = lambda model, batch: (model(batch) - 5).square().mean()
+def train_step(batch):
+    optimizer.zero_grad()
+    (loss := loss_of(model, batch)).backward()
+    optimizer.step()
+    scheduler.step()
+    return loss
+"""
 
 
 def blocks(page: str, language: str) -> list[str]:
@@ -106,25 +120,23 @@ def test_the_tutorial_can_be_followed(
             assert code == 0 or learned_nothing, (line, capsys.readouterr().err)
 
 
-def test_the_loop_in_the_readme_trains_to_the_end(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_alone", [False, True])
+@pytest.mark.parametrize("page", ["README.md", "docs/how-to/own-loop.md"])
+def test_a_written_loop_trains_to_the_end(
+    page: str, is_alone: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (changes,) = blocks("README.md", "diff")
-    program = "\n".join(line[1:] for line in changes.splitlines() if not line.startswith("-"))
-    model = torch.nn.Linear(1, 1)
-    names: dict[str, Any] = {
-        "model": model,
-        "optimizer": torch.optim.SGD(model.parameters(), lr=0.1),
-        "batches": lambda shard, num_shards: itertools.repeat(torch.ones(2, 1)),
-        "loss_of": lambda model, batch: (model(batch) - 5).square().mean(),
-    }
-    # A worker with "auto" takes these values, and this coordinator does not resolve them itself.
-    method = gm.DiLoCo(inner_steps=50, outer_learning_rate=1.0, outer_momentum=0.0)
-    with coordinator(tmp_path, method, workers=1, rounds=2, linger_s=0.0) as address:
-        monkeypatch.setenv("GOSSAMER_COORDINATOR", address)
+    program = blocks(page, "python")[0]
+    for changes in blocks(page, "diff"):
+        program = "\n".join(line[1:] for line in changes.splitlines() if not line.startswith("-"))
+    names: dict[str, Any] = {"gm": gm}
+    exec(BEFORE_LOOP, names)
+    method = gm.LocalSGD(inner_steps=50)
+    with coordinator(tmp_path, method, workers=1, rounds=None, linger_s=0.0) as address:
+        if not is_alone:
+            monkeypatch.setenv("GOSSAMER_COORDINATOR", address)
         exec(program, names)
-    assert names["run"].steps_completed == 100
-    assert model(torch.ones(1)).item() == pytest.approx(5, abs=1e-3)
+    assert names["run"].steps_completed == 3 * 20
+    assert names["model"](torch.ones(1)).item() == pytest.approx(5, abs=1e-3)
 
 
 def test_the_make_targets_in_the_readme_exist() -> None:

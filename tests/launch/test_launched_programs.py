@@ -245,7 +245,7 @@ def test_another_address_than_the_launchers_gets_a_warning(
 def test_without_a_launcher_an_address_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("GOSSAMER_COORDINATOR", raising=False)
     with pytest.raises(ConfigError, match=r"^address: give .* start this program by `gossamer"):
-        gm.join(method=gm.DiLoCo(inner_steps=1), model=torch.nn.Linear(1, 1)).start()
+        gm.join(method=gm.DiLoCo(inner_steps=1), model=torch.nn.Linear(1, 1)).start().step()
 
 
 def test_a_run_on_several_machines_has_certificates_made_for_it(tmp_path: Path) -> None:

@@ -85,7 +85,7 @@ def test_its_model_is_copied_to_a_url(tmp_path, monkeypatch):
 
 def test_a_program_without_a_length_or_with_an_index_needs_an_address():
     run = gm.join(model=nn.Linear(1, 1))
-    for use in (run.__enter__, run.step, lambda: run.num_steps, lambda: gm.join(worker=1)):
+    for use in (run.start().finish, run.step, lambda: run.num_steps, lambda: gm.join(worker=1)):
         with pytest.raises(gm.ConfigError, match=r"^address: give"):
             use()
 

@@ -69,10 +69,11 @@ def test_two_processes_agree(tmp_path: Path) -> None:
         model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 1))
         optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
         before = [id(parameter) for parameter in model.parameters()]
-        with gm.join(address, method=method, model=model, optimizer=optimizer) as run:
+        run = gm.join(address, method=method, model=model, optimizer=optimizer)
+        loader = run.prepare(torch.utils.data.DataLoader(torch.randn(6400, 16), 32, shuffle=True))
+        for _ in run.epochs(10):
             assert run.num_workers == 2 and run.num_rounds == 3
-            while not run.over:
-                inputs = torch.randn(32, 16)
+            for inputs in loader:
                 optimizer.zero_grad()
                 loss = nn.functional.mse_loss(model(inputs).squeeze(1), inputs[:, 0])
                 loss.backward()

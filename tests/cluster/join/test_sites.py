@@ -144,8 +144,8 @@ def test_the_how_to_leads_from_a_script_to_two_sites(tmp_path: Path) -> None:
     )
     (tmp_path / "train.py").write_text(script, "utf-8")
     subprocess.run(["patch", "train.py"], input=changes, text=True, cwd=tmp_path, check=True)
-    with coordinator(tmp_path, gm.DiLoCo(inner_steps=5), workers=2, rounds=2) as address:
-        script = (tmp_path / "train.py").read_text("utf-8")
+    with coordinator(tmp_path, gm.DiLoCo(inner_steps=5), workers=2, rounds=None) as address:
+        script = (tmp_path / "train.py").read_text("utf-8").replace("steps(400)", "steps(10)")
         assert script.count("gm.join(") == 1
         script = script.replace("gm.join(", f"gm.join({address!r}, site=dist.group.WORLD, ")
         (tmp_path / "train.py").write_text(script, "utf-8")

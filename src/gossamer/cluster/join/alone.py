@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -93,22 +93,19 @@ class AloneRun(Loops):
         if state:
             self._unused.add("state")
 
-    def start(self) -> NoReturn:
-        """Raise `ConfigError`: such a program takes its length from a coordinator."""
-        raise ConfigError(
-            f"{NEEDS_ADDRESS}. To train alone it needs a length of its own: `run.epochs(n)` or "
-            f"`run.steps(n)`"
-        )
+    def start(self) -> AloneRun:
+        """Return this run: `epochs` or `steps` will start it, with the program's length."""
+        return self
 
     __enter__ = start
 
-    def __exit__(self, *error: object) -> None:
-        """Do nothing; `with` looks for this method before it calls `__enter__`."""
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self.finish(error)
 
     def finish(self, error: BaseException | None = None) -> None:
         """End the training, and save the model unless an `error` has ended it. Idempotent."""
-        self._started()
         if error is None and not self.over:
+            self._started()
             self._ends_early = True
             self._end_round()
         self.over = True
@@ -212,7 +209,12 @@ class AloneRun(Loops):
         return unwrapped(self._given_model, None)
 
     def _started(self) -> StepQueue:
-        return self._step_queue or self.start()
+        if self._step_queue is None:
+            raise ConfigError(
+                f"{NEEDS_ADDRESS}. To train alone it needs a length of its own: `run.epochs(n)` or "
+                f"`run.steps(n)`"
+            )
+        return self._step_queue
 
     def _check_new(self) -> None:
         if self._step_queue is not None:

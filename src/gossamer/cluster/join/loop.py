@@ -4,15 +4,27 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
+from functools import cached_property
 from numbers import Real
-from typing import Any
+from typing import Any, TypeVar
 
 from gossamer.cluster.join.loaders import LoaderRun, PreparedLoader, prepared_loader
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import SiteData
 from gossamer.notices import notify
 from gossamer.order.queue import StepQueue
+
+T = TypeVar("T")
+
+BETWEEN_EPOCHS_S = 3600.0  # for which the others wait; `Run.busy` allows more
+_STARTED = -1  # what a loop yields first, once the run has started
+
+
+def _started(loop: Iterator[int]) -> Iterator[int]:
+    """Return a loop whose run has started, so that the program can read its position."""
+    next(loop)
+    return loop
 
 
 def _count(name: str, given: object) -> int:
@@ -29,6 +41,8 @@ class Loops(ABC):
     """Whether the program trains without a launcher or address."""
     _loader: PreparedLoader | None = None
     _num_step_calls = 0
+    _given_epoch: int | None = None  # that `epochs` has yielded last
+    _has_reported_end = False
 
     @property
     @abstractmethod
@@ -39,6 +53,10 @@ class Loops(ABC):
     @abstractmethod
     def seed(self) -> int:
         """The run's seed."""
+
+    @abstractmethod
+    def busy(self, reason: str, *, at_most: float | str) -> AbstractContextManager[None]:
+        """Announce other work between two steps."""
 
     @abstractmethod
     def _check_new(self) -> None:
@@ -94,6 +112,7 @@ class Loops(ABC):
             ranks=ranks,
             exchange=self._site_data,
             queue=self._queue,
+            on_draw=self._note_epoch_end,
         )
         self._loader = prepared_loader(loader, run, shard=shard)
         return self._loader
@@ -101,7 +120,8 @@ class Loops(ABC):
     def epochs(self, count: int, *, accumulate: int = 1) -> Iterator[int]:
         """Start the run, yield its epochs from the present one on, and finish it.
 
-        An epoch is one pass of all sites together over the prepared loader's dataset.
+        An epoch is one pass of all sites together over the prepared loader's dataset. Between
+        two epochs the other sites wait up to an hour for the program's own work.
 
         Args:
             accumulate: batches that the loop draws for each `step`.
@@ -114,9 +134,9 @@ class Loops(ABC):
             )
         self._loader.accumulate = _count("accumulate", accumulate)
         self._loader.use_epochs()
-        return self._epochs(self._loader, count)
+        return _started(self._epochs(self._loader, count))
 
-    def steps(self, count: int, *, accumulate: int = 1) -> Iterator[int]:
+    def steps(self, count: int, *, accumulate: int = 1, inclusive: bool = False) -> Iterator[int]:
         """Start the run, yield its step before each of the loop's, and finish it.
 
         A site that does others' work gets some numbers twice, and a straggler skips some.
@@ -124,14 +144,33 @@ class Loops(ABC):
         Args:
             count: steps for each planned site.
             accumulate: batches that the loop draws from a prepared loader for each `step`.
+            inclusive: yield `count` too, once the model is final, for a last evaluation or save.
+                Sites undo a step that the loop makes then.
         """
         count, accumulate = _count("run.steps", count), _count("accumulate", accumulate)
         if self._loader is not None:
             self._loader.accumulate = accumulate
-        return self._steps(count)
+        return _started(self._steps(count, inclusive=inclusive))
 
-    def _steps(self, count: int) -> Iterator[int]:
+    def enumerate(self, loader: Iterable[T]) -> Iterator[tuple[int, T]]:
+        """Yield the prepared loader's batches, each after its position in the run's epoch.
+
+        The positions are below `len(loader)`. They follow the run's step, so they begin in the
+        middle of a resumed epoch, and repeat while this site does another's work.
+        """
+        if self._loader is None or self._given_epoch is None:
+            raise ConfigError("run.enumerate is for the prepared loader, inside `run.epochs(n)`")
+        accumulate = self._loader.accumulate
+        epoch_steps = len(self._loader) // accumulate
+        for number, batch in enumerate(loader):
+            left = 1
+            if (queue := self._queue()) is not None:
+                left = queue.settings.division.end_of(self._given_epoch) - queue.step
+            yield max(0, epoch_steps - max(1, left)) * accumulate + number % accumulate, batch
+
+    def _steps(self, count: int, *, inclusive: bool) -> Iterator[int]:
         with self._training(count, None):
+            yield _STARTED
             while (queue := self._queue()) is not None:
                 calls = self._num_step_calls
                 self._begin_pass(None)
@@ -139,12 +178,17 @@ class Loops(ABC):
                 if calls == self._num_step_calls:
                     self._check_steps(calls)
                     self._pass_step()
+            if inclusive:
+                self._has_reported_end = False  # one more step is no mistake
+                yield count
 
     def _epochs(self, loader: PreparedLoader, count: int) -> Iterator[int]:
-        with self._training(count * loader.batching().epoch_steps, count):
+        with self._training(count * loader.batching().epoch_steps, count), self._pause:
+            yield _STARTED
             while (epoch := self._epoch()) is not None:
                 calls, queue = self._num_step_calls, self._queue()
                 self._begin_pass(epoch)
+                self._given_epoch = epoch
                 yield epoch
                 self._check_steps(self._num_step_calls - calls)
                 while self._epoch() == epoch and loader.has_ended and loader.has_drawn_step:
@@ -155,6 +199,16 @@ class Loops(ABC):
                         "this loop has left an epoch before its loader ended, so that epoch comes "
                         "again for the remaining batches; for a shorter run use `run.steps(n)`",
                     )
+
+    @cached_property
+    def _pause(self) -> ExitStack:
+        return ExitStack()
+
+    def _note_epoch_end(self, has_ended: bool) -> None:
+        """Announce work between epochs, from an epoch's last step or batch to the next batch."""
+        self._pause.close()
+        if has_ended and self._given_epoch is not None and self._queue() is not None:
+            self._pause.enter_context(self.busy("work between epochs", at_most=BETWEEN_EPOCHS_S))
 
     def _epoch(self) -> int | None:
         """Return the epoch of the site's next step; None after the last."""

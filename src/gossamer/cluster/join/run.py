@@ -1,14 +1,12 @@
 """Joins a run from your own training program, with any model, optimizer and loop.
 
-with gm.join("10.0.0.1:7700", model=model, optimizer=optimizer) as run:
-    while not run.over:
-        for batch in loader:
-            optimizer.zero_grad()
-            loss = loss_of(model, batch)
-            loss.backward()
-            optimizer.step()
-            if not run.step(loss):
-                break
+run = gm.join(model=model, optimizer=optimizer)
+loader = run.prepare(loader)
+for epoch in run.epochs(3):
+    for batch in loader:
+        ...
+        optimizer.step()
+        run.step(loss)
 """
 
 from __future__ import annotations
@@ -137,12 +135,12 @@ def join(
     state_on: StateOn = "auto",
     proxy: str | None = None,
 ) -> Run:
-    """Join the run of the coordinator at `address` from your own training loop.
+    """Join a run from your own training loop, or train alone without a launcher or address.
 
-    Start the coordinator with `gossamer coordinator --method NAME:... --workers N`. All
-    workers must build the same model, with the same frozen weights; this is checked. The others
-    begin with the first worker's parameters. Use the returned `Run` in a `with` statement, or call
-    its `start` and `finish`.
+    Start the program with `gossamer launch` or `gossamer start`. All workers must build the same
+    model, with the same frozen weights; this is checked. The others begin with the first worker's
+    parameters. Give the training loader to `Run.prepare`, loop over `Run.epochs` or `Run.steps`,
+    and call `Run.step` after each step of the optimizer.
 
     `method`, `seed`, `batch_sizes` and `rejoin_moments` default to the coordinator's values, and
     must match them if given. Without `method` this call waits for the coordinator.
@@ -153,11 +151,8 @@ def join(
     A method that makes its own steps, such as `local_mixvr`, takes `run.step(closure)` in place of
     `optimizer.step()`, and only the learning rate from the optimizer. Step the scheduler after it.
 
-    The others continue without a worker that does no step within the run's deadline. Announce other
-    work between two steps, and they wait for it:
-
-        with run.busy("evaluation", at_most="30min"):
-            evaluate(model)
+    The others continue without a worker that does no step within the run's deadline. They wait for
+    work between two epochs, and for work that `Run.busy` announces.
 
     Several processes that train one model together (`fully_shard`, DistributedDataParallel) are one
     worker: each passes its process group as `site=`, and makes the same calls at the same steps.
@@ -176,7 +171,7 @@ def join(
             the sites' learning rates differ.
         scheduler: one or several learning-rate schedulers, whose state is copied too. They follow
             `Run.progress` where this worker does more or fewer steps than `Run.num_steps`.
-        state: objects with `state_dict` and `load_state_dict` by name, such as a data loader. They
+        state: objects with `state_dict` and `load_state_dict` by name, such as an EMA model. They
             are saved per rank, and never taken from another site. The coordinator keeps a copy of
             up to 128 KiB, for a site that loses its disk.
         master_weights: function that returns the optimizer's own copies of the parameters by name,
@@ -362,11 +357,11 @@ def _uncaught() -> BaseException | None:
 
 
 class Run(Loops):
-    """A worker's connection to a run, returned by `join`. Use it as a context manager.
+    """A worker's connection to a run, returned by `join`.
 
-    Entering the `with` waits until the run begins, or until the state of another worker has been
-    copied. Leaving it before the last round ends this worker with a warning, and the others
-    continue. It can be entered once. `start` and `finish` do the same without a `with`.
+    `epochs` or `steps` starts it, once: that waits until the run begins, or until the state of
+    another worker has been copied. A program that takes its length from `--rounds` uses `with`, or
+    `start` and `finish`, in their place.
     """
 
     _credentials: Credentials | None  # set when the worker index is reserved
@@ -665,6 +660,7 @@ class Run(Loops):
         self._options.events.notices.enter()  # the loop may have moved to another thread
         if not self.over:
             self._own.check_loop()
+        self._pause.close()
         rounds_before = self.rounds_completed
         if callable(loss):
             assert isinstance(self._own, ClosureEngine)
@@ -673,6 +669,7 @@ class Run(Loops):
             continues = self._own.step(float("nan") if loss is None else loss, num_samples)
         self._is_at_boundary = self.rounds_completed != rounds_before
         if continues:
+            self._note_epoch_end(self._epoch() != self._given_epoch)
             return True
         self._raise_failure()
         self._has_reported_end = True

@@ -30,6 +30,7 @@ class LoaderRun:
         rank, ranks: this process among the site's data-parallel ranks, and their number.
         exchange: returns each planned site's loader, given this site's; it may wait for them.
         queue: returns the site's queue; None before and after the run.
+        on_draw: called with False for each batch, and with True when an iteration has ended.
     """
 
     seed: int
@@ -39,6 +40,7 @@ class LoaderRun:
     ranks: int
     exchange: Callable[..., tuple[SiteData, ...]]
     queue: Callable[[], StepQueue | None]
+    on_draw: Callable[[bool], None] = lambda has_ended: None
 
 
 class PreparedLoader(ABC):
@@ -194,7 +196,9 @@ class PreparedLoader(ABC):
 
     def __iter__(self) -> Iterator[Any]:
         for batch in self._iterate():
+            self._run.on_draw(False)
             yield self._user.placed(batch)
+        self._run.on_draw(True)
 
     def _iterate(self) -> Iterator[Any]:
         if self._follow() is None:
