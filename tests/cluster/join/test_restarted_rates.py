@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import random
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from itertools import pairwise
@@ -269,3 +271,31 @@ def test_a_scheduler_that_was_not_passed_is_named_at_once_and_after_a_restart(tm
             own.train(run, crash_at)
             assert "scheduler_not_passed" in notices.codes
     assert "0.0004" in notices.texts("learning_rate_jumps")[0]
+
+
+SAME_SEED = """
+import os, sys, time, torch, gossamer as gm
+address, worker, steps = sys.argv[1], *map(int, sys.argv[2:])
+torch.manual_seed(0)
+run = gm.join(address, model=torch.nn.Linear(1, 1), worker=worker)
+for done, step in enumerate(run.steps(10**6), 1):
+    print(torch.randint(1 << 60, ()).item(), flush=True)
+    if done == steps:
+        os._exit(0)
+    time.sleep(0.1)
+    run.step()
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
+def test_no_batch_comes_twice_with_one_seed_for_all_sites_and_a_restart(tmp_path):
+    with coordinator(tmp_path, METHOD, workers=2, rounds=None, linger_s=0.0) as address:
+        command = [sys.executable, "-c", SAME_SEED, address]
+        with subprocess.Popen([*command, "0", "0"], stdout=subprocess.PIPE) as donor:
+            try:
+                drawn = b"".join(subprocess.check_output([*command, "1", "7"]) for _ in range(2))
+            finally:
+                donor.kill()
+            batches = (drawn + donor.communicate()[0]).split()
+    assert len(set(batches)) == len(batches) > 21
