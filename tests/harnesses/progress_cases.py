@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 from unittest import mock
 
-from gossamer.errors import check
+from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, Method
 from gossamer.runtime.context import WorkerContext
@@ -91,10 +91,18 @@ class ProgressCase:
 
     def verify(self) -> str:
         """Run it and return its method. Raises `InvariantViolated` where a rule is broken."""
-        result = self.run()
+        away = {crash.worker for crash in self.faults.crashes if crash.return_after is None}
+        try:
+            result = self.run()
+        except RunFailed as error:
+            # A silent fault can evict the spared worker. Without `min_workers` the run then waits
+            # for all planned ones, and has to name one that stays away.
+            is_named = any(f"waiting for worker {worker}" in str(error) for worker in away)
+            if self.network.deadline == LONG_DEADLINE_S or not is_named:
+                raise
+            return "all workers lost"
         took_s = result.summary["time_s"]
         check(took_s < LONG_DEADLINE_S / 4, f"a crash has cost a deadline: {took_s:.0f} s")
-        away = {crash.worker for crash in self.faults.crashes if crash.return_after is None}
         missing = set(range(self.workers)) - away - {*result.workers}
         check(not missing, f"workers {missing} have not come back")
         rounds = [event for event in result.history if event["kind"] == "round"]

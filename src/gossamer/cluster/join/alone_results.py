@@ -78,6 +78,7 @@ class AloneResults:
         self._history.append(point | {"eval_loss": held_out / count if count else None})
         boundary = Boundary(
             **totals,
+            delay_s=0.0,
             round=len(self._history),
             loss=loss,
             utilization=1.0,

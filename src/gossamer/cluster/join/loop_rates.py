@@ -97,7 +97,9 @@ class LoopRates:
         if step is not None and self._epoch is not None:  # the loader goes on in that epoch
             self._epoch = step.epoch
         if self.schedule is not None:
-            self.schedule.catch_up(step and step.epoch, is_in_loop=self._steps_here > 0)
+            self.schedule.catch_up(
+                None if step is None else step.epoch, is_in_loop=self._steps_here > 0
+            )
 
     def _plan(self) -> list[int | None] | None:
         """Return the numbers that a program derives its schedule from, and a resume may change."""
