@@ -44,6 +44,7 @@ jobs:
           - kill_everything.py --method decoupled_diloco --kills 50
           - data_order.py
           - soak.py --rounds 1000 --kill-every 20
+          - attached_trl.py
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6

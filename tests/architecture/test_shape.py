@@ -33,7 +33,7 @@ BROAD_HANDLERS = {
     "tracking.py:_follow": "whatever a tracker raises is no reason to stop training",
 }
 # "file.py": why its functions may take any keyword.
-ANY_KEYWORDS = {"integrations.py": "a Trainer tells its callbacks more with each version"}
+ANY_KEYWORDS = {"integrations/hugging_face.py": "a Trainer tells its callbacks ever more"}
 
 SECTIONS = ("Best for", "Source", "Update", "Symbols", "Departures", "Reduces to", "Cost", "Fails")
 

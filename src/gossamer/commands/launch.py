@@ -11,6 +11,7 @@ import typer
 
 from gossamer.commands.help import PROGRAM
 from gossamer.commands.options import (
+    AttachOption,
     JsonOption,
     OptionalRecipeArgument,
     OutOption,
@@ -101,6 +102,7 @@ def launch(
             metavar="N", help="Number of rounds; default: the recipe's, or the program's length."
         ),
     ] = None,
+    attach: AttachOption = False,
     restarts: RestartsOption = None,
     out: OutOption = None,
     resume: Annotated[
@@ -153,10 +155,11 @@ def launch(
             "on": on,
             "gpus": gpus,
             "cpus": cpus,
+            "attach": attach or None,
         }
         _launch_program(asked, changes, out, resume, json=json, metrics=metrics)
         return
-    _refuse_program_options(cpus, method if resume else None)
+    _refuse_program_options(cpus, method if resume else None, attach=attach)
     asked_of_train = {"workers": workers, "rounds": rounds}
     changes += [f"train.{key}={n}" for key, n in asked_of_train.items() if n is not None]
     where: On = on or "local"
@@ -177,7 +180,9 @@ def _refuse_recipe(recipe: Path | None, resumed: Path | None) -> None:
     )
 
 
-def _refuse_program_options(cpus: int | None, method: str | None) -> None:
+def _refuse_program_options(cpus: int | None, method: str | None, *, attach: bool) -> None:
+    if attach:
+        raise ConfigError("--attach is for a program; end the line with `--` and its command")
     if cpus is not None:
         raise ConfigError(f"--cpus is for a program; for a recipe add --set run.threads={cpus}")
     if method is not None:

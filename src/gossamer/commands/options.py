@@ -70,6 +70,10 @@ OutOption = Annotated[
         help="New or empty folder for the results; default: the next free one in runs/.",
     ),
 ]
+AttachOption = Annotated[
+    bool,
+    typer.Option("--attach", help="Join the Hugging Face Trainer of an unedited PROGRAM."),
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 MethodOption = Annotated[
     list[str] | None,

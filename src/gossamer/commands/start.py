@@ -11,7 +11,13 @@ from typing import Annotated
 import typer
 
 from gossamer.commands.help import PROGRAM
-from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption, print_json
+from gossamer.commands.options import (
+    AttachOption,
+    JsonOption,
+    OptionalRecipeArgument,
+    SetOption,
+    print_json,
+)
 from gossamer.commands.processes import (
     AdvertiseOption,
     DataPortOption,
@@ -89,6 +95,7 @@ def start(
     rate: RateOption = None,
     metrics: MetricsOption = None,
     node_rank: NodeRankOption = 0,
+    attach: AttachOption = False,
     restarts: RestartsOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
@@ -105,6 +112,8 @@ def start(
         gossamer start site-0.json my.toml
 
         gossamer start site-1.json -- torchrun --standalone --nproc-per-node 8 train.py
+
+        gossamer start site-0.json --attach -- trl sft --config my.yaml
     """
     log_with_times()
     require_cluster_extra()
@@ -126,6 +135,7 @@ def start(
         metrics=metrics,
         node_rank=node_rank,
         restarts=restarts,
+        attach=attach,
     )
     with redirect_stdout(sys.stderr if json else sys.stdout):
         site, outcome = start_site(file, options)

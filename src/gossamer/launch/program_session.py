@@ -20,7 +20,7 @@ from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.events import Failed
 from gossamer.launch.program_recipe import SETTINGS, of_user_loops
-from gossamer.launch.programs import Program, RecipeProgram, SiteProgram
+from gossamer.launch.programs import NOT_ATTACHED, Program, RecipeProgram, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
 from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.rollback import set_results_aside
@@ -70,6 +70,7 @@ class LaunchedProgram(Settings):
     gpus: int | None = Field(
         default=None, ge=0, description="GPUs of each worker; if unset: all workers see all GPUs"
     )
+    attach: bool = Field(default=False, description="attach to an unedited Hugging Face Trainer")
 
     def resolved(self) -> tuple[Recipe, dict[str, Any]]:
         """Return the run's recipe, and the configuration that all workers must share."""
@@ -289,7 +290,15 @@ class ProgramSession(Session):
         log = worker_folder(folder, peer_id) / "log.txt"
         devices = self._resources.devices(peer_id)
         asked = self._plan.asked
-        return SiteProgram(asked.words, asked.directory, environment, log, devices, is_awaited=True)
+        return SiteProgram(
+            asked.words,
+            asked.directory,
+            environment,
+            log,
+            devices,
+            is_awaited=True,
+            attaches=asked.attach,
+        )
 
     def _syncer(self, index: int, coordinator: str) -> Program:
         asked = self._plan.asked
@@ -413,6 +422,8 @@ class ProgramSession(Session):
             why = f"they did {self._fold.rounds_reported} of {status.num_rounds} rounds"
             if self._restarts_exhausted:
                 why = "they have died too often; see above, and worker-*/log.txt"
+            elif not _workers(status) and self._plan.asked.attach:
+                why = NOT_ATTACHED
             elif not _workers(status):
                 why = "none has joined it: do they call `gossamer.join`, and without an address?"
             reason = f"the programs have ended before the run: {why}"

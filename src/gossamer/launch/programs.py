@@ -17,6 +17,10 @@ if TYPE_CHECKING:
     from gossamer.membership.protocol import Role
 
 
+NOT_ATTACHED = (
+    "--attach needs a program that calls `train()` of a Hugging Face Trainer and lets it finish, "
+    "in a Python that gets PYTHONPATH (no -I or -E); other programs call `gm.join` themselves"
+)
 _RENDEZVOUS = "TORCH_DISABLE_SHARE_RDZV_TCP_STORE"
 """Lets the processes that torchrun starts again not look for those that died (PyTorch 135712)."""
 
@@ -63,6 +67,7 @@ class SiteProgram:
         log: the file for its stdout and stderr.
         outcome: the file in which it says how it has ended; see `cluster.outcome`.
         is_awaited: see `RecipeProgram`.
+        attaches: its Hugging Face Trainer joins without an edit.
     """
 
     is_own: ClassVar[bool] = True  # the user's program: its output is text, not events
@@ -74,6 +79,7 @@ class SiteProgram:
     devices: str | None = None
     outcome: Path | None = None
     is_awaited: bool = False
+    attaches: bool = False
 
     def command(self, host: str | None) -> list[str]:
         return [sys.executable, "-m", REAPER, str(self.directory), *self.words]
@@ -84,6 +90,9 @@ class SiteProgram:
         search = os.pathsep.join([tools, *filter(None, [os.environ.get("PATH")])])
         settings = placed.variables() | _visible(self.devices) | _grace(self)
         settings |= {} if self.outcome is None else {OUTCOME_VARIABLE: str(self.outcome)}
+        if self.attaches:
+            folders = [str(Path(__file__).with_name("attached")), os.environ.get("PYTHONPATH")]
+            settings["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
         return {"PATH": search, "PYTHONUNBUFFERED": "1", _RENDEZVOUS: "1", **settings}
 
 

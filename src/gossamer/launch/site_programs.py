@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from gossamer.cluster.environment import WorkerEnvironment
@@ -40,6 +40,7 @@ class SiteOptions:
     metrics: str | None = None
     node_rank: int = 0
     restarts: int | None = None
+    attach: bool = False
 
 
 class SitePrograms:
@@ -105,7 +106,7 @@ class SitePrograms:
             proxy=given.proxy,
             rate=given.rate,
         )
-        return self._program(name, given.words, environment)
+        return replace(self._program(name, given.words, environment), attaches=given.attach)
 
     def _syncer(self, index: int, position: int) -> SiteProgram:
         first = self.options.syncer_port
@@ -165,6 +166,8 @@ def _local_folder(out: str) -> Path:
 
 def _check_work(path: Path, file: SiteFile, options: SiteOptions) -> None:
     """Raise `ConfigError` unless the recipe or the program is what the file needs."""
+    if options.attach and not options.words:
+        raise ConfigError("--attach is for a site's program, whose command follows `--`")
     if options.node_rank and not options.words:
         raise ConfigError("--node-rank: only a program after `--` has several nodes; leave it out")
     if file.worker is None and options.words:

@@ -21,6 +21,7 @@ from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.outcome import Outcome, read_outcome
 from gossamer.errors import ConfigError, Interrupted, RunFailed
+from gossamer.launch.programs import NOT_ATTACHED
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.site_file import explaining_refusal, read_site_file
 from gossamer.launch.site_programs import SiteOptions, SitePrograms
@@ -257,10 +258,9 @@ class SiteSession:
                     f"({describe_exit(code)}): {child.last_words()}"
                 )
             case None if code == 0 and not was_asked:
-                failure = RunFailed(
-                    f"the program of {name} has ended before the run; it must call `gm.join` "
-                    f"without an address, and train until `run.step` returns False"
-                )
+                advice = "it must call `gm.join` without an address, and train to the end"
+                advice = NOT_ATTACHED if self._site.options.attach else advice
+                failure = RunFailed(f"the program of {name} has ended before the run; {advice}")
         self._failure = self._failure or failure
         late = self._outcome.message if self._outcome and self._outcome.ending == "late" else ""
         held = self._held.pop(number, "")

@@ -19,7 +19,8 @@ def rounds_for(length: Length, reached: Reached | None = None) -> int:
     if reached is not None:
         done, step = reached.round, Fraction(reached.step)
         if length.epochs and reached.epoch_steps:
-            step *= Fraction(length.steps, length.epochs * reached.epoch_steps)
+            epoch_steps = length.epoch_steps or length.steps / Fraction(length.epochs)
+            step *= Fraction(epoch_steps, reached.epoch_steps)
             margin = int(step != reached.step and reached.step % reached.epoch_steps > 0)
     if step > length.steps:
         raise ConfigError(

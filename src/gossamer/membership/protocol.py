@@ -198,13 +198,15 @@ class Length(Message):
     """The length that a program asks for, and how its method makes rounds of the steps."""
 
     steps: Positive
-    epochs: Positive | None = None
+    epochs: Positive | Annotated[float, Field(gt=0)] | None = None
+    epoch_steps: Positive | None = None  # of a Trainer, whose last epoch may be a part of one
     inner_steps: Positive
     pace: Pace = "short_last_round"
 
     def __str__(self) -> str:
         steps = f"{self.steps} steps"
-        return f"{self.epochs} epoch{'s' * (self.epochs > 1)} ({steps})" if self.epochs else steps
+        epochs = self.epochs
+        return f"{epochs:.12g} epoch{'s' * (epochs != 1)} ({steps})" if epochs else steps
 
 
 class Reached(Message):
@@ -220,6 +222,7 @@ class Reached(Message):
 class Stage(IntEnum):
     """What a program knows: its batch, then its accumulation, and at its start its length."""
 
+    DATASET = -1  # of a Trainer, which has yet to learn whether the others have the same
     BATCH = 0
     ACCUMULATION = 1
     START = 2
@@ -230,6 +233,7 @@ class Declaration(Message):
 
     worker: Index
     stage: Stage
+    dataset: Short | None = None  # a digest
     data: SiteData | None = None
     length: Length | None = None
     yields_to_rounds: bool = False  # with --rounds it may differ from the others, as up to 0.4.0
@@ -240,6 +244,7 @@ class Agreement(Message):
     """The planned sites' loaders, their common length, and the rounds that it needs (or 0)."""
 
     sites: tuple[SiteData, ...] = ()
+    has_one_dataset: bool | None = None  # at `Stage.DATASET`, if several sites are there
     length: Length | None = None
     rounds: Counter = 0
 

@@ -18,9 +18,8 @@ from torch.utils.data import DataLoader
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer as gm
-from gossamer import integrations
 from gossamer.cluster.join import Run
-from gossamer.integrations import LightningCallback
+from gossamer.integrations import LightningCallback, hugging_face
 from harnesses.joining import coordinator
 from harnesses.notices import noticed
 
@@ -89,7 +88,7 @@ def trainer(run: Run, **options: Any) -> pl.Trainer:
 
 
 def test_accumulated_batches_are_one_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An epoch has five batches, so its last step has only one."""
+    """An epoch has five batches, so its last step divides one."""
     model, reported = Module(), []
     with joined(tmp_path, model) as run:
 
@@ -101,7 +100,9 @@ def test_accumulated_batches_are_one_step(tmp_path: Path, monkeypatch: pytest.Mo
         fitting = trainer(run, accumulate_grad_batches=2, max_steps=50, min_steps=40)
         fitting.fit(model, DataLoader(DATA, 2))
     batches = list(DATA.split(2))
-    alone, losses = train_alone([batches[:2], batches[2:4], batches[4:], batches[:2]], 2)
+    alone, losses = train_alone(
+        [batches[:2], batches[2:4], list(DATA[8:].split(1)), batches[:2]], 2
+    )
     torch.testing.assert_close(model.state_dict(), alone.state_dict())
     assert [loss for loss, _ in reported] == pytest.approx(losses, rel=1e-5)
     assert [count for _, count in reported] == [4, 4, 2, 4]
@@ -153,7 +154,7 @@ def test_two_optimizers_of_a_batch_are_one_step(tmp_path: Path) -> None:
     assert len(model.batches) == 4 and run.rounds_completed == 2
 
 
-def test_validation_is_announced_and_an_early_end_warns(
+def test_validation_is_announced_and_rounds_overrule_epochs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     announced, seen = [], []
@@ -176,9 +177,9 @@ def test_validation_is_announced_and_an_early_end_warns(
                 announced.pop()
 
         monkeypatch.setattr(run, "busy", busy)
-        with pytest.warns(UserWarning, match="2 of the run's 4 steps; give it `max_steps"):
+        with noticed("length_overruled", match="2 epochs"):
             trainer(run, max_epochs=2).fit(model, DataLoader(DATA, 10), DataLoader(DATA, 10))
-    assert seen == [[], ["validation"], ["validation"]]  # the sanity check is before the run
+    assert seen == [[], *[["validation"]] * 3, []]  # the first and last are outside the run
 
 
 def test_a_failing_trainer_leaves_the_run(tmp_path: Path) -> None:
@@ -221,7 +222,7 @@ def test_a_resumed_schedule_has_to_last_for_the_run(tmp_path: Path) -> None:
 
 
 def test_a_trainer_without_batches_says_that_it_has_not_joined() -> None:
-    run: Any = SimpleNamespace(num_steps=4)
+    run: Any = SimpleNamespace(num_steps=4, is_alone=True)
     with pytest.warns(UserWarning, match="has not joined the run"):
         trainer(run, limit_train_batches=0).fit(Module(), DataLoader(DATA, 2))
 
@@ -232,18 +233,18 @@ def test_each_callback_needs_only_its_own_library(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setitem(sys.modules, "transformers.trainer_callback", None)
     monkeypatch.setitem(sys.modules, "lightning.pytorch", SimpleNamespace(Callback=Callback))
-    names = runpy.run_path(integrations.__file__)
-    callback = names["LightningCallback"](None)
+    names = runpy.run_path(hugging_face.__file__)
+    callback = LightningCallback(None)
     assert isinstance(callback, pl.Callback) and isinstance(callback, Callback)
     with pytest.raises(gm.ConfigError, match="GossamerCallback needs transformers; install"):
         names["GossamerCallback"](None)
     monkeypatch.undo()
     for name in ("lightning.pytorch", "pytorch_lightning"):
         monkeypatch.setitem(sys.modules, name, None)
-    names = runpy.run_path(integrations.__file__)
+    names = runpy.run_path(hugging_face.__file__)
     names["GossamerCallback"](None)
     with pytest.raises(gm.ConfigError, match="import `lightning` or `pytorch_lightning`"):
-        names["LightningCallback"](None)
+        LightningCallback(None)
 
 
 @pytest.mark.parametrize("is_on_meta", [False, True])

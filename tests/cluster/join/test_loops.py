@@ -125,7 +125,7 @@ def test_a_trainer_that_fails_leaves_the_run(tmp_path: Path) -> None:
         again = fork(run_trainer, address, tmp_path, False, log=later)
         again.join(PATIENCE_S)
         assert again.exitcode == 0, later.read_text()
-    assert found_in(later, r"^ended after (.*)$") == "8 of 8"
+    assert found_in(later, r"^ended after (.*)$") == "12 of 12"
     first_batch = r"^reads (.*)$"
     assert found_in(log, first_batch) != found_in(later, first_batch)
 

@@ -87,6 +87,9 @@ class Declarations:
         if not members or membership.phase == "gathering":
             self._wait_for_sites({*ready, *members}, membership)
         agreement = Agreement(sites=_sites(ready, settings))
+        if own.stage == Stage.DATASET and len(ready) > 1:
+            is_one = all(other.dataset == own.dataset for other in ready.values())
+            return agreement.model_copy(update={"has_one_dataset": is_one})
         lengths = {other.length for other in ready.values()}
         if own.stage < Stage.START or own.length is None or len(lengths) > 1:
             return agreement

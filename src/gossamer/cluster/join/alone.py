@@ -236,7 +236,7 @@ class AloneRun(Loops):
         self.step(num_samples=0)
 
     @contextlib.contextmanager
-    def _training(self, steps: int, epochs: int | None) -> Iterator[None]:
+    def _training(self, steps: int, epochs: float | None) -> Iterator[None]:
         self._check_new()
         self._ranks_per_batch = ranks_per_batch(self._model, self._size)
         if self._loader is not None:
@@ -294,7 +294,7 @@ class AloneRun(Loops):
         self._results.add_round(self.steps_completed, self._sum([*totals, *held_out]))
         if self._ends_early or self._started().is_over:
             self.over = True
-            self._results.finish(self._model)
+            self._results.finish(self._model, self._tokenizer)
             self._sum([0.0])  # any rank may read the folder after the loop
 
     def _sum(self, values: list[float]) -> list[float]:

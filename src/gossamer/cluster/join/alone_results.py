@@ -92,7 +92,7 @@ class AloneResults:
             report_held_out(self._emit, len(self._history), held_out, count, is_own=False)
         self._round_began_s = time.monotonic()
 
-    def finish(self, model: nn.Module) -> None:
+    def finish(self, model: nn.Module, tokenizer: object) -> None:
         """Make the summary, and save it with the model."""
         losses = [own["train_loss"] for own in self._history if own["train_loss"] is not None]
         self.summary = {
@@ -112,7 +112,7 @@ class AloneResults:
         if self.home is not None:
             state = self._gathered(model)
             if self._is_leader:
-                save_user_model(self.home.folder / "model", model, state)
+                save_user_model(self.home.folder / "model", model, state, tokenizer)
                 write_summary(self.home.folder, self.summary)
                 _upload(self.home)
         self._emit("end", {"summary": self.summary})

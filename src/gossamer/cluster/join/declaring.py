@@ -41,7 +41,7 @@ LENGTH_UNKNOWN = (
 )
 
 
-def length_of(steps: int, epochs: int | None, method: Method, num_workers: int) -> Length:
+def length_of(steps: int, epochs: float | None, method: Method, num_workers: int) -> Length:
     """Return a program's length, with the way in which the method makes rounds of it."""
     pace: Pace = "long_last_round" if method.makes_own_steps else "short_last_round"
     if method.is_asynchronous(num_workers):

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossamer.cluster.export import save_model, saving_failure
+from gossamer.cluster.export import SavesPretrained, save_model, saving_failure
 from gossamer.cluster.job import StepEngine, user_configuration
 from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.parameters import plain_parts
@@ -36,7 +36,9 @@ def saving_warning(model: nn.Module) -> str | None:
     )
 
 
-def save_user_model(out: Path, model: nn.Module, state: dict[str, Tensor]) -> None:
+def save_user_model(
+    out: Path, model: nn.Module, state: dict[str, Tensor], tokenizer: object = None
+) -> None:
     """Call `save_model`; if the model's `save_pretrained` fails, write its weights, and warn."""
     with plain_parts(model):
         try:
@@ -52,6 +54,11 @@ def save_user_model(out: Path, model: nn.Module, state: dict[str, Tensor]) -> No
                 f"failed. The model in your program has the same weights: correct it, and "
                 f"save it again. {type(error).__name__}: {error}",
             )
+    if isinstance(tokenizer, SavesPretrained):
+        try:
+            tokenizer.save_pretrained(str(out))
+        except SAVING_ERRORS as error:
+            notify("tokenizer_not_saved", f"{out} lacks the tokenizer: {error!r}")
 
 
 @dataclass(frozen=True)
@@ -63,6 +70,7 @@ class UserJob:
     settings: SharedSettings
     checkpoint_every: int
     own: UserEngine
+    tokenizer: object = None
 
     result = "model"
     recipe = None
@@ -91,4 +99,6 @@ class UserJob:
         """Write the user's model by name."""
         if not self.method.workers_agree:  # no checkpoint has the final average
             write_final(root, replica)
-        save_user_model(root / self.result, self.own.values.model, self.own.state_dict())
+        save_user_model(
+            root / self.result, self.own.values.model, self.own.state_dict(), self.tokenizer
+        )

@@ -40,6 +40,7 @@ class Loops(ABC):
     is_alone = False
     """Whether the program trains without a launcher or address."""
     _loader: PreparedLoader | None = None
+    _tokenizer: object = None  # a Trainer's, which is saved with the model
     _num_step_calls = 0
     _given_epoch: int | None = None  # that `epochs` has yielded last
     _has_reported_end = False
@@ -75,7 +76,7 @@ class Loops(ABC):
         """Return the loader of each planned site, given this site's."""
 
     @abstractmethod
-    def _training(self, steps: int, epochs: int | None) -> AbstractContextManager[None]:
+    def _training(self, steps: int, epochs: float | None) -> AbstractContextManager[None]:
         """Start the run with the program's length, and finish it after the loop."""
 
     @abstractmethod

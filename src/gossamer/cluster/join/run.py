@@ -366,7 +366,7 @@ class Run(Loops):
 
     _credentials: Credentials | None  # set when the worker index is reserved
     _settings: RunSettings  # of the run at that time
-    _wanted: tuple[int, int | None] | None = None  # the program's steps, and epochs if it has any
+    _wanted: tuple[int, float | None] | None = None  # the program's steps, and epochs if it has any
     _agreed: Length | None = None  # the sites' length, unless --rounds has overruled it
     _yields_to_rounds = False  # see `Declaration`
     _declared_data: SiteData | None = None
@@ -893,6 +893,8 @@ class Run(Loops):
             self._loader.batching()  # which declares the data
         planned = self._reservation().num_workers
         length = declaring.length_of(*self._wanted, self._method, planned) if self._wanted else None
+        if length and length.epochs and length.epochs % 1 and self._loader is not None:
+            length = length.model_copy(update={"epoch_steps": self._loader.batching().epoch_steps})
         asked = Declaration(
             worker=self.worker,
             stage=Stage.START,
@@ -908,7 +910,7 @@ class Run(Loops):
             check_pace(self._given[2], self._site.size, lambda: length.steps)
 
     @contextlib.contextmanager
-    def _training(self, steps: int, epochs: int | None) -> Iterator[None]:
+    def _training(self, steps: int, epochs: float | None) -> Iterator[None]:
         if self._is_inside or self._has_left:
             raise ConfigError(
                 "`run.steps` and `run.epochs` start the run themselves, once, and it has been "
@@ -1057,6 +1059,7 @@ class Run(Loops):
                 settings=options.shared_settings(self._settings),
                 checkpoint_every=options.checkpoint_every,
                 own=self._own,
+                tokenizer=self._tokenizer,
             )
             self._process = UserWorkerProcess(
                 work,

@@ -1,8 +1,7 @@
-"""Hooks for what Trainers do not tell their callbacks: a step's loss, tokens, early stopping."""
+"""Hooks for what Trainers do not tell their callbacks: a step's loss and its tokens."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -15,11 +14,17 @@ from gossamer.cluster.join.run import Run
 from gossamer.notices import notify
 
 
-@contextmanager
-def _wrapped(owner: object, name: str, around: Callable[..., Any]) -> Iterator[None]:
+def wrap(owner: object, name: str, around: Callable[..., Any]) -> None:
     """Let `around` stand for an object's method, which it gets as its first argument."""
-    method, is_own = getattr(owner, name), name in vars(owner)
+    method = getattr(owner, name)
     setattr(owner, name, wraps(method)(partial(around, method)))
+
+
+@contextmanager
+def wrapped(owner: object, name: str, around: Callable[..., Any]) -> Iterator[None]:
+    """Apply `wrap` within a `with`."""
+    method, is_own = getattr(owner, name), name in vars(owner)
+    wrap(owner, name, around)
     try:
         yield
     finally:
@@ -51,7 +56,7 @@ class StepFigures:
         hook = torch.compiler.disable(self._on_forward)  # type: ignore[no-untyped-call]
         hooks.enter_context(model.register_forward_hook(hook, with_kwargs=True))
         if trainer is not None:  # not the model's own loss: `compute_loss` may train another
-            hooks.enter_context(_wrapped(trainer, "training_step", self._training_step))
+            hooks.enter_context(wrapped(trainer, "training_step", self._training_step))
 
     def _on_forward(
         self, model: nn.Module, inputs: Any, named: Mapping[str, Any], output: Any
@@ -75,51 +80,8 @@ class StepFigures:
         return torch.stack(losses).float().sum() if losses else None
 
 
-def share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
-    """Let early stopping of a Hugging Face Trainer end the run, and warn of its other choices.
-
-    A stop at another time than after an evaluation, as before a pre-emption, concerns one site.
-    """
-
-    def _on_evaluate(
-        call: Callable[..., Any], args: Any, state: Any, control: Any, *given: Any, **named: Any
-    ) -> Any:
-        was_stopping = control.should_training_stop
-        control = call(args, state, control, *given, **named)
-        if control.should_training_stop and not was_stopping and not run.over:
-            run.end_early(f"early stopping by {args.metric_for_best_model or 'an evaluation'}")
-            control.should_training_stop = False
-        return control
-
-    hooks.enter_context(_wrapped(trainer.callback_handler, "on_evaluate", _on_evaluate))
-    if trainer.args.load_best_model_at_end:
-        _warn_of_own_best(run, "load_best_model_at_end")
-    elif trainer.args.save_strategy == "best":
-        _warn_of_own_best(run, 'save_strategy="best"')
-
-
-def share_lightning_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
-    """Let Lightning's `EarlyStopping` end the run, and warn of monitored checkpoints."""
-
-    def check(monitor: str, hook: Callable[..., None], *given: Any) -> None:
-        was_stopping = trainer.should_stop
-        hook(*given)
-        is_new = trainer.should_stop and not was_stopping and not run.over
-        # A stop for NaN is no success: that worker leaves.
-        if is_new and math.isfinite(trainer.callback_metrics.get(monitor, 0)):
-            trainer.should_stop = False
-            if trainer.fit_loop._can_stop_early:  # by `min_steps` and `min_epochs`
-                run.end_early(f"early stopping by {monitor}")
-
-    for stopping in trainer.early_stopping_callbacks:
-        for name in ("on_validation_end", "on_train_epoch_end"):
-            hooks.enter_context(_wrapped(stopping, name, partial(check, stopping.monitor)))
-    for saving in trainer.checkpoint_callbacks:
-        if (monitor := getattr(saving, "monitor", None)) not in (None, "step", "epoch"):
-            _warn_of_own_best(run, f"{type(saving).__name__}(monitor={monitor!r})")
-
-
-def _warn_of_own_best(run: Run, option: str) -> None:
+def warn_of_own_best(run: Run, option: str) -> None:
+    """Warn of an option by which each site would choose a best model."""
     if run.num_workers > 1 and run._site.is_leader:
         notify(
             "own_best_model",

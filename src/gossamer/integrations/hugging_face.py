@@ -1,0 +1,307 @@
+"""The callback for Hugging Face's Trainer, and for Trainers that are built on it."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import math
+import sys
+from collections.abc import Callable, Mapping, Sized
+from contextlib import ExitStack
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+from torch import nn
+from torch.utils.data import IterableDataset
+
+from gossamer.cluster.join.hyperparameters import values_in, warn_of_restored
+from gossamer.cluster.join.loaders.streams import length_of
+from gossamer.cluster.join.run import Run
+from gossamer.cluster.join.run_length import LENGTHS_APART
+from gossamer.errors import ConfigError, RunFailed
+from gossamer.integrations.data import shuffle_anew
+from gossamer.integrations.hooks import (
+    StepFigures,
+    validation_loss,
+    warn_of_own_best,
+    wrap,
+    wrapped,
+)
+from gossamer.integrations.hugging_face_steps import StepFollower
+from gossamer.integrations.output_folder import read_state
+from gossamer.integrations.trainer_run import MARK, TrainerRun
+from gossamer.utils.shell import needs_extra
+
+try:
+    TrainerCallback: Any = import_module("transformers.trainer_callback").TrainerCallback
+except ImportError:  # raised again when a `GossamerCallback` is made
+    TrainerCallback = object
+
+
+class GossamerCallback(TrainerCallback):  # type: ignore[misc]
+    """Makes a Hugging Face Trainer a worker of a run, from the start of its training to the end.
+
+    `max_steps` or `num_train_epochs` give the run's length, and the run divides the dataset over
+    the sites. After a restart the model, the optimizer, the schedule, `global_step` and the data
+    continue where the run is. The other workers wait during evaluations and checkpoints.
+    Its evaluations are the run's held-out loss, and early stopping ends the run for all.
+    If `train()` fails or is interrupted, the worker leaves the run at once.
+
+    Args:
+        run: result of `gm.join`, not entered yet.
+        pause_at_most: how long an evaluation or a checkpoint may last; see `Run.busy`.
+        shard: whether all sites have the same dataset; None: they compare some examples.
+    """
+
+    def __init__(
+        self, run: Run, *, pause_at_most: float | str = "1h", shard: bool | None = None
+    ) -> None:
+        with needs_extra("hf", "GossamerCallback"):
+            import_module("transformers.trainer_callback")
+        self._run = run
+        self._part = TrainerRun(run, pause_at_most, shard, "resume_from_checkpoint")
+        self._figures = StepFigures()
+        self._default_steps: int | None = None  # that stand in `max_steps` for none
+        self._wanted: tuple[int, float | None] | None = None  # the program's last step and epochs
+        self._own_values: dict[str, Any] = {}  # before the Trainer has loaded its checkpoint
+
+    def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Wrap the Trainer's `train`, which calls no callback while it plans, or when it raises."""
+        if args.max_steps <= 0 and (steps := self._part.given_steps):
+            args.max_steps = self._default_steps = steps  # for a schedule that the program makes
+        trainer = _calling_trainer()
+        wrap(trainer, "train", partial(self._train, trainer))
+
+    def _train(self, trainer: Any, train: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        part, args = self._part, trainer.args
+        self._run._check_new()
+        self._check_ranks(args)
+        checkpoint = given[0] if given else named.get("resume_from_checkpoint")
+        if checkpoint is True:
+            utils = import_module("transformers.trainer_utils")
+            checkpoint = utils.get_last_checkpoint(args.output_dir)
+        if checkpoint and (saved := read_state(checkpoint)):
+            part.resume(saved["global_step"], saved.get("stateful_callbacks", {}).get(MARK))
+        hooks: dict[str, Callable[..., Any]] = {
+            "get_train_dataloader": partial(self._loader, trainer),
+            "set_initial_training_values": self._plan,
+            "_load_optimizer_and_scheduler": partial(self._load_optimizer, trainer),
+        }
+        for name, hook in () if self._run.is_alone else hooks.items():
+            part.hooks.enter_context(wrapped(trainer, name, hook))
+        try:
+            result = train(*given, **named)
+        except BaseException as error:  # an interrupt too: a notebook's process lives on
+            part.leave(error)
+            raise
+        loss = getattr(result, "metrics", {}).get("train_loss")  # as `StepFollower` has corrected
+        return result if loss is None else result._replace(training_loss=loss)
+
+    def _check_ranks(self, args: Any) -> None:
+        if not self._run.is_alone and args.world_size > self._run._site.size:
+            raise ConfigError(
+                f"{args.world_size} processes train this model together, and are one worker: make "
+                f"the TrainingArguments first, and give `gm.join(..., site=dist.group.WORLD)`"
+            )
+
+    def _loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
+        part, args, streams = self._part, trainer.args, {}
+        if part.has_started:
+            return make()
+
+        def note_stream(prepare: Callable[..., Any], plain: Any, *given: Any, **named: Any) -> Any:
+            made = prepare(plain, *given, **named)
+            if isinstance(plain.dataset, IterableDataset):  # the run divides it over ranks itself
+                streams[id(made)] = plain
+            return made
+
+        with wrapped(trainer.accelerator, "prepare_data_loader", note_stream):
+            loader = make()
+        ranks = getattr(trainer.accelerator, "parallelism_config", None)
+        shares_batches = getattr(ranks, "non_data_parallel_size", 1) > 1
+        obstacle = "several ranks read the same batch" if shares_batches else None
+        plain = streams.get(id(loader), loader)
+        if (prepared := part.prepare(plain, args.gradient_accumulation_steps, obstacle)) is None:
+            return loader
+        part.hooks.callback(setattr, args, "ignore_data_skip", args.ignore_data_skip)
+        args.ignore_data_skip = True  # the loader begins at the run's position
+        return prepared
+
+    def _plan(self, plan: Callable[..., Any], args: Any, loader: Any, *more: Any) -> Any:
+        """Return the Trainer's plan with any number of epochs, as the run decides when it ends."""
+
+        def planned(max_steps: int) -> Any:
+            changed = copy.copy(args)
+            changed.max_steps = max_steps
+            return plan(changed, loader, *more)
+
+        is_sized = length_of(loader) is not None
+        is_by_epochs = is_sized and (args.max_steps <= 0 or args.max_steps == self._default_steps)
+        values = planned(-1 if is_by_epochs else args.max_steps)
+        self._wanted = values[-1], args.num_train_epochs if is_by_epochs else None
+        steps = self._part.schedule_steps(values[-1], is_by_epochs=is_by_epochs)
+        _, _, *totals, _, _ = values if steps == values[-1] else planned(steps)
+        if not is_sized:  # a stream would begin again after `max_steps`
+            values = planned(steps * LENGTHS_APART * self._run.num_workers)
+        self._num_epochs = math.ceil(steps / values[1])
+        return sys.maxsize, values[1], *totals, values[-2], steps
+
+    def _load_optimizer(self, trainer: Any, load: Callable[..., None], checkpoint: Any) -> None:
+        """Load the state from before the run; the run has any later one."""
+        self._own_values = values_in([trainer.optimizer], trainer.lr_scheduler)
+        if self._part.first_step:
+            load(checkpoint)
+
+    def on_train_begin(
+        self,
+        args: Any,
+        state: Any,
+        control: Any,
+        *,
+        model: nn.Module,
+        optimizer: Any,
+        lr_scheduler: Any,
+        train_dataloader: Any = None,
+        **others: Any,
+    ) -> None:
+        """Join, after the Trainer has moved and wrapped the model.
+
+        Raises `ConfigError` where it trains with more processes than the run's site has, where
+        this callback was added too late to count the epochs, and where a checkpoint has left the
+        schedule too few steps for a new run.
+        """
+        run, part, trainer = self._run, self._part, _calling_trainer()
+        if part.has_started and args.auto_find_batch_size:
+            if run.is_alone:
+                return
+            raise ConfigError(
+                "auto_find_batch_size: the Trainer has run out of memory, and would begin again "
+                "within the run; leave it out, and give a smaller `per_device_train_batch_size`"
+            )
+        if self._wanted is not None:
+            state.num_train_epochs = self._num_epochs
+        elif not run.is_alone:
+            self._begin_late(args, state)
+        if part.first_step and not run.is_alone:  # a late callback knows only the arguments
+            own = self._own_values or {"optimizer.lr": args.learning_rate}
+            warn_of_restored("resume_from_checkpoint", own, values_in([optimizer], lr_scheduler))
+        run.use(model, optimizer=optimizer, scheduler=lr_scheduler)
+        run._tokenizer = _tokenizer_of(trainer)
+        if not run.is_alone:
+            run._own.tokenizer = trainer.processing_class
+        part.start(*self._wanted or (state.max_steps, None))
+        self._figures.listen(model, trainer, part.hooks)
+        if run.is_alone:
+            return
+        is_constant = args.lr_scheduler_type.startswith("constant")
+        part.check_schedule(state.max_steps, is_constant=is_constant)
+        if not part.is_ordered:
+            is_in_place = part.step == state.global_step
+            shuffle_anew(run, train_dataloader, 0 if is_in_place else run.steps_completed)
+        StepFollower(part, trainer, self._figures)
+        _share_decisions(run, trainer, part.hooks)
+        if args.eval_on_start:
+            part.announce("evaluation")
+
+    def _begin_late(self, args: Any, state: Any) -> None:
+        """Accept a callback that was added to a Trainer, if the Trainer's plan can stay."""
+        if args.max_steps <= 0 or self._run.tokens is not None:
+            raise ConfigError(
+                "the Trainer has planned its steps without this run: give the GossamerCallback to "
+                "`Trainer(..., callbacks=[...])` instead of adding it later"
+            )
+        self._check_ranks(args)
+        self._part.resume(state.global_step, state.stateful_callbacks.get(MARK))
+        self._part.warn_of_own_order("the callback was not given to `Trainer(callbacks=[...])`")
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """End the announced evaluation or checkpoint."""
+        self._part.end_pause()
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Announce an evaluation or checkpoint; between sites `StepFollower` counts the step."""
+        if self._run.is_alone:
+            examples = args.train_batch_size * args.gradient_accumulation_steps
+            self._part.count_step(
+                self._figures.take_loss(), self._figures.take_tokens() or examples
+            )
+            control.should_training_stop |= self._run.over
+        self._pause_for(control)
+
+    def on_evaluate(
+        self, args: Any, state: Any, control: Any, *, metrics: Mapping[str, Any], **others: Any
+    ) -> None:
+        """Report the held-out loss, which each rank has as the mean over the whole site."""
+        loss = validation_loss(metrics, ("eval",))
+        if self._part.has_started and not self._run.is_alone and loss is not None:
+            data = getattr(others.get("eval_dataloader"), "dataset", None)
+            is_sized = isinstance(data, Sized) and not isinstance(data, IterableDataset)
+            share = self._run._own.ranks_per_batch / self._run._site.size
+            count = share * (len(data or ()) if is_sized else 1)
+            self._run._note_held_out(loss * count, count)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Announce an evaluation or checkpoint between epochs, so that the others wait."""
+        self._pause_for(control)
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
+        """Leave the run, with a warning if it is not over.
+
+        Raises `RunFailed` if the callback was added late, and the Trainer has no epochs left for
+        the rest of the run. After the error `gossamer launch` starts the program again.
+        """
+        run = self._run
+        if run.over or run.is_alone or control.should_training_stop:
+            self._part.leave()
+            return
+        error = RunFailed(
+            f"the Trainer has run out of epochs after {run._position()}. Start this program "
+            f"again, and give the GossamerCallback to `Trainer(..., callbacks=[...])`"
+        )
+        self._part.leave(error)
+        raise error
+
+    def _pause_for(self, control: Any) -> None:
+        """Announce the evaluation or checkpoint that the Trainer is going to do."""
+        if control.should_evaluate or control.should_save:
+            self._part.announce("evaluation" if control.should_evaluate else "saving a checkpoint")
+
+
+def _calling_trainer() -> Any:
+    """Return the Hugging Face Trainer that has called a callback, which is not given it."""
+    kind = getattr(sys.modules.get("transformers.trainer"), "Trainer", ())
+    frame = inspect.currentframe()
+    while frame is not None and (frame := frame.f_back) is not None:
+        if isinstance(frame.f_locals.get("self"), kind):
+            return frame.f_locals["self"]
+    raise ConfigError("GossamerCallback: only a `transformers.Trainer` can call it")
+
+
+def _tokenizer_of(trainer: Any) -> object:
+    """Return the tokenizer or processor that the Trainer would save with its model."""
+    own = trainer.processing_class
+    return getattr(trainer.data_collator, "tokenizer", None) if own is None else own
+
+
+def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
+    """Let early stopping of a Hugging Face Trainer end the run, and warn of its other choices.
+
+    A stop at another time than after an evaluation, as before a pre-emption, concerns one site.
+    """
+
+    def _on_evaluate(
+        call: Callable[..., Any], args: Any, state: Any, control: Any, *given: Any, **named: Any
+    ) -> Any:
+        was_stopping = control.should_training_stop
+        control = call(args, state, control, *given, **named)
+        if control.should_training_stop and not was_stopping and not run.over:
+            run.end_early(f"early stopping by {args.metric_for_best_model or 'an evaluation'}")
+            control.should_training_stop = False
+        return control
+
+    hooks.enter_context(wrapped(trainer.callback_handler, "on_evaluate", _on_evaluate))
+    if trainer.args.load_best_model_at_end:
+        warn_of_own_best(run, "load_best_model_at_end")
+    elif trainer.args.save_strategy == "best":
+        warn_of_own_best(run, 'save_strategy="best"')

@@ -1,0 +1,107 @@
+"""Keeps the step, the epoch and the logs of a Hugging Face Trainer at the run's position."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from importlib import import_module
+from typing import Any
+
+from gossamer.errors import ConfigError
+from gossamer.integrations.hooks import StepFigures, wrapped
+from gossamer.integrations.output_folder import OutputFolder
+from gossamer.integrations.trainer_run import MARK, TrainerRun
+
+
+class StepFollower:
+    """Counts a Trainer's steps in its run, and gives the run's step to its callbacks.
+
+    The Trainer's own epochs become mere passes over the loader, of which it may do any number.
+    """
+
+    def __init__(self, part: TrainerRun, trainer: Any, figures: StepFigures) -> None:
+        self._part, self._trainer, self._figures = part, trainer, figures
+        self._output = OutputFolder(part.run, trainer)
+        self._logged_step: int = trainer.state.global_step
+        self._num_steps = self._num_unlogged = 0  # of the optimizer
+        handler = trainer.callback_handler
+        kind = import_module("transformers.trainer_callback").DefaultFlowCallback
+        # It is the first callback, and decides when to log, evaluate, save and stop.
+        flow = next((own for own in handler.callbacks if isinstance(own, kind)), None)
+        if flow is None:
+            raise ConfigError("this Trainer has no DefaultFlowCallback; keep it, or subclass it")
+        part.hooks.enter_context(wrapped(flow, "on_step_end", self._end_step))
+        part.hooks.enter_context(wrapped(trainer, "log", self._log))
+        if part.is_ordered:
+            part.hooks.enter_context(wrapped(handler, "on_epoch_begin", self._begin_pass))
+            part.hooks.enter_context(wrapped(handler, "on_epoch_end", self._end_pass))
+        if part.step and not trainer.state.global_step:
+            self._restore_history()
+        trainer.state.stateful_callbacks[MARK] = part.mark()
+        self._enter()
+
+    def _restore_history(self) -> None:
+        """Take the logs and the best model from the newest checkpoint that the run has passed."""
+        saved = self._output.state_until(self._part.step)
+        if self._part.is_own(saved.get("stateful_callbacks", {}).get(MARK)):
+            totals = ("log_history", "total_flos", "num_input_tokens_seen")
+            kept = [name for name in saved if name in totals or name.startswith("best_")]
+            vars(self._trainer.state).update({name: saved[name] for name in kept})
+
+    def _enter(self) -> None:
+        """Continue at the run's step, after a start or a rollback."""
+        state, step = self._trainer.state, self._part.step
+        self._output.begin_again()
+        self._trainer._globalstep_last_logged = self._logged_step = step
+        state.log_history = [own for own in state.log_history if own.get("step", 0) <= step]
+        self._show()
+
+    def _show(self) -> None:
+        part, state = self._part, self._trainer.state
+        state.global_step, state.max_steps = part.step, part.last_step
+        if part.epoch_steps:
+            steps = part.first_step + part.steps_in_epoch
+            state.epoch = (part.epoch or 0) + steps / part.epoch_steps
+        elif part.is_ordered:
+            state.epoch = part.step / max(1, part.last_step)
+
+    def _end_step(
+        self, decide: Callable[..., Any], args: Any, state: Any, control: Any, **others: Any
+    ) -> None:
+        part, before = self._part, self._part.step
+        num_samples = self._figures.take_tokens()
+        if num_samples is None and not part.is_ordered:
+            num_samples = args.train_batch_size * args.gradient_accumulation_steps
+        due = part.count_step(self._figures.take_loss(), num_samples)
+        self._num_steps += 1
+        self._num_unlogged += 1
+        if part.step < before:
+            self._enter()
+        self._show()
+        for step in due:
+            state.global_step = step
+            decide(args, state, control, **others)
+        control.should_epoch_stop |= part.has_epoch_ended
+
+    def _begin_pass(self, call: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
+        control.should_epoch_stop = False
+        if not self._part.has_epoch_ended:
+            return control
+        self._part.begin_epoch()
+        self._show()
+        return call(args, state, control)
+
+    def _end_pass(self, call: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
+        has_ended = self._part.has_epoch_ended or control.should_training_stop
+        return call(args, state, control) if has_ended else control
+
+    def _log(
+        self, log: Callable[..., None], logs: dict[str, Any], *more: Any, **named: Any
+    ) -> None:
+        """Correct mean losses, which the Trainer has divided by a difference of `global_step`."""
+        logged_step = self._trainer._globalstep_last_logged
+        if "loss" in logs and logged_step > self._logged_step:
+            logs["loss"] *= (logged_step - self._logged_step) / max(1, self._num_unlogged)
+            self._logged_step, self._num_unlogged = logged_step, 0
+        if "train_loss" in logs and "train_runtime" in logs:
+            logs["train_loss"] = self._trainer._total_loss_scalar / max(1, self._num_steps)
+        log(logs, *more, **named)

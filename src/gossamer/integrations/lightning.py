@@ -1,0 +1,309 @@
+"""The callback for Lightning's Trainer."""
+
+from __future__ import annotations
+
+import math
+import sys
+import warnings
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import fields, is_dataclass
+from functools import partial
+from typing import Any, Self
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import IterableDataset
+
+from gossamer.cluster.join.hyperparameters import values_in, warn_of_restored
+from gossamer.cluster.join.loaders.streams import nodes_of
+from gossamer.cluster.join.run import Run
+from gossamer.cluster.process.position import ENDLESS
+from gossamer.errors import ConfigError
+from gossamer.integrations.data import shuffle_anew
+from gossamer.integrations.hooks import tokens_of, validation_loss, warn_of_own_best, wrapped
+from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
+from gossamer.integrations.trainer_run import MARK, TrainerRun
+
+_LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
+
+
+class LightningCallback:
+    """Makes a Lightning Trainer a worker of a run, from the start of `fit` to its end.
+
+    It is a `Callback` of `lightning.pytorch` or `pytorch_lightning`, whichever the program has
+    imported. `max_steps` or `max_epochs` give the run's length, and the run divides the dataset
+    over the sites. After a restart the module, its optimizers and schedulers, `global_step`, the
+    epoch and the data continue where the run is. The others wait during validation and checkpoints.
+    A logged `val_loss` is the run's held-out loss, and `EarlyStopping` ends the run for all.
+
+    Args:
+        run: result of `gm.join`, not entered yet.
+        pause_at_most: how long a validation or a checkpoint may last; see `Run.busy`.
+        shard: whether all sites have the same dataset; None: they compare some examples.
+
+    Raises `ConfigError` if the program has not imported Lightning.
+    """
+
+    def __new__(cls, *_: Any, **__: Any) -> Self:
+        # The two packages have a `Callback` each, and a Trainer accepts only its own.
+        bases = [sys.modules[name].Callback for name in _LIGHTNING if sys.modules.get(name)]
+        if not bases:
+            raise ConfigError(
+                "LightningCallback: import `lightning` or `pytorch_lightning` before you make it"
+            )
+        return object.__new__(type(cls.__name__, (cls, *bases), {}))
+
+    def __init__(
+        self, run: Run, *, pause_at_most: float | str = "1h", shard: bool | None = None
+    ) -> None:
+        self._run = run
+        self._part = TrainerRun(run, pause_at_most, shard, "ckpt_path")
+        self._follower: LoopFollower | None = None
+        self._counts_batches = False  # as steps, whether or not an optimizer has stepped
+        self._global_step = 0  # the Trainer's, at the last inner step
+        self._losses: list[Tensor] = []  # of the batches since then
+        self._num_samples = 0
+        self._num_validated = 0  # examples of the validation under way
+        self._own_values: dict[str, Any] = {}
+
+    def setup(self, trainer: Any, pl_module: nn.Module, stage: str) -> None:
+        """Have the training loader prepared, as soon as the Trainer asks for it.
+
+        Raises `ConfigError` where it trains with more processes than the run's site has.
+        """
+        run = self._run
+        if stage != "fit":
+            return
+        self._counts_batches = not pl_module.automatic_optimization and trainer.max_steps < 0
+        if run.is_alone:
+            return
+        if trainer.world_size > run._site.size:
+            raise ConfigError(
+                f"{trainer.world_size} processes train this model together, and are one worker: "
+                f"start them with torchrun, call `dist.init_process_group`, and give "
+                f"`gm.join(..., site=dist.group.WORLD)`"
+            )
+
+        def prepared(make: Callable[[], Any]) -> Any:
+            loader = make()
+            if self._part.has_started:
+                return loader
+            obstacle = _obstacle(trainer, loader)
+            return self._part.prepare(loader, trainer.accumulate_grad_batches, obstacle) or loader
+
+        source = trainer.fit_loop._data_source
+        self._part.hooks.enter_context(wrapped(source, "dataloader", prepared))
+
+    def on_load_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
+        """Keep the optimizers of a checkpoint from before the run; the run has any later ones."""
+        if trainer.state.fn != "fit":
+            return
+        step = checkpoint.get("global_step", 0)
+        if self._counts_batches:
+            step = checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"]["total"]["ready"]
+        self._part.resume(step, checkpoint.get(MARK))
+        if step and not self._part.first_step:
+            checkpoint.update(optimizer_states=[], lr_schedulers=[])
+
+    def on_fit_start(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Note the program's hyperparameters, before the Trainer loads its checkpoint's."""
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        self._own_values = values_in(trainer.optimizers, schedulers)
+
+    def on_train_start(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Join, after the Trainer has moved the module and loaded its own checkpoint.
+
+        Raises `ConfigError` without a length, and where a checkpoint has left the schedule too few
+        steps for a new run.
+        """
+        run, part = self._run, self._part
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        if part.first_step and not run.is_alone:
+            loaded = values_in(trainer.optimizers, schedulers)
+            warn_of_restored("ckpt_path", self._own_values, loaded)
+        run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
+        run._tokenizer = getattr(pl_module, "tokenizer", None)
+        last_step, epochs = self._length(trainer)
+        part.start(last_step, epochs)
+        if not run.is_alone:
+            part.check_schedule(last_step, is_constant=not schedulers or trainer.max_steps < 0)
+            _share_decisions(run, trainer, part.hooks)
+            if part.is_ordered:
+                self._follower = LoopFollower(part, trainer)
+            elif not trainer.global_step and (run.steps_completed or run.worker):
+                for loader in trainer.fit_loop._combined_loader.flattened:
+                    shuffle_anew(run, loader, run.steps_completed)
+                if run.steps_completed or trainer.num_training_batches < math.inf:
+                    iter(trainer.fit_loop._data_fetcher)  # it has drawn an order already
+        self._follow(trainer)
+
+    def _length(self, trainer: Any) -> tuple[int, int | None]:
+        """Return the Trainer's last step, and its epochs if they end it."""
+        batches, epochs = trainer.num_training_batches, trainer.max_epochs
+        if epochs > 0 and batches < math.inf:
+            steps = epochs * math.ceil(batches / trainer.accumulate_grad_batches)
+            if not 0 <= trainer.max_steps < steps:
+                return steps, epochs
+        if trainer.max_steps > 0:
+            return trainer.max_steps, None
+        if given := ENDLESS if self._run.is_alone and epochs > 0 else self._part.given_steps:
+            return self._part.first_step + given, None
+        raise ConfigError(
+            "this Trainer names no length; give it `max_steps`, or `max_epochs` and a dataset "
+            "with a length, or start the run with --rounds N"
+        )
+
+    def _follow(self, trainer: Any) -> None:
+        """Give the Trainer the run's step, and let it end exactly when the run does."""
+        run, loop = self._run, trainer.fit_loop
+        if run.is_alone:
+            trainer.should_stop |= run.over and run.steps_completed < run.num_steps
+        else:
+            set_global_step(trainer, self._part.step)
+            if run.over:
+                trainer.should_stop = True  # which `min_steps` and `min_epochs` overrule
+                loop.epoch_loop.max_steps = trainer.global_step
+            elif 0 <= trainer.max_steps <= trainer.global_step:
+                left = self._part.last_step - self._part.step
+                loop.epoch_loop.max_steps = trainer.global_step + left
+        self._global_step = trainer.global_step
+
+    def on_train_epoch_end(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Add an epoch if the run outlasts the last one, by --rounds or after a rollback."""
+        loop = trainer.fit_loop
+        done = loop.epoch_progress.current.processed
+        if not (self._run.over or self._run.is_alone) and 0 <= loop.max_epochs <= done:
+            loop.max_epochs = done + 1
+
+    def on_train_batch_start(
+        self, trainer: Any, pl_module: nn.Module, batch: Any, batch_idx: int
+    ) -> None:
+        """End the announced validation or checkpoint."""
+        self._part.end_pause()
+        if self._follower is not None:
+            self._follower.begin_batch()
+
+    def on_train_batch_end(
+        self, trainer: Any, pl_module: nn.Module, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        """Count the step, unless gradients accumulate; at a round's end, wait for the others."""
+        self._part.end_pause()
+        tokens = tokens_of(batch)  # some methods weight workers by the count
+        self._num_samples += (_batch_size(batch) or 1) if tokens is None else int(tokens)
+        loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
+        if isinstance(loss, Tensor):  # Lightning has divided it
+            self._losses.append(loss.detach().float().mean() * trainer.accumulate_grad_batches)
+        if trainer.global_step == self._global_step and not self._counts_batches:
+            return
+        mean = torch.stack(self._losses).mean() if self._losses else None
+        num_samples = self._num_samples
+        self._losses = []
+        self._num_samples = 0
+        if self._follower is None:
+            self._part.count_step(mean, num_samples)
+        else:
+            self._follower.count_step(mean, num_samples, pl_module, outputs, batch, batch_idx)
+        self._follow(trainer)
+
+    def on_validation_start(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Announce the validation, so that the others wait."""
+        self._part.announce("validation")
+        self._num_validated = 0
+
+    def on_validation_batch_start(
+        self,
+        trainer: Any,
+        pl_module: nn.Module,
+        batch: Any,
+        batch_idx: int,
+        dataloader_idx: int = 0,
+    ) -> None:
+        """Count the examples of the first validation set."""
+        if not dataloader_idx:
+            self._num_validated += _batch_size(batch) or 1
+
+    def on_validation_end(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Report the validation loss that the module has logged."""
+        loss = validation_loss(trainer.callback_metrics, ("val", "eval", "loss/val"))
+        count = 0 if loss is None else self._num_validated  # other ranks may have logged one
+        if not self._run.is_alone:
+            self._run._note_held_out((loss or 0.0) * count, count)
+
+    def on_save_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
+        """Announce the Trainer's checkpoint, so that the others wait."""
+        self._part.announce("saving a checkpoint")
+        if self._part.has_started and not self._run.is_alone:
+            checkpoint[MARK] = self._part.mark()
+
+    def on_train_end(self, trainer: Any, pl_module: nn.Module) -> None:
+        """Leave the run, with a warning if it is not over."""
+        self._part.leave()
+
+    def on_exception(self, trainer: Any, pl_module: nn.Module, exception: BaseException) -> None:
+        """Leave the run at once, so that the others do not wait for this worker."""
+        # Python prints nothing for Lightning's exit on SIGTERM, so `leave` has to warn.
+        is_silent = isinstance(exception, SystemExit) and not self._run.is_alone
+        self._part.leave(None if is_silent else exception)
+
+    def teardown(self, trainer: Any, pl_module: nn.Module, stage: str) -> None:
+        """Warn if `fit` has ended before it began to train."""
+        if stage == "fit" and not self._part.has_started:
+            self._part.leave()
+            warnings.warn(
+                "the Trainer had nothing to train, and has not joined the run: it has no batches, "
+                "or its `ckpt_path` has reached `max_steps` or `max_epochs`",
+                stacklevel=2,
+            )
+
+
+def _obstacle(trainer: Any, loader: object) -> str | None:
+    """Return the setting by which a Trainer's steps are no fixed parts of one loader's epochs."""
+    dataset, limit = getattr(loader, "dataset", None), trainer.limit_train_batches
+    is_stream = isinstance(dataset, IterableDataset) and nodes_of(dataset) == 1
+    is_manual = not trainer.lightning_module.automatic_optimization
+    ranks = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size)
+    has_own_part = is_stream or not trainer._accelerator_connector.use_distributed_sampler
+    found = {
+        "`limit_train_batches` is set": isinstance(limit, int) or limit < 1,
+        "the loader is reloaded": trainer.reload_dataloaders_every_n_epochs,
+        "`max_steps` counts a manual optimization": is_manual and trainer.max_steps >= 0,
+        "the accumulation has a schedule": any(
+            hasattr(own, "get_accumulate_grad_batches") for own in trainer.callbacks
+        ),
+        "several ranks read the same batch": ranks < trainer.world_size,
+        "the program divides its data over the ranks": ranks > 1 and has_own_part,
+    }
+    return next((text for text, applies in found.items() if applies), None)
+
+
+def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
+    """Let Lightning's `EarlyStopping` end the run, and warn of monitored checkpoints."""
+
+    def check(monitor: str, hook: Callable[..., None], *given: Any) -> None:
+        was_stopping = trainer.should_stop
+        hook(*given)
+        is_new = trainer.should_stop and not was_stopping and not run.over
+        # A stop for NaN is no success: that worker leaves.
+        if is_new and math.isfinite(trainer.callback_metrics.get(monitor, 0)):
+            trainer.should_stop = False
+            if trainer.fit_loop._can_stop_early:  # by `min_steps` and `min_epochs`
+                run.end_early(f"early stopping by {monitor}")
+
+    for stopping in trainer.early_stopping_callbacks:
+        for name in ("on_validation_end", "on_train_epoch_end"):
+            hooks.enter_context(wrapped(stopping, name, partial(check, stopping.monitor)))
+    for saving in trainer.checkpoint_callbacks:
+        if (monitor := getattr(saving, "monitor", None)) not in (None, "step", "epoch"):
+            warn_of_own_best(run, f"{type(saving).__name__}(monitor={monitor!r})")
+
+
+def _batch_size(batch: Any) -> int:
+    """Return the length of the first tensor in a batch; 0 if it has none."""
+    if isinstance(batch, Tensor):
+        return len(batch) if batch.ndim else 0
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    elif is_dataclass(batch):
+        batch = [getattr(batch, field.name) for field in fields(batch)]
+    return next(filter(None, map(_batch_size, batch)), 0) if isinstance(batch, list | tuple) else 0

@@ -1,0 +1,130 @@
+"""The `output_dir` of a Hugging Face Trainer, which the sites on one disk share.
+
+Sites write in turn, and the first one to reach a step saves its checkpoint. So the folder looks as
+after training alone, whichever site is lost.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from importlib import import_module
+from pathlib import Path
+from typing import IO, Any
+
+from gossamer.cluster.join.run import Run
+from gossamer.integrations.hooks import wrap
+from gossamer.notices import notify
+from gossamer.utils.run_files import worker_folder
+
+_STATE_FILE = "trainer_state.json"  # the last file of a checkpoint
+_LOCK_FILE = "_gossamer.lock"  # `push_to_hub` leaves out names that begin so
+_PATIENCE_S = 60.0
+
+
+def read_state(checkpoint: Path | str) -> dict[str, Any]:
+    """Return the `TrainerState` of a checkpoint; empty if a site was lost while it saved."""
+    try:
+        return dict(json.loads(Path(checkpoint, _STATE_FILE).read_bytes()))
+    except (FileNotFoundError, ValueError):
+        return {}
+
+
+class OutputFolder:
+    """Makes a Trainer take turns with other sites whenever it saves, also after `train`."""
+
+    def __init__(self, run: Run, trainer: Any) -> None:
+        self._run = run
+        self._trainer = trainer
+        self._args = trainer.args
+        self._has_turn = False
+        self._earlier: set[tuple[int, int]] = set()
+        self._keeps_best = self._args.metric_for_best_model is not None
+        self._path = Path(self._args.output_dir)
+        for name in ("save_model", "save_metrics", "save_state", "create_model_card"):
+            wrap(trainer, name, self._in_turn)
+        wrap(trainer, "_save_checkpoint", self._save_checkpoint)
+        # Each site has its own best checkpoint, which another site's rotation would delete.
+        if self._keeps_best and not self._on_leader(self._claim):
+            self._path = worker_folder(self._path, run.worker)
+            wrap(trainer, "_get_output_dir", lambda _, trial: str(self._path))
+
+    def _checkpoints(self) -> set[tuple[int, int]]:
+        """Return the step and the time of each complete checkpoint."""
+        found = set()
+        with suppress(FileNotFoundError):  # another site rotates them
+            for file in self._path.glob(f"checkpoint-*/{_STATE_FILE}"):
+                if (step := file.parent.name.removeprefix("checkpoint-")).isdecimal():
+                    found.add((int(step), file.stat().st_mtime_ns))
+        return found
+
+    def state_until(self, step: int) -> dict[str, Any]:
+        """Return `read_state` of the newest checkpoint up to a step."""
+        newest = max((own for own, _ in self._checkpoints() if own <= step), default=0)
+        return read_state(self._path / f"checkpoint-{newest}")
+
+    def begin_again(self) -> None:
+        """Let the present checkpoints be overwritten, as their training may have been lost."""
+        self._earlier = self._checkpoints()
+
+    def _save_checkpoint(self, save: Callable[..., None], *given: Any, **named: Any) -> None:
+        def is_missing() -> bool:
+            due = self._trainer.state.global_step
+            return all(step < due for step, _ in self._checkpoints() - self._earlier)
+
+        with self._turn():
+            if self._on_leader(is_missing) or self._run.over or self._keeps_best:
+                save(*given, **named)
+                self._trainer.accelerator.wait_for_everyone()
+
+    def _in_turn(self, save: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        with self._turn():
+            return save(*given, **named)
+
+    def _on_leader(self, decide: Callable[[], bool]) -> bool:
+        """Return rank 0's decision, by the Trainer's process group, which outlasts the run's."""
+        broadcast = import_module("accelerate.utils").broadcast_object_list
+        return bool(broadcast([self._args.process_index == 0 and decide()])[0])
+
+    def _claim(self) -> bool:
+        """Return whether this site is the first that has asked for the folder."""
+        with self._turn() as file:
+            assert file is not None
+            file.seek(0)
+            if not (owner := file.read()):
+                file.write(str(self._run.worker))
+            return owner in ("", str(self._run.worker))
+
+    @contextmanager
+    def _turn(self) -> Iterator[IO[str] | None]:
+        if self._has_turn or self._args.process_index:
+            yield None
+            return
+        folder = Path(self._args.output_dir)
+        folder.mkdir(parents=True, exist_ok=True)
+        with (folder / _LOCK_FILE).open("a+", encoding="utf-8") as file:
+            _lock(file)
+            self._has_turn = True
+            try:
+                yield file
+            finally:
+                self._has_turn = False
+
+
+def _lock(file: IO[str]) -> None:
+    tell_at_s = time.monotonic() + _PATIENCE_S
+    while True:
+        try:
+            return fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            time.sleep(0.05)
+        except OSError as error:
+            text = f"cannot lock {file.name} ({error}), so each site needs its own `output_dir`"
+            return notify("output_not_locked", text, severity="info")
+        if time.monotonic() > tell_at_s:
+            tell_at_s += 10 * _PATIENCE_S
+            text = f"waiting for another site to finish saving: it holds {file.name}"
+            notify("output_is_locked", text, severity="info")

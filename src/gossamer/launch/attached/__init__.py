@@ -1,0 +1,1 @@
+"""The folder that `--attach` puts first on a program's PYTHONPATH."""

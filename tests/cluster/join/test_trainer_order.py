@@ -1,0 +1,280 @@
+"""Both Trainers on the run's data order, with sites in threads."""
+
+from __future__ import annotations
+
+import json
+import re
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+import pytorch_lightning as pl
+import torch
+from safetensors.torch import load_file
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
+from transformers import Trainer, TrainerCallback, TrainingArguments
+
+import gossamer as gm
+from gossamer.integrations import GossamerCallback, LightningCallback
+from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning's advice
+
+H = 4
+METHOD = gm.DiLoCo(inner_steps=H)
+DATA = [{"labels": number} for number in range(72)]  # 9 steps of two sites, with 2 batches of 2
+LOSS = 3.0
+_building = threading.Lock()  # Accelerate's state is global
+
+
+class Site(pl.LightningModule):
+    """A model that notes (step, epoch, rate, examples) of its batches, and may fail at a step."""
+
+    def __init__(self, fails_at=None):
+        super().__init__()
+        self.layer, self.fails_at = nn.Linear(1, 1), fails_at
+        self.notes, self.evaluated, self.logged = [], [], []
+
+    def forward(self, labels):
+        step, epoch, optimizer = self.position()
+        if not self.training:
+            self.evaluated.append(step)
+        elif step == self.fails_at:
+            raise MemoryError
+        else:
+            self.notes.append((step, int(epoch), optimizer.param_groups[0]["lr"], labels.tolist()))
+        loss = self.layer(labels[:, None] / 72).square().mean()
+        return {"loss": loss - loss.detach() + LOSS}
+
+    def position(self):
+        return self.global_step, self.current_epoch, self.trainer.optimizers[0]
+
+    def training_step(self, batch):
+        self.log("loss", LOSS)
+        return self(**batch)
+
+    def validation_step(self, batch):
+        self(**batch)
+
+    def configure_optimizers(self):
+        steps = self.trainer.estimated_stepping_batches
+        optimizer = torch.optim.SGD(self.parameters(), 0.1)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / steps)
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+
+def hugging_face(
+    run, site, out, *, data=DATA, epochs=2, steps=-1, resumes=None, more=(), **options
+):
+    with _building:
+        arguments = TrainingArguments(
+            str(out), num_train_epochs=epochs, max_steps=steps, per_device_train_batch_size=2,
+            gradient_accumulation_steps=2, learning_rate=0.1, save_steps=3, logging_steps=3,
+            eval_strategy="epoch", report_to="none", disable_tqdm=True, use_cpu=True, **options,
+        )  # fmt: skip
+        callbacks = [GossamerCallback(run), *more] if run else []
+        trainer = Trainer(site, arguments, None, data, DATA[:1], callbacks=callbacks)
+    site.position = lambda: (trainer.state.global_step, trainer.state.epoch, trainer.optimizer)
+    result = trainer.train(resumes and str(out / f"checkpoint-{resumes}"))
+    assert result.training_loss == pytest.approx(LOSS)
+    site.logged = [(own["step"], own["loss"]) for own in trainer.state.log_history if "loss" in own]
+
+
+def lightning(run, site, out, *, data=DATA, epochs=2, steps=-1, resumes=None):
+    class Logger(pl.loggers.logger.DummyLogger):
+        def log_metrics(self, metrics, step):
+            site.logged.append((step + 1, metrics["loss"]))
+
+    saving = pl.callbacks.ModelCheckpoint(
+        out, "checkpoint-{step}", save_top_k=-1, every_n_train_steps=3,
+        auto_insert_metric_name=False, enable_version_counter=False,
+    )  # fmt: skip
+    trainer = pl.Trainer(
+        accelerator="cpu", max_epochs=epochs, max_steps=steps, accumulate_grad_batches=2,
+        logger=Logger(), log_every_n_steps=3, enable_progress_bar=False, num_sanity_val_steps=0,
+        enable_model_summary=False, callbacks=[saving, *([LightningCallback(run)] if run else [])],
+    )  # fmt: skip
+    loader = DataLoader(data, 2, shuffle=isinstance(data, list))
+    checkpoint = resumes and out / f"checkpoint-{resumes}.ckpt"
+    trainer.fit(site, loader, DataLoader(DATA[:1]), ckpt_path=checkpoint)
+
+
+both = pytest.mark.parametrize("fit", [hugging_face, lightning])
+
+
+def together(folder, fit, sites, *, method=METHOD, rounds=None, shards=None, **options):
+    def train(worker):
+        run = gm.join(address, worker=worker, folder=folder / "run")
+        assert (run.worker, run.num_workers) == (worker, len(sites))  # which shards nothing
+        own = {"data": shards[worker]} if shards else {}
+        with suppress(MemoryError):
+            fit(run, sites[worker], folder / "out", **own, **options)
+
+    store = folder / f"store-{len(list(folder.iterdir()))}"
+    store.mkdir()
+    with (
+        coordinator_and_syncers(store, method, workers=len(sites), rounds=rounds) as address,
+        ThreadPoolExecutor(len(sites)) as threads,
+    ):
+        list(threads.map(train, range(len(sites)), timeout=PATIENCE_S))
+    return sites
+
+
+def seen(*sites):
+    return Counter(number for site in sites for *_, batch in site.notes for number in batch)
+
+
+def saved(folder):
+    return sorted(int(re.sub(r"\D", "", own.name)) for own in folder.glob("out/checkpoint-*"))
+
+
+def check_rates(site, steps):
+    assert [own[2] for own in site.notes] == pytest.approx(
+        [0.1 * (1 - own[0] / steps) for own in site.notes]
+    )
+
+
+@both
+def test_a_site_does_the_work_of_a_lost_one_and_acts_once_at_each_step(tmp_path, fit):
+    lost, site = together(tmp_path, fit, [Site(fails_at=H + 1), Site()])
+    del lost.notes[2 * H :]
+    counts = seen(lost, site)
+    assert len(counts) == 72 and min(counts.values()) == 2 and counts.total() <= 144 + 4 * H
+    check_rates(site, 18)
+    assert all(epoch == step // 9 for step, epoch, *_ in site.notes)
+    assert site.evaluated == [9, 18] and saved(tmp_path) == [3, 6, 9, 12, 15, 18]
+    assert site.logged == [(step, pytest.approx(LOSS)) for step in saved(tmp_path)]
+
+
+@both
+@pytest.mark.parametrize("resumes", [None, 21])
+def test_a_restarted_trainer_goes_on_as_an_uninterrupted_one(tmp_path, fit, resumes):
+    (tmp_path / "whole").mkdir()
+    (whole,) = together(tmp_path / "whole", fit, [Site()])
+    together(tmp_path, fit, [Site(fails_at=23)])
+    (again,) = together(tmp_path, fit, [Site()], resumes=resumes)
+    assert again.notes[0][0] in (16, 20) and again.notes == whole.notes[-len(again.notes) :]
+    assert saved(tmp_path) == saved(tmp_path / "whole")
+    assert again.logged == (
+        whole.logged[-len(again.logged) :] if fit is lightning else whole.logged
+    )
+
+
+@both
+@pytest.mark.parametrize("rounds", [None, 9])
+def test_shards_by_hand_are_not_divided_again(tmp_path, fit, rounds):
+    shards = [DATA[::2], DATA[1::2]]
+    a, b = together(tmp_path, fit, [Site(), Site()], shards=shards, rounds=rounds)
+    assert seen(a, b) == dict.fromkeys(range(72), 4 if rounds else 2)
+
+
+@both
+def test_decoupled_learners_share_the_epochs(tmp_path, fit):
+    a, b = together(tmp_path, fit, [Site(), Site()], method=gm.DecoupledDiLoCo(inner_steps=H))
+    assert seen(a, b) == dict.fromkeys(range(72), 2) and saved(tmp_path)[-1] == 18
+    assert torch.equal(a.layer.weight, b.layer.weight)
+    check_rates(a, 18)
+
+
+@both
+def test_a_stream_is_divided(tmp_path, fit):
+    class Stream(IterableDataset):
+        def __iter__(self):
+            return iter(DATA)
+
+    a, b = together(tmp_path, fit, [Site(), Site()], data=Stream(), steps=7)
+    assert seen(a, b) == dict.fromkeys(range(56), 1)
+
+
+@both
+def test_a_run_continues_a_checkpoint_from_before_it_also_after_a_restart(tmp_path, fit):
+    with suppress(MemoryError):
+        fit(None, Site(fails_at=4), tmp_path / "out", steps=18)
+    (first,) = together(tmp_path, fit, [Site(fails_at=14)], steps=18, resumes=3)
+    (again,) = together(tmp_path, fit, [Site()], steps=18, resumes=12)
+    assert first.notes[0][0] == 3 and again.notes[0][0] in (7, 11) and again.notes[-1][0] == 17
+    check_rates(first, 18)
+    check_rates(again, 18)
+
+
+@both
+def test_alone_a_trainer_trains_as_without_the_callback(tmp_path, fit):
+    sites = []
+    for run in (None, gm.join(folder=tmp_path / "run")):
+        torch.manual_seed(0)
+        sites.append(Site())
+        fit(run, sites[-1], tmp_path / "out", epochs=1)
+    assert sites[0].notes == sites[1].notes and sites[0].evaluated == sites[1].evaluated
+    (file,) = tmp_path.glob("run/**/model.safetensors")
+    assert torch.equal(load_file(file)["layer.weight"], sites[0].layer.weight)
+
+
+def test_a_part_of_an_epoch_survives_a_resize_and_the_last_save_is_agreed(tmp_path):
+    method = gm.FactoredGossip(inner_steps=H)
+    options = {"method": method, "epochs": 1.5}
+    lost = together(tmp_path, hugging_face, [Site(6), Site(6), Site(6)], **options)
+    a, b = together(tmp_path, hugging_face, [Site(), Site()], **options)
+    for site in lost:
+        del site.notes[2 * H :]
+    assert a.notes[0][0] in (4, 6)  # the third site's last round may be repeated
+    assert len(seen(a, b, *lost)) == 72
+    check_rates(a, 14)
+    last = tmp_path / "out/checkpoint-14"
+    assert json.loads((last / "trainer_state.json").read_text())["epoch"] == pytest.approx(14 / 9)
+    for site in (a, b):
+        assert torch.equal(load_file(last / "model.safetensors")["layer.weight"], site.layer.weight)
+
+
+def test_sites_that_keep_a_best_checkpoint_do_not_delete_each_others(tmp_path):
+    best = {"load_best_model_at_end": True, "save_strategy": "epoch", "save_total_limit": 1}
+    together(tmp_path, hugging_face, [Site(), Site()], **best)
+    assert [own.name for own in tmp_path.glob("out/**/checkpoint-*")] == ["checkpoint-9"] * 2
+
+
+def test_an_evaluation_before_the_first_step_is_announced(tmp_path):
+    reasons = []
+
+    def fit(run, *given):
+        class Look(TrainerCallback):
+            def on_prediction_step(self, *_, **__):
+                reasons.append(getattr(run._process.progress.busy_with(), "reason", None))
+
+        hugging_face(run, *given, steps=2, more=[Look()], eval_on_start=True)
+
+    together(tmp_path, fit, [Site()])
+    assert reasons[0] == "evaluation"
+
+
+@pytest.mark.parametrize("is_manual", [False, True])
+def test_lightnings_schedule_by_epoch_follows_a_restart_at_an_epochs_end(tmp_path, is_manual):
+    class ByEpoch(Site):
+        automatic_optimization = not is_manual
+
+        def position(self):
+            return self.trainer.fit_loop.total_batch_idx, *super().position()[1:]
+
+        def training_step(self, batch):
+            loss = self(**batch)["loss"]
+            if is_manual:
+                self.manual_backward(loss)
+                self.optimizers().step()
+                if self.trainer.is_last_batch:
+                    self.lr_schedulers().step()
+            return loss
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 0.1)
+            return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)]
+
+    def fit(run, site, _):
+        given = {"max_epochs": 3, "callbacks": [LightningCallback(run)]}
+        pl.Trainer(accelerator="cpu", barebones=True, **given).fit(site, DataLoader(DATA[:H]))
+
+    together(tmp_path, fit, [ByEpoch(fails_at=H + 3)])
+    (again,) = together(tmp_path, fit, [ByEpoch()])
+    assert [own[:3] for own in again.notes] == [
+        (step, step // H, 0.1 / 2 ** (step // H)) for step in range(H, 3 * H)
+    ]
