@@ -5,22 +5,22 @@ from __future__ import annotations
 import sys
 
 import small_llama
-from transformers import Trainer, TrainingArguments
+from transformers import Trainer, TrainingArguments, default_data_collator
 
 import gossamer as gm
 from gossamer.integrations import GossamerCallback
 
 
-def main(address: str, folder: str) -> None:
+def main(address: str | None = None, folder: str | None = None) -> None:
     text = small_llama.shipped_text()
     tokenizer = small_llama.make_tokenizer(text)
     data, held_out = small_llama.make_data(text, tokenizer)
-    tokenizer.save_pretrained(f"{folder}/tokenizer")
     model = small_llama.make_model(tokenizer)
 
-    run = gm.join(address, model=model, folder=folder)
+    run = gm.join(address, folder=folder)
     arguments = TrainingArguments(
-        output_dir=f"{folder}/trainer-{run.worker}",
+        output_dir=f"{folder or 'runs'}/trainer",
+        num_train_epochs=1,
         per_device_train_batch_size=8,
         learning_rate=2e-3,
         lr_scheduler_type="cosine",
@@ -32,8 +32,10 @@ def main(address: str, folder: str) -> None:
     trainer = Trainer(
         model,
         arguments,
-        train_dataset=data[run.worker :: run.num_workers],
+        train_dataset=data,
         eval_dataset=held_out,
+        processing_class=tokenizer,
+        data_collator=default_data_collator,
         callbacks=[GossamerCallback(run)],
     )
     trainer.train()

@@ -244,7 +244,7 @@ class LightningCallback:
         """Leave the run at once, so that the others do not wait for this worker."""
         # Python prints nothing for Lightning's exit on SIGTERM, so `leave` has to warn.
         is_silent = isinstance(exception, SystemExit) and not self._run.is_alone
-        self._part.leave(None if is_silent else exception)
+        self._part.leave(None if is_silent else exception, is_interrupted=True)
 
     def teardown(self, trainer: Any, pl_module: nn.Module, stage: str) -> None:
         """Warn if `fit` has ended before it began to train."""

@@ -212,14 +212,18 @@ class TrainerRun:
         """End the announced work."""
         self._pause.close()
 
-    def leave(self, error: BaseException | None = None) -> None:
-        """Undo the hooks and leave the run; with a warning if the Trainer has stopped before it."""
+    def leave(self, error: BaseException | None = None, *, is_interrupted: bool = False) -> None:
+        """Undo the hooks and leave the run. A Trainer that has stopped is like a loop's `break`.
+
+        With --rounds it may have stopped to resume later, as up to 0.4.0, and leaves at once.
+        """
         run = self.run
         self.end_pause()
         self.hooks.close()
         if not self.has_started:
             return
         is_early = error is None and not run.is_alone and not run.over
+        is_early = is_early and (is_interrupted or run._has_given_rounds)
         if is_early:
             run._leave()
         run.finish(error)

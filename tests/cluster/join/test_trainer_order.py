@@ -228,6 +228,15 @@ def test_a_part_of_an_epoch_survives_a_resize_and_the_last_save_is_agreed(tmp_pa
         assert torch.equal(load_file(last / "model.safetensors")["layer.weight"], site.layer.weight)
 
 
+def test_trainers_that_all_stop_end_with_one_model(tmp_path):
+    class Stop(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop = state.global_step == H + 1
+
+    a, b = together(tmp_path, hugging_face, [Site(), Site()], more=[Stop()])
+    assert a.notes[-1][0] == H and torch.equal(a.layer.weight, b.layer.weight)
+
+
 def test_sites_that_keep_a_best_checkpoint_do_not_delete_each_others(tmp_path):
     best = {"load_best_model_at_end": True, "save_strategy": "epoch", "save_total_limit": 1}
     together(tmp_path, hugging_face, [Site(), Site()], **best)

@@ -231,7 +231,8 @@ class Position:
         assert queue is not None
         self._turn_end = queue.step + num_steps
         ends_round = (self._turn_end - queue.settings.step) % course.inner_steps == 0
-        if round_index + 1 == course.rounds and (ends_round or self._has_skipped):
+        is_last = round_index + 1 == course.rounds and course.steps != ENDLESS  # tokens end that
+        if is_last and (ends_round or self._has_skipped):
             self._turn_end = queue.settings.last_step
         queue.prepare()
         return not queue.is_over
