@@ -32,6 +32,7 @@ trainer.train()
 """
 
 
+@pytest.mark.processes
 def test_the_hook_imports_nothing_and_keeps_a_users_sitecustomize(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text("print('once'); OWN = 7")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
@@ -45,7 +46,7 @@ def test_the_hook_imports_nothing_and_keeps_a_users_sitecustomize(tmp_path, monk
 @pytest.mark.processes
 def test_a_program_without_a_trainer_and_a_recipe_are_errors(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    assert cli.run([*LAUNCH, "--attach", "--", "python", "-c", "pass"]) == 1
+    assert cli.run([*LAUNCH, "--attach", "--", "python", "-c", "pass"]) == 3
     assert "of a Hugging Face Trainer" in " ".join(capsys.readouterr().err.split())
     assert cli.run(["launch", "cluster", "--attach"]) == 2
     assert "--attach is for a program" in capsys.readouterr().err

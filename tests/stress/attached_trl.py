@@ -1,6 +1,6 @@
 """Unedited TRL commands on two sites, once undisturbed and once with a killed site.
 
-    python tests/stress/attached_trl.py [sft] [dpo] [torchrun]
+    python tests/stress/attached_trl.py [sft] [dpo] [torchrun] [--only whole|killed]
 
 `sft` trains LoRA, and `torchrun` does the same with two ranks at each site. Rates and checkpoint
 names must be equal in both runs, and TRL's own last save must be the model of both sites. The model
@@ -80,8 +80,8 @@ def write_inputs(folder: Path) -> None:
     (folder / "faults/sitecustomize.py").write_text(FAULTS)
 
 
-def train(folder: Path, tool: str, *, kills: bool) -> list[tuple[int, float]]:
-    """Launch a tool, check what it has saved, and return its logged rates by step."""
+def train(folder: Path, tool: str, *, kills: bool) -> None:
+    """Launch a tool, and check what it has saved and logged."""
     name = f"{tool}-{'killed' if kills else 'whole'}"
     run, out = folder / name, folder / f"{name}-output"
     line = f"launch --method factored_gossip:inner_steps=5 --workers 2 --out {name} --attach"
@@ -101,22 +101,23 @@ def train(folder: Path, tool: str, *, kills: bool) -> list[tuple[int, float]]:
     first, final = (sum(own["loss"] for own in part) / 5 for part in (logs[:5], logs[-5:]))
     print(f"RESULT {name}: loss {first:.3f} to {final:.3f}, {len(logs)} logged steps", flush=True)
     assert final < first
-    return [(own["step"], own["learning_rate"]) for own in logs]
+    rates = {own["step"]: own["learning_rate"] for own in logs}
+    assert rates == {step: RATE * ((STEPS + 1 - step) / STEPS) for step in rates}
+    # The restarted site has no logs between the newest checkpoint and its return.
+    assert len(logs) == len(rates) >= STEPS - SAVE_STEPS * kills
+    print(f"RESULT {name}: rates and names as planned; the last save is the agreed model")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tools", nargs="*", default=list(COMMANDS))
-    tools = parser.parse_args().tools
+    parser.add_argument("--only", choices=["whole", "killed"])
+    given = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
         write_inputs(Path(folder))
-        for tool in tools:
-            killed, whole = (train(Path(folder), tool, kills=kills) for kills in (True, False))
-            assert whole == [(n + 1, RATE * ((STEPS - n) / STEPS)) for n in range(STEPS)]
-            # The restarted site has no logs between the newest checkpoint and its return.
-            assert set(killed) <= set(whole) and len(set(killed)) == len(killed)
-            assert len(killed) >= STEPS - SAVE_STEPS
-            print(f"RESULT {tool}: equal rates and names; the last save is the agreed model")
+        for tool in given.tools:
+            for kills in [given.only == "killed"] if given.only else [False, True]:
+                train(Path(folder), tool, kills=kills)
 
 
 if __name__ == "__main__":
