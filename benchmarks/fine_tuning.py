@@ -1,6 +1,6 @@
 """Full fine-tuning of distilgpt2 at 2e-5: how much of the fall in held-out loss a codec keeps.
 
-    python benchmarks/fine_tuning.py --rows diloco:none diloco:int8 --out FILE
+    python benchmarks/fine_tuning.py --rows diloco:none diloco:int8
 
 Two simulated workers train on the shipped Shakespeare, whose last twentieth is held out. All rows
 have the same batches and steps for each worker. Finished rows are kept in `--out`, and are not

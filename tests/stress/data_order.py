@@ -1,6 +1,6 @@
 """Two epochs of a user's program between real processes, through failures.
 
-    python tests/stress/data_order.py --keep FOLDER PART_OF_A_CASE_NAME
+    python tests/stress/data_order.py
 
 In "failures" and "resumed" one site has two ranks under FSDP2. The scenarios are in
 `tests/harnesses/order_scenarios.py`. The exit status is 1 if one fails.
