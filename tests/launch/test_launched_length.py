@@ -7,7 +7,10 @@ from pathlib import Path
 
 import pytest
 
+import gossamer as gm
 from gossamer import cli
+from gossamer.commands.watch import _follow
+from harnesses.joining import coordinator
 
 PROGRAM = """
 import torch, gossamer as gm
@@ -61,3 +64,10 @@ def test_a_refused_length_ends_the_launch_without_restarts(
     asked = ["--method", "diloco", "--workers", "2", "--out", "run"]
     assert cli.run(["launch", *asked, "--", "python", "train.py"]) == 2
     assert words in capsys.readouterr().err.splitlines()[-1] and not Path("run").exists()
+
+
+def test_status_and_page_say_that_the_length_is_awaited(tmp_path, capsys):
+    with coordinator(tmp_path, gm.DiLoCo(outer="auto"), workers=2, rounds=None) as address:
+        assert cli.run(["status", address]) == 0
+        assert "how long they train" in capsys.readouterr().out
+        assert "how long they train" in _follow([address], None, None)().html()

@@ -118,6 +118,11 @@ RateOption = Annotated[
 ]
 
 
+RoundsOption = Annotated[
+    int | None,
+    typer.Option(help="With --method: number of rounds; default: the program's length."),
+]
+
 BeginAgainOption = Annotated[
     bool,
     typer.Option(
@@ -154,10 +159,7 @@ def coordinator(
         ),
     ] = None,
     workers: Annotated[int | None, typer.Option(help="With --method: number of workers.")] = None,
-    rounds: Annotated[
-        int | None,
-        typer.Option(help="With --method: number of rounds; default: the program's length."),
-    ] = None,
+    rounds: RoundsOption = None,
     begin_again: BeginAgainOption = False,
     metrics: MetricsOption = None,
     changes: SetOption = None,

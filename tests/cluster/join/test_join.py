@@ -691,7 +691,7 @@ def test_gradient_methods_are_refused_at_once() -> None:
         gm.join("127.0.0.1:1", method=gm.DataParallel(), model=model)
     for name in ("dsgd", "ad_psgd", "a2cid2"):
         with pytest.raises(ConfigError, match=f"^{name} mixes between a gradient and"):
-            gm.join(method=build_method(name, {}), model=model)
+            gm.join("127.0.0.1:1", method=build_method(name, {}), model=model)
 
 
 @pytest.mark.parametrize("rate", [0, -1.0, float("inf"), float("nan"), "fast", "100M", True])
