@@ -39,6 +39,7 @@ from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.site import ALONE
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
+from gossamer.notices import Channel
 from gossamer.runtime.identity.description import check_model
 from harnesses.joining import PATIENCE_S
 from harnesses.notices import noticed
@@ -137,8 +138,13 @@ def a_state_that_is_divided_otherwise_is_refused_or_named(address: str) -> None:
     for parameter in (model.weight, [model.weight, model.bias][dist.get_rank()]):
         optimizer.state.clear()
         optimizer.state[parameter]["part"] = torch.full((2,), 1.0 + dist.get_rank())
-        with noticed(
-            "optimizer_state_not_kept", match="SGD has another state on each process of this site"
+        # A new channel, as one only counts a notice that it has had before.
+        with (
+            Channel().entered(),
+            noticed(
+                "optimizer_state_not_kept",
+                match="SGD has another state on each process of this site",
+            ),
         ):
             assert UserOptimizer(optimizer, site=site).state_tensors() == {}
     site.close()

@@ -211,10 +211,8 @@ def coordinator(
     serving = partial(
         serve, settings, credentials=credentials, listener=listener, on_start=print_address
     )
-
-    status = asyncio.run(
-        _until_signal(partial(serving, metrics=metrics, show_progress=print_progress))
-    )
+    serving = partial(serving, metrics=metrics, show_progress=print_progress)
+    status = asyncio.run(_until_signal(serving))
     if json:
         print_json(status.model_dump(mode="json"))
     _report_end(status, store, begin_again=begin_again)
