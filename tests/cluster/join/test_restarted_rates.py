@@ -299,3 +299,15 @@ def test_no_batch_comes_twice_with_one_seed_for_all_sites_and_a_restart(tmp_path
                 donor.kill()
             batches = (drawn + donor.communicate()[0]).split()
     assert len(set(batches)) == len(batches) > 21
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # PyTorch's own, while it compiles
+def test_a_compiled_optimizer_keeps_its_rates(tmp_path):
+    with coordinator(tmp_path, METHOD, workers=1, rounds=None, linger_s=0.0) as address:
+        for crash_at in (7, None):
+            program = Program("epoch")
+            program.closure()
+            program.closure = None  # the first gradient serves for all steps
+            program.optimizer.step = torch.compile(program.optimizer.step, backend="eager")
+            program.train(program.join(address, folder=tmp_path), crash_at).check()

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
 from torch import nn
 
 import gossamer as gm
+from gossamer.cluster.join.engine import UserEngine
 from gossamer.errors import RunFailed
 from gossamer.methods import METHODS, Method
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
+from gossamer.runtime.guard.judge import Judge
+from gossamer.runtime.progress import Progress
+from gossamer.training.replica import TrainReport
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 H, ROUNDS = 10, 8
@@ -96,3 +102,16 @@ def test_the_restart_of_a_schedule_raises_no_alarm(tmp_path: Path) -> None:
 def test_a_run_that_explodes_at_all_sites_from_the_start_fails(tmp_path: Path) -> None:
     with pytest.raises(RunFailed, match="diverged"):
         train(tmp_path, gm.DiLoCo(inner_steps=H), rate=lambda step: 5.0)
+
+
+@pytest.mark.parametrize(("loop_steps", "is_suspect"), [(H, True), (16 * H, False)])
+def test_an_update_may_grow_with_the_steps_done_for_absent_sites(
+    loop_steps: int, is_suspect: bool
+) -> None:
+    replica = UserEngine(nn.Linear(1, 1)).replica
+    replica.update_history = {"recent": [1.0] * 3, "rates": [0.1] * 3, "learning_rate": 0.1}
+    method, spec = gm.DiLoCo(inner_steps=H), Mock(num_rounds=ROUNDS)
+    judge = Judge(method, spec, replica, 3, progress=Progress(), board=Mock(), emit=Mock())
+    replica.steps_completed, replica.learning_rate, replica.rate_sum = H, 0.1, 0.1 * loop_steps
+    judge.note_steps(TrainReport(loop_steps, 1.0, loop_steps))
+    assert asyncio.run(judge.suspects(16.0, AsyncMock(return_value=100.0))) == is_suspect
