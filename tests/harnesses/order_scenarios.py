@@ -113,9 +113,9 @@ class Sites:
                 **(group | {"RANK": rank} if ranks > 1 else {}),
             )  # fmt: skip
 
-    def add(self, site: int) -> None:
+    def add(self, site: int, *more: str) -> None:
         """Start a site, and wait until it has asked to join."""
-        self.start(site)
+        self.start(site, *more)
         self.wait(lambda: self.count_alive() == len(self.living))
 
     def count_alive(self) -> int:
@@ -260,6 +260,18 @@ def rollback(folder: Path, method: str, *, skips: bool) -> str:
         return f"only the {len(abandoned)} abandoned examples are skipped"
 
 
+def other_batch(folder: Path, method: str) -> str:
+    """A site returns with a smaller batch."""
+    with Sites(folder, method) as sites:
+        sites.begin(2)
+        sites.train_to(10)
+        sites.kill(1)
+        sites.add(1, "smaller")
+        sites.end()
+        assert "have 3 examples, and its shard is cut for 4" in sites.output()
+        return sites.check(repeats_max=2 * BATCH * H)
+
+
 def straggler(folder: Path, method: str) -> str:
     """One site is much slower."""
     with Sites(folder, method) as sites:
@@ -295,10 +307,10 @@ def lost_unnoticed(folder: Path, method: str) -> str:
         sites.gate(OPEN)
         sites.wait(lambda: "examples were not trained on" in sites.output())
         sites.start_coordinator(2)
-        sites.end(3)
+        sites.end(1)  # an uncaught `RunFailed`
         line = f"{2 * EXAMPLES - len(sites.trained())} examples were not trained on"
         assert line in sites.output(), sites.output()[-2000:]
-        return f"exit code 3, as {line}"
+        return f"the program fails, as {line}"
 
 
 def coordinator_away(folder: Path, method: str) -> str:

@@ -1,6 +1,6 @@
 """A user's program of two epochs, which notes its batches; `order_scenarios` runs it.
 
-    python order_site.py ADDRESS SITE NOTES shared|own|stream [slow]
+    python order_site.py ADDRESS SITE NOTES shared|own|stream [slow|smaller]
 
 It holds at the run's step that the file "gate" has. With several ranks its model is under FSDP2.
 """
@@ -34,7 +34,7 @@ class Stream(IterableDataset[int]):
         return EXAMPLES
 
 
-def main(address: str, site: str, notes: str, data: str, slow: str = "") -> None:
+def main(address: str, site: str, notes: str, data: str, twist: str = "") -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(1, 8), nn.Dropout(0.2), nn.Linear(8, 2))
     ranks, group = int(os.environ.get("WORLD_SIZE", "1")), None
@@ -52,7 +52,8 @@ def main(address: str, site: str, notes: str, data: str, slow: str = "") -> None
     )  # fmt: skip
     dataset = OWN[run.worker] if data == "own" else range(EXAMPLES)
     given = {"dataset": Stream()} if data == "stream" else {"dataset": dataset, "shuffle": True}
-    loader = run.prepare(DataLoader(batch_size=BATCH // ranks, **given), shard=data != "own")
+    size = BATCH // ranks - (twist == "smaller")
+    loader = run.prepare(DataLoader(batch_size=size, **given), shard=data != "own")
 
     def backward(batch: Tensor) -> Tensor:
         optimizer.zero_grad()
@@ -67,7 +68,7 @@ def main(address: str, site: str, notes: str, data: str, slow: str = "") -> None
                 time.sleep(0.05)
             with Path(notes).open("a") as file:
                 print(json.dumps([run.rounds_completed, epoch, batch.tolist()]), file=file)
-            time.sleep(0.1 * bool(slow))
+            time.sleep(0.1 * (twist == "slow"))
             if run.method.makes_own_steps:
                 run.step(partial(backward, batch))
                 scheduler.step()

@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from gossamer.order.account import Account, stored_order
+from gossamer.order.cursor import Cursor
 from gossamer.order.division import Batching
 from gossamer.order.ledger import DataLedger, Sites
 from gossamer.order.messages import Claim
@@ -242,6 +243,33 @@ def test_each_epoch_is_a_permutation(examples):
         assert order != [shuffled(place + examples, examples, 3) for place in places]
     of_ddp = [index for shard in range(3) for index in range(shard, examples, 3)]
     assert [strided(place, examples, 3) for place in places] == of_ddp
+
+
+@pytest.mark.parametrize("examples", [1, 23, 24, 31])
+def test_blocks_of_an_unshuffled_epoch_are_a_permutation(examples):
+    order = [strided(place, examples, 3, 4) for place in range(examples)]
+    assert sorted(order) == list(range(examples))
+    assert examples < 24 or order[:8] == [0, 1, 2, 3, 12, 13, 14, 15]
+
+
+def test_a_cursor_counts_on_and_a_resized_stream_shares_what_was_read():
+    done = Ranges.between(0, 500)
+    for cursor, count in [(Cursor(0, 2, 1), 60), (Cursor(1, 2, 1), 40), (Cursor(0, 2, 1), 20)]:
+        done |= cursor.advanced(done, count)
+    assert [Cursor(site, 2, 1).position(done) for site in (0, 1)] == [80, 40]
+    assert not Cursor(1, 2, 1).is_estimated(done) and Cursor(0).position(done) == 0
+    assert Cursor(3, 4, 1).position(done) == 30 and Cursor(3, 4, 1).is_estimated(done)
+
+
+def test_unmerged_rounds_are_not_done_and_an_absent_sites_shard_is_missed():
+    world = World(Batching(600, (4, 2)))
+    account, rounds = world.accounts[0], [Ranges.between(n, n + 1) for n in range(4)]
+    merged = [list(account.merged(rounds[n], n * H, upto)) for n, upto in enumerate([3, 3, 3, 12])]
+    assert merged == [[0], [], [], [1, 2]]
+    world.kill(1)
+    world.ledger = None
+    world.round()
+    assert account.missed([1]) == 2 * H
 
 
 def test_ranges_behave_as_sets():

@@ -26,6 +26,7 @@ CASES: list[tuple[str, Callable[[Path, str], str], tuple[str, ...]]] = [
     ("resumed", partial(scenarios.resumed, ranks=2), SYSTEMS),
     ("rollback", partial(scenarios.rollback, skips=False), (GOSSIP,)),
     ("skip-data", partial(scenarios.rollback, skips=True), (GOSSIP,)),
+    ("other-batch", scenarios.other_batch, (GOSSIP,)),
     ("straggler", scenarios.straggler, ("gasloc:local_steps=by_time", DECOUPLED)),
     ("coordinator-away", scenarios.coordinator_away, (GOSSIP, DECOUPLED)),
     ("syncer-away", scenarios.syncer_away, (DECOUPLED,)),

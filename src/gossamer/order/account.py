@@ -28,7 +28,9 @@ def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, R
     ):
         return old, Ranges.of(saved["done"])
     new = Division.of(batching)
-    return new, new.due_by(step) | cursors_in(Ranges.of(saved["done"] if saved else ()))
+    done = new.due_by(step)
+    new = new.again(batching, done, step, rescales=False)
+    return new, done | cursors_in(Ranges.of(saved["done"] if saved else ()))
 
 
 class Account:

@@ -209,16 +209,39 @@ class Counting(data.IterableDataset):
         return iter(range(48))
 
 
+class Delegating(data.IterableDataset):
+    """Its own iterator, with the attributes of what it wraps."""
+
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+
+    def __iter__(self):
+        self.running = iter(self.inner)
+        return self
+
+    def __next__(self):
+        return next(self.running)
+
+
 def stream_of(shards):
     rows = pytest.importorskip("datasets").Dataset.from_dict({"n": list(range(48))})
     return rows.to_iterable_dataset(shards)
+
+
+def split_by_node(stream):
+    return pytest.importorskip("datasets.distributed").split_dataset_by_node(stream, 1, 2)
 
 
 STREAMS = {
     "shards": lambda: DataLoader(stream_of(4).shuffle(1, buffer_size=8), 4),
     "shards in processes": lambda: DataLoader(stream_of(4).repeat(None), 4, num_workers=1),
     "too few": lambda: DataLoader(stream_of(1), 4),
-    "plain": lambda: DataLoader(Counting(), 4),
+    "plain": lambda: DataLoader(Delegating(Counting()), 4),
+    "shards split by node": lambda: DataLoader(split_by_node(stream_of(4)), 4),
+    "dispatched": lambda: accelerated(DataLoader(Counting(), 4), put_on_device=True),
     "accelerate": lambda: accelerated(DataLoader(Counting(), 4)),
     "sampler": lambda: DataLoader(DATA, 4, sampler=Counting()),
 }
@@ -251,6 +274,29 @@ def test_a_long_stream_resumes_from_a_bookmark(make, monkeypatch):
     new.load_state_dict(decode_state(encode_state(old.state_dict())))
     collated.clear()
     assert before + second.enter(40, step=22).epoch() == expected and len(collated) == 20
+
+
+def test_a_stream_goes_on_after_an_error_that_the_program_catches():
+    errors = [OSError()]
+
+    def collate(rows):
+        if 16 in rows and errors:
+            raise errors.pop()
+        return torch.tensor(rows)
+
+    rank = Rank(DataLoader(Counting(), 4, collate_fn=collate)).enter(6)
+    with pytest.raises(OSError):
+        rank.epoch()
+    assert flat(rank.epoch()) == list(range(16, 48, 2))
+
+
+def test_a_streams_metadata_gives_its_epoch_with_a_warning(notices):
+    datasets = pytest.importorskip("datasets")
+    stream = datasets.IterableDataset.from_generator(list)
+    stream.info.splits = {"train": datasets.SplitInfo(num_examples=48)}
+    loader = Rank(DataLoader(stream, 4)).loader
+    loader.use_epochs()
+    assert len(loader) == 6 and "stream_length_assumed" in notices.codes
 
 
 def test_epochs_of_a_stream_need_its_length():

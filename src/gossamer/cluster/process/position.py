@@ -183,12 +183,13 @@ class Position:
         if queue is None or not queue.is_over:
             return None
         if course.cursor is not None and course.is_by_epochs and not course.is_asynchronous:
-            planned = len(queue.settings.division.shard(queue.settings.site, 0, queue.step))
-            if queue.read < planned:
+            run = queue.settings
+            first = run.step if run.read == 0 else 0  # a site that was added later missed nothing
+            if queue.read < (planned := len(run.division.shard(run.site, first, queue.step))):
                 notify(
                     "own_data_behind",
                     f"this site has trained on {queue.read} of its {planned} planned examples: it "
-                    f"was away or slow, and no other site reads its data",
+                    f"was late, away or slow, and no other site reads its data",
                 )
         if not course.shares_data or not (count := await self.claims.count_skipped()):
             return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import itertools
 import random
 from collections.abc import Iterator, Sequence
@@ -14,7 +13,7 @@ import numpy as np
 import torch
 from torch.utils.data import BatchSampler, DistributedSampler, SubsetRandomSampler
 
-from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy
 from gossamer.errors import ConfigError
 from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled, strided
@@ -62,7 +61,7 @@ def replicas_of(sampler: Any) -> int:
 
 def sampler_at(sampler: Any, epoch: int, seed: int, rank: int | None = None) -> Any:
     """Return a copy of a sampler that is seeded for an epoch, and perhaps for another rank."""
-    own = copy.copy(sampler)
+    own = shallow_copy(sampler)
     fields = getattr(own, "__dict__", {})
     if fields.get("sampler") is not None:
         own.sampler = sampler_at(own.sampler, epoch, seed, rank)

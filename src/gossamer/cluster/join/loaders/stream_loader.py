@@ -49,8 +49,8 @@ class StreamLoader(PreparedLoader):
         self.caveat = "; and ".join(caveats) or None
         if shard and run.sites > 1 and not run.rank:
             text = (
-                "each site reads its own part of the stream: nobody reads that of an absent site, "
-                "and a shorter part begins again sooner"
+                "each site reads its own part of the stream, so all must shuffle it with one seed. "
+                "Nobody reads the part of an absent site, and a shorter part begins again sooner"
             )
             if not self._stream.has_bookmarks:
                 text += f". After a restart it is read again up to its position; {SEEKS}"

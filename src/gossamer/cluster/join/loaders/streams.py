@@ -6,7 +6,6 @@ to it: from the start, which also restores a shuffle buffer, or from a *bookmark
 
 from __future__ import annotations
 
-import copy
 import itertools
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -15,7 +14,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, IterableDataset, get_worker_info
 
 from gossamer.cluster.join.loaders.sampling import generators_kept, sampler_at
-from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.errors import ConfigError
 from gossamer.notices import notify, notify_once
@@ -118,10 +117,12 @@ class Stream:
         return iter(self._loader(self._part()))
 
     def _read_until(self, number: int) -> None:
-        assert self._batches is not None
-        for batch in itertools.islice(self._batches, max(0, number - self._next)):
+        batches, self._batches = self._batches, None  # after an error, reading begins again
+        assert batches is not None
+        for batch in itertools.islice(batches, max(0, number - self._next)):
             self._recent.append(batch)
             self._next += 1
+        self._batches = batches
 
     def _read(self, first_pass: int, state: Any) -> Iterator[Any]:
         part = self._part()
@@ -161,7 +162,7 @@ class Stream:
         if self._is_of_sampler:
             part = sampler_at(user.keys, 0, self._seed)
         else:
-            part = copy.copy(user.dataset)
+            part = shallow_copy(user.dataset)
             if nodes_of(part) > 1:  # replaced, as a DistributedSampler is
                 part._distributed = None
         for index, count in self._parts:
@@ -185,7 +186,7 @@ class Stream:
             return user.copy(user.dataset, part, seed)
         keys = user.keys
         if isinstance(keys, BatchSampler):
-            keys = copy.copy(keys)
+            keys = shallow_copy(keys)
             keys.batch_size = user.batch
         return user.copy(part, keys, seed)
 

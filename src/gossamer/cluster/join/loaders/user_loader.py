@@ -12,6 +12,18 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from gossamer.errors import ConfigError
 
+_MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # which a copy replaces
+
+
+def shallow_copy(own: Any) -> Any:
+    """Return `copy.copy(own)`, even of a wrapper whose `__getattr__` reads its own attribute."""
+    try:
+        return copy.copy(own)
+    except RecursionError:
+        new = object.__new__(type(own))
+        vars(new).update(vars(own))
+        return new
+
 
 def _is_of_accelerate(own: object) -> bool:
     return type(own).__module__ == "accelerate.data_loader"
@@ -51,7 +63,7 @@ class UserLoader:
     def _check_not_begun(self) -> None:
         for layer in (*self._wrappers, self.loader):
             for name, value in vars(layer).items():
-                if name != "_iterator" and isinstance(value, Iterator):
+                if name not in _MAY_ITERATE and isinstance(value, Iterator):
                     raise ConfigError(
                         f"run.prepare: this {type(layer).__name__} has begun to read (its "
                         f"`{name}`), so its order cannot be set; prepare a plain DataLoader, with "
@@ -81,7 +93,7 @@ class UserLoader:
         """Return a loader of the same class and settings, in copies of the same wrappers."""
         # With the global generator each iteration would draw a number from it, and a resumed run
         # would have other dropout masks.
-        loader: Any = copy.copy(self.loader)
+        loader = shallow_copy(self.loader)
         vars(loader).update(
             {self.keys_name: keys},
             dataset=dataset,
@@ -92,9 +104,8 @@ class UserLoader:
         if hasattr(loader, "next_iter_state"):  # a StatefulDataLoader forgets its position
             vars(loader).update(next_iter_state=None, _initial_iter_for_state_dict=False)
         for wrapper in reversed(self._wrappers):
-            # `copy.copy` would recurse in a wrapper whose `__getattr__` reads `.loader`.
-            inner, loader = loader, object.__new__(type(wrapper))
-            vars(loader).update(vars(wrapper), loader=inner)
+            inner, loader = loader, shallow_copy(wrapper)
+            vars(loader)["loader"] = inner
         return loader
 
     def begin_epoch(self, epoch: int) -> None:
