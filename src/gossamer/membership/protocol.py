@@ -192,6 +192,7 @@ class SiteData(Message):
     accumulate: Positive = 1
     examples: Counter | None = None  # None: unknown
     is_shared: bool = True  # all sites have this dataset
+    checksum: Counter = 0  # of a shared dataset, if it is of a kind that programs slice
 
 
 class Length(Message):

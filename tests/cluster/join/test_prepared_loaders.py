@@ -27,11 +27,11 @@ DATA = torch.arange(50)
 class Rank:
     """A rank of one of two equal sites, with its queue of steps."""
 
-    def __init__(self, loader, site=0, rank=0, ranks=1, shard=True):
+    def __init__(self, loader, site=0, rank=0, ranks=1, *, shard=True, other=None):
         self.site, self.queue = site, None
         run = LoaderRun(
             seed=3, site=site, sites=2, rank=rank, ranks=ranks, queue=lambda: self.queue,
-            exchange=lambda own, is_final: (own, own),
+            exchange=lambda own, is_final: (own, other or own),
         )  # fmt: skip
         self.loader = prepared_loader(loader, run, shard=shard)
 
@@ -202,6 +202,21 @@ def test_a_weighted_sampler_keeps_its_weights():
 def test_a_sites_own_data_is_divided_only_over_its_ranks():
     first, second = epochs_of(lambda: DataLoader(DATA, 4, True), ranks=2, shard=False)
     assert flat(first[:14]) == flat(second[14:]) == list(range(50)) and first != second
+
+
+@pytest.mark.parametrize("kind", ["list", "tensors", "subset", "contiguous", "strided"])
+def test_a_dataset_that_was_sliced_by_hand_gets_a_warning(kind, notices):
+    def part(site):
+        own = DATA[site::2]
+        plain = {"list": own.tolist(), "tensors": data.TensorDataset(own / 7)}
+        if made := (plain | {"subset": data.Subset(DATA, own)}).get(kind):
+            return DataLoader(made)
+        rows = pytest.importorskip("datasets").Dataset.from_dict({"n": DATA.tolist()})
+        return DataLoader(rows.shard(2, site, contiguous=kind == "contiguous"))
+
+    for site in (0, 1):
+        Rank(part(site), other=Rank(part(0)).loader.site_data).enter(1)
+        assert ("datasets_differ" in notices.codes) == (site == 1)
 
 
 class Counting(data.IterableDataset):
