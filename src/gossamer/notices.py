@@ -82,7 +82,7 @@ def current_channel() -> Channel | None:
     if (own := _current.get()) is not None and not own.is_closed:
         return own
     connected = list(_connected)
-    return connected[0] if len(connected) == 1 else None
+    return connected[0] if len(connected) == 1 and connected[0].takes_strays else None
 
 
 class Channel:
@@ -90,9 +90,11 @@ class Channel:
 
     Args:
         inherits: begin with the calling code's notices so far, such as those on its recipe.
+        takes_strays: it may get the notices of threads without a channel, such as a user's.
     """
 
-    def __init__(self, *, inherits: bool = False) -> None:
+    def __init__(self, *, inherits: bool = False, takes_strays: bool = True) -> None:
+        self.takes_strays = takes_strays
         earlier = _current.get() if inherits else None
         self._kept: deque[NoticeRecord] = deque(earlier._kept if earlier else (), NOTICES_KEPT)
         self._lock = threading.RLock()  # a signal's handler may notify too

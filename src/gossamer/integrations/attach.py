@@ -15,7 +15,7 @@ def attach_to(trainer_class: Any) -> None:
     train, has_joined = trainer_class.train, False
 
     @wraps(train)
-    def join_and_train(trainer: Any, *given: Any, **named: Any) -> Any:
+    def _join_and_train(trainer: Any, *given: Any, **named: Any) -> Any:
         nonlocal has_joined
         if any(isinstance(own, GossamerCallback) for own in trainer.callback_handler.callbacks):
             return train(trainer, *given, **named)
@@ -32,4 +32,4 @@ def attach_to(trainer_class: Any) -> None:
         finally:
             trainer.remove_callback(callback)
 
-    trainer_class.train = join_and_train
+    trainer_class.train = _join_and_train

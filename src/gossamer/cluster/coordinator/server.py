@@ -171,7 +171,7 @@ class Coordinator:
         self._clock = clock or Clock()
         self._host, _ = protected_address(settings.listen, credentials)
         self._listener = listener
-        self.notices = Channel(inherits=True)
+        self.notices = Channel(inherits=True, takes_strays=False)
         self._connection = contextlib.ExitStack()  # of the notices with the history
         if listener is not None:
             self.notices.listener = listener

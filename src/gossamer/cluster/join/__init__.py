@@ -8,6 +8,7 @@ thread touches the model: the network thread asks it for steps, optimizer state 
 listener. `watchdog` ends the program at `signals`, and at the `hangs` that `heartbeats` show.
 `options` checks the arguments of `join`, and fills in those that were left out.
 `hyperparameters` finds and applies the edits of a program that is resumed.
+`loop` has the loops of `Run` over its `loaders`, and `registration` its index and length.
 `alone` is the run of a program without a launcher, and `alone_results` has its curves and model.
 `step_check` finds a loop that counts accumulated batches as steps.
 

@@ -12,9 +12,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.job import save_user_model
 from gossamer.cluster.join.site import named_parameters
-from gossamer.cluster.process.base import Events, silent
+from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.evaluation import report_held_out
 from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.storage.remote import Home
@@ -153,10 +154,10 @@ class AloneResults:
         return state
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
-        try:
-            (self._events if self._is_leader else silent)(kind, fields)
-        except Exception as error:  # noqa: BLE001  (a listener's error must not end the training)
-            notify("listener_failed", f"`events=` has raised {error!r}; the run continues")
+        if self._is_leader:
+            listener = ListenerThread(self._events)  # as its errors must not end the training
+            listener(kind, fields)
+            listener.close()
 
 
 def _upload(home: Home) -> None:

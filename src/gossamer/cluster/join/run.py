@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import math
 import os
-import socket
 import sys
 import threading
 import warnings
@@ -30,8 +29,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.coordinator.client import Client
-from gossamer.cluster.coordinator.reservations import free_port, reserve_index
+from gossamer.cluster.coordinator.reservations import free_port
 from gossamer.cluster.join import declaring
 from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.closure import Closure, ClosureEngine
@@ -40,15 +38,12 @@ from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.job import UserJob, saving_warning
-from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.loop_exit import is_left_by_break
 from gossamer.cluster.join.options import (
     Options,
     allowance_s,
-    ask_coordinator,
     check_given_address,
     check_method,
-    check_takes_programs,
     default_group,
     environment_of,
     method_of_run,
@@ -56,45 +51,32 @@ from gossamer.cluster.join.options import (
 )
 from gossamer.cluster.join.parameters import MasterWeights
 from gossamer.cluster.join.process_group import site_of
+from gossamer.cluster.join.registration import Registration
 from gossamer.cluster.join.run_length import RunLength
 from gossamer.cluster.join.schedules import (
     check_pace,
     length_warning,
     steps_left_in,
 )
-from gossamer.cluster.join.site import Site, notify_of_site
+from gossamer.cluster.join.site import Site
 from gossamer.cluster.join.state_device import StateOn, checked_state_on
-from gossamer.cluster.join.tensor_parallel import data_rank
 from gossamer.cluster.join.user_state import Stateful, UserState
 from gossamer.cluster.join.watchdog import RankWatchdog
 from gossamer.cluster.net.addresses import checked_data_port, join_address
-from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.process.evaluation import report_held_out
 from gossamer.cluster.process.logged import checked_values
-from gossamer.cluster.process.position import ENDLESS, Course, Position
+from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
-from gossamer.errors import ConfigError, Interrupted
-from gossamer.membership.protocol import (
-    Declaration,
-    Declared,
-    Length,
-    Reserved,
-    RunSettings,
-    SiteData,
-    Stage,
-)
+from gossamer.errors import ConfigError
 from gossamer.membership.spec import Moments
-from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
-from gossamer.migrations.defaults import with_former_defaults
 from gossamer.notices import notify
-from gossamer.order.division import Batching
 from gossamer.order.queue import StepQueue
 from gossamer.training.devices import own_stream
 from gossamer.training.norm_statistics import STALE, gathers_statistics
@@ -219,29 +201,13 @@ def join(
     supervise_program()
     check_evaluate(evaluate)
     if trains_alone(address, worker):
-        defaults = join.__kwdefaults__ or {}
-        alone = AloneRun(
-            method=method,
-            evaluate=evaluate,
-            group=site,
-            seed=seed or 0,
-            folder=folder,
-            events=events,
-            unused=[
-                name for name in defaults.keys() - _USED_ALONE if given[name] != defaults[name]
-            ],
-        )
-        alone.use(model, optimizer=optimizer, scheduler=scheduler)
-        return cast("Run", alone)
+        return _alone(given)
     listener = _begin_reporting(events)
     if method is not None:
         check_method(method, master_weights, rejoin_moments)
     _warn_of_crashing_forks()
-    if address is not None:
-        check_given_address(address, certificates)
+    _check_locations(address, certificates, folder)
     address, environment = environment_of(address)
-    if folder is not None:
-        Home.of(folder)  # refuses a URL that nothing can write to
     listen = listen or environment.listen or join_address(environment.host or "127.0.0.1", 0)
     advertise = advertise or environment.advertise
     data_port = environment.data_port if data_port is None else data_port
@@ -274,6 +240,32 @@ def join(
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
     return run
+
+
+def _alone(given: Mapping[str, Any]) -> Run:
+    """Return the run of a program that trains alone, from the arguments of `join`."""
+    defaults = join.__kwdefaults__ or {}
+    alone = AloneRun(
+        method=given["method"],
+        evaluate=given["evaluate"],
+        group=given["site"],
+        seed=given["seed"] or 0,
+        folder=given["folder"],
+        events=given["events"],
+        unused=[name for name in defaults.keys() - _USED_ALONE if given[name] != defaults[name]],
+    )
+    alone.use(given["model"], optimizer=given["optimizer"], scheduler=given["scheduler"])
+    return cast("Run", alone)
+
+
+def _check_locations(
+    address: str | None, certificates: Path | str | None, folder: Path | str | None
+) -> None:
+    """Raise `ConfigError` for an invalid address, or a URL that nothing can write to."""
+    if address is not None:
+        check_given_address(address, certificates)
+    if folder is not None:
+        Home.of(folder)
 
 
 def _begin_reporting(events: Callable[[str, dict[str, Any]], None]) -> ListenerThread:
@@ -356,7 +348,7 @@ def _uncaught() -> BaseException | None:
     return getattr(sys, "last_value", None)
 
 
-class Run(Loops):
+class Run(Registration):
     """A worker's connection to a run, returned by `join`.
 
     `epochs` or `steps` starts it, once: that waits until the run begins, or until the state of
@@ -364,12 +356,6 @@ class Run(Loops):
     `start` and `finish`, in their place.
     """
 
-    _credentials: Credentials | None  # set when the worker index is reserved
-    _settings: RunSettings  # of the run at that time
-    _wanted: tuple[int, float | None] | None = None  # the program's steps, and epochs if it has any
-    _agreed: Length | None = None  # the sites' length, unless --rounds has overruled it
-    _yields_to_rounds = False  # see `Declaration`
-    _declared_data: SiteData | None = None
     _awaits_loop = False  # it was entered without a length, so `steps` or `epochs` will start it
     _last_loss: Tensor | float | Closure = math.nan
     _given: tuple[nn.Module | None, Optimizers, Schedulers] = None, None, None
@@ -393,8 +379,6 @@ class Run(Loops):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._main: asyncio.Task[Any] | None = None
         self._process: UserWorkerProcess | None = None
-        self._reserved: Reserved | None = None
-        self._holder: socket.socket | None = None  # reserves the index while it is open
         self._is_inside = self._has_left = self._has_reported_end = False
         self._at_exit = contextlib.ExitStack()  # ends a started run that was not finished
         self._started_in: threading.Thread | None = None  # or has stepped in last; not of a `with`
@@ -748,55 +732,6 @@ class Run(Loops):
             yield
 
     @property
-    def worker(self) -> int:
-        """This worker's index, 0 .. num_workers - 1.
-
-        It can be read before `with`, to choose a part of the data. The coordinator then reserves
-        the index for an hour, or until this process ends. The others do not wait for this worker.
-        """
-        return self._reservation().worker
-
-    @property
-    def num_workers(self) -> int:
-        """The planned workers, or `worker + 1` on a site that was added; known before `with`."""
-        return max(self._reservation().num_workers, self.worker + 1)
-
-    @property
-    def method(self) -> Method:
-        """The run's method, with the values that `outer="auto"` stands for, once it has rounds."""
-        run = self._run_settings()
-        if not (run.rounds or run.outer):
-            return self._method
-        method = resolve_outer(self._method, run.workers, run.rounds, run.outer)
-        return with_former_defaults(method, run.former_defaults)
-
-    @property
-    def seed(self) -> int:
-        """The run's seed, known before `with`."""
-        return self._run_settings().seed
-
-    @property
-    def batch_sizes(self) -> tuple[int, ...] | None:
-        """The coordinator's `train.batch_sizes`, by worker; None without it."""
-        return self._run_settings().batch_sizes
-
-    @property
-    def num_rounds(self) -> int:
-        """Rounds of the whole run. Without `--rounds` it raises `ConfigError` before the start."""
-        if not self._known_rounds:
-            raise ConfigError(declaring.LENGTH_UNKNOWN)
-        return self._known_rounds
-
-    @property
-    def _has_given_rounds(self) -> bool:
-        return self._run_settings().has_given_rounds
-
-    @property
-    def _known_rounds(self) -> int:
-        """The run's rounds; 0 while they depend on a length that this program has yet to name."""
-        return self._settings.rounds if self._has_given_rounds or self._agreed else 0
-
-    @property
     def num_steps(self) -> int:
         """The steps of all rounds, the length for learning-rate schedules; see `num_rounds`.
 
@@ -812,11 +747,6 @@ class Run(Loops):
             return self._planned_steps
         return self.num_rounds * self._method.inner_steps + offset
 
-    @property
-    def _planned_steps(self) -> int:
-        """`num_steps` as the coordinator knows it, before this worker has a state."""
-        return self.num_rounds * self._method.inner_steps + self._reservation().step_offset
-
     def _set_step_offset(self, offset: int) -> None:
         self._own.step_offset = offset
         if self._wanted is None and self.num_steps != self._planned_steps:
@@ -826,11 +756,6 @@ class Run(Loops):
                 f"the run and start it again"
             )
             notify("steps_changed", message)
-
-    @property
-    def tokens(self) -> float | None:
-        """The coordinator's `train.tokens`, at which all workers end together; None without it."""
-        return self._reservation().tokens
 
     @property
     def progress(self) -> float:
@@ -864,51 +789,6 @@ class Run(Loops):
 
     # -------------------------------------------------------------------------------------- helpers
 
-    def _data_rank(self) -> tuple[int, int]:
-        return data_rank(self._given[0], self._site.rank, self._site.size)
-
-    def _planned_sites(self) -> int:
-        return self._reservation().num_workers
-
-    def _site_data(self, own: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
-        """Wait for each planned site's data; `is_final`: until their accumulation is known too."""
-        self._declared_data = own
-        stage = Stage.ACCUMULATION if is_final else Stage.BATCH
-        asked = Declaration(worker=self.worker, stage=stage, data=own)
-        return self._declare(asked).agreement.sites
-
-    def _declare(self, own: Declaration) -> Declared:
-        try:
-            return declaring.declare(own, self._options, self._site)
-        except (ConfigError, Interrupted):
-            if self._holder is not None:  # a corrected attempt needs the index
-                self._holder.close()
-            self._reserved = self._holder = None
-            raise
-
-    def _declare_length(self) -> None:
-        """Agree with the other sites on the length, and take the rounds that the run then has."""
-        if self._loader is not None:
-            self._loader.check_rank(*self._data_rank())
-            self._loader.batching()  # which declares the data
-        planned = self._reservation().num_workers
-        length = declaring.length_of(*self._wanted, self._method, planned) if self._wanted else None
-        if length and length.epochs and length.epochs % 1 and self._loader is not None:
-            length = length.model_copy(update={"epoch_steps": self._loader.batching().epoch_steps})
-        asked = Declaration(
-            worker=self.worker,
-            stage=Stage.START,
-            data=self._declared_data,
-            length=length,
-            yields_to_rounds=self._yields_to_rounds,
-        )
-        answer = self._declare(asked)
-        self._settings, self._agreed = answer.settings, declaring.fitting_length(answer)
-        if length and (text := declaring.overruled_warning(length, answer, self._planned_steps)):
-            notify_of_site(self._site, "length_overruled", text)
-        if not self._has_given_rounds and length is not None:
-            check_pace(self._given[2], self._site.size, lambda: length.steps)
-
     @contextlib.contextmanager
     def _training(self, steps: int, epochs: float | None) -> Iterator[None]:
         if self._is_inside or self._has_left:
@@ -925,23 +805,6 @@ class Run(Loops):
                 self.finish()
             raise
         self.finish()
-
-    def _course(self) -> Course:
-        loader, inner_steps = self._loader, self._method.inner_steps
-        steps, epochs = (self._agreed.steps, self._agreed.epochs) if self._agreed else (None, None)
-        no_data = Batching(ENDLESS, (1,) * self._reservation().num_workers)
-        return Course(
-            batching=no_data if loader is None else loader.batching(),
-            size=1 if loader is None else loader.site_batch * loader.accumulate,
-            prefetched=0 if loader is None else loader.prefetched_steps,
-            steps=steps if self.tokens is None else ENDLESS,
-            rounds=self.num_rounds,
-            inner_steps=inner_steps,
-            is_by_epochs=epochs is not None and self.tokens is None,
-            is_asynchronous=self._method.is_asynchronous(self._reservation().num_workers),
-            shares_data=loader is not None and loader.cursor is None,
-            cursor=None if loader is None else loader.cursor,
-        )
 
     def _queue(self) -> StepQueue | None:
         if not self._is_inside or self._own.outcome is not None or self._own.position is None:
@@ -967,32 +830,8 @@ class Run(Loops):
     def _pass_step(self) -> None:
         self.step(self._last_loss, num_samples=0)
 
-    def _reservation(self) -> Reserved:
-        if self._reserved is None:
-            reserved = ask_coordinator(self._options, self._site, self._reserve, Reserved)
-            settings = self._site.broadcast(lambda: self._settings.model_dump(mode="json"))
-            self._settings = RunSettings.model_validate(settings, strict=False)
-            self._reserved = reserved
-        return self._reserved
-
-    def _run_settings(self) -> RunSettings:
-        self._reservation()
-        return self._settings
-
     def _length(self) -> RunLength:
         return RunLength(self.num_steps, self._reservation().num_workers, self.tokens)
-
-    async def _reserve(self, client: Client) -> Reserved:
-        """Fetch the run's settings, and reserve a worker index until `_holder` is closed."""
-        options = self._options
-        index, self._credentials = own_credentials(options.certificates, options.worker)
-        self._settings = await client.settings()
-        check_takes_programs(self._settings, options.address)
-        check_method(self._method, None, self._settings.rejoin_moments)
-        reserved, self._holder = await reserve_index(
-            client, listen=options.listen, advertise=options.advertise, worker=index
-        )
-        return reserved
 
     def _on_result(self, done: Future[dict[str, Any]]) -> None:
         if not self._watchdog.ends_program:

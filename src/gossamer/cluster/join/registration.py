@@ -1,0 +1,202 @@
+"""What a program settles with the coordinator before it trains: index, settings and length."""
+
+from __future__ import annotations
+
+import socket
+
+from torch import nn
+
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.coordinator.reservations import reserve_index
+from gossamer.cluster.join import declaring
+from gossamer.cluster.join.engine import Optimizers, Schedulers
+from gossamer.cluster.join.loop import Loops
+from gossamer.cluster.join.options import (
+    Options,
+    ask_coordinator,
+    check_method,
+    check_takes_programs,
+)
+from gossamer.cluster.join.schedules import (
+    check_pace,
+)
+from gossamer.cluster.join.site import Site, notify_of_site
+from gossamer.cluster.join.tensor_parallel import data_rank
+from gossamer.cluster.net.certs import Credentials, own_credentials
+from gossamer.cluster.process.position import ENDLESS, Course
+from gossamer.errors import ConfigError, Interrupted
+from gossamer.membership.protocol import (
+    Declaration,
+    Declared,
+    Length,
+    Reserved,
+    RunSettings,
+    SiteData,
+    Stage,
+)
+from gossamer.methods.auto_outer import resolve_outer
+from gossamer.methods.base import Method
+from gossamer.migrations.defaults import with_former_defaults
+from gossamer.order.division import Batching
+
+
+class Registration(Loops):
+    """The part of `Run` that is known before the run is entered."""
+
+    _method: Method
+    _options: Options
+    _site: Site
+    _given: tuple[nn.Module | None, Optimizers, Schedulers]
+    _reserved: Reserved | None = None
+    _holder: socket.socket | None = None  # reserves the index while it is open
+    _credentials: Credentials | None  # set when the worker index is reserved
+    _settings: RunSettings  # of the run at that time
+    _wanted: tuple[int, float | None] | None = None  # the program's steps, and epochs if it has any
+    _agreed: Length | None = None  # the sites' length, unless --rounds has overruled it
+    _yields_to_rounds = False  # see `Declaration`
+    _declared_data: SiteData | None = None
+
+    @property
+    def worker(self) -> int:
+        """This worker's index, 0 .. num_workers - 1.
+
+        It can be read before `with`, to choose a part of the data. The coordinator then reserves
+        the index for an hour, or until this process ends. The others do not wait for this worker.
+        """
+        return self._reservation().worker
+
+    @property
+    def num_workers(self) -> int:
+        """The planned workers, or `worker + 1` on a site that was added; known before `with`."""
+        return max(self._reservation().num_workers, self.worker + 1)
+
+    @property
+    def method(self) -> Method:
+        """The run's method, with the values that `outer="auto"` stands for, once it has rounds."""
+        run = self._run_settings()
+        if not (run.rounds or run.outer):
+            return self._method
+        method = resolve_outer(self._method, run.workers, run.rounds, run.outer)
+        return with_former_defaults(method, run.former_defaults)
+
+    @property
+    def seed(self) -> int:
+        """The run's seed, known before `with`."""
+        return self._run_settings().seed
+
+    @property
+    def batch_sizes(self) -> tuple[int, ...] | None:
+        """The coordinator's `train.batch_sizes`, by worker; None without it."""
+        return self._run_settings().batch_sizes
+
+    @property
+    def num_rounds(self) -> int:
+        """Rounds of the whole run. Without `--rounds` it raises `ConfigError` before the start."""
+        if not self._known_rounds:
+            raise ConfigError(declaring.LENGTH_UNKNOWN)
+        return self._known_rounds
+
+    @property
+    def _has_given_rounds(self) -> bool:
+        return self._run_settings().has_given_rounds
+
+    @property
+    def _known_rounds(self) -> int:
+        """The run's rounds; 0 while they depend on a length that this program has yet to name."""
+        return self._settings.rounds if self._has_given_rounds or self._agreed else 0
+
+    @property
+    def _planned_steps(self) -> int:
+        """`num_steps` as the coordinator knows it, before this worker has a state."""
+        return self.num_rounds * self._method.inner_steps + self._reservation().step_offset
+
+    @property
+    def tokens(self) -> float | None:
+        """The coordinator's `train.tokens`, at which all workers end together; None without it."""
+        return self._reservation().tokens
+
+    def _data_rank(self) -> tuple[int, int]:
+        return data_rank(self._given[0], self._site.rank, self._site.size)
+
+    def _planned_sites(self) -> int:
+        return self._reservation().num_workers
+
+    def _site_data(self, own: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
+        """Wait for each planned site's data; `is_final`: until their accumulation is known too."""
+        self._declared_data = own
+        stage = Stage.ACCUMULATION if is_final else Stage.BATCH
+        asked = Declaration(worker=self.worker, stage=stage, data=own)
+        return self._declare(asked).agreement.sites
+
+    def _declare(self, own: Declaration) -> Declared:
+        try:
+            return declaring.declare(own, self._options, self._site)
+        except (ConfigError, Interrupted):
+            if self._holder is not None:  # a corrected attempt needs the index
+                self._holder.close()
+            self._reserved = self._holder = None
+            raise
+
+    def _declare_length(self) -> None:
+        """Agree with the other sites on the length, and take the rounds that the run then has."""
+        if self._loader is not None:
+            self._loader.check_rank(*self._data_rank())
+            self._loader.batching()  # which declares the data
+        planned = self._reservation().num_workers
+        length = declaring.length_of(*self._wanted, self._method, planned) if self._wanted else None
+        if length and length.epochs and length.epochs % 1 and self._loader is not None:
+            length = length.model_copy(update={"epoch_steps": self._loader.batching().epoch_steps})
+        asked = Declaration(
+            worker=self.worker,
+            stage=Stage.START,
+            data=self._declared_data,
+            length=length,
+            yields_to_rounds=self._yields_to_rounds,
+        )
+        answer = self._declare(asked)
+        self._settings, self._agreed = answer.settings, declaring.fitting_length(answer)
+        if length and (text := declaring.overruled_warning(length, answer, self._planned_steps)):
+            notify_of_site(self._site, "length_overruled", text)
+        if not self._has_given_rounds and length is not None:
+            check_pace(self._given[2], self._site.size, lambda: length.steps)
+
+    def _course(self) -> Course:
+        loader, inner_steps = self._loader, self._method.inner_steps
+        steps, epochs = (self._agreed.steps, self._agreed.epochs) if self._agreed else (None, None)
+        no_data = Batching(ENDLESS, (1,) * self._reservation().num_workers)
+        return Course(
+            batching=no_data if loader is None else loader.batching(),
+            size=1 if loader is None else loader.site_batch * loader.accumulate,
+            prefetched=0 if loader is None else loader.prefetched_steps,
+            steps=steps if self.tokens is None else ENDLESS,
+            rounds=self.num_rounds,
+            inner_steps=inner_steps,
+            is_by_epochs=epochs is not None and self.tokens is None,
+            is_asynchronous=self._method.is_asynchronous(self._reservation().num_workers),
+            shares_data=loader is not None and loader.cursor is None,
+            cursor=None if loader is None else loader.cursor,
+        )
+
+    def _reservation(self) -> Reserved:
+        if self._reserved is None:
+            reserved = ask_coordinator(self._options, self._site, self._reserve, Reserved)
+            settings = self._site.broadcast(lambda: self._settings.model_dump(mode="json"))
+            self._settings = RunSettings.model_validate(settings, strict=False)
+            self._reserved = reserved
+        return self._reserved
+
+    def _run_settings(self) -> RunSettings:
+        self._reservation()
+        return self._settings
+
+    async def _reserve(self, client: Client) -> Reserved:
+        """Fetch the run's settings, and reserve a worker index until `_holder` is closed."""
+        options = self._options
+        index, self._credentials = own_credentials(options.certificates, options.worker)
+        self._settings = await client.settings()
+        check_takes_programs(self._settings, options.address)
+        check_method(self._method, None, self._settings.rejoin_moments)
+        reserved, self._holder = await reserve_index(
+            client, listen=options.listen, advertise=options.advertise, worker=index
+        )
+        return reserved
