@@ -172,7 +172,8 @@ def python_page() -> Iterator[str]:
                 "Settings" if issubclass(value, Settings) and value is not gm.Method else "Classes"
             )
             groups[kind].append(f"gossamer.{name}")
-    groups["Classes"].append("gossamer.cluster.join.run.Run")
+    inherited = "\n    options:\n      inherited_members: true"
+    groups["Classes"].append(f"gossamer.cluster.join.run.Run{inherited}")
     yield "# Python\n\nPrograms write `import gossamer as gm`, then `gm.simulate`, for example.\n"
     for title, names in groups.items():
         yield f"## {title}\n"

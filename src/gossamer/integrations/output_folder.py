@@ -6,9 +6,7 @@ after training alone, whichever site is lost.
 
 from __future__ import annotations
 
-import fcntl
 import json
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -16,13 +14,12 @@ from pathlib import Path
 from typing import IO, Any
 
 from gossamer.cluster.join.run import Run
+from gossamer.cluster.storage.output_lock import lock_output
 from gossamer.integrations.hooks import wrap
-from gossamer.notices import notify
 from gossamer.utils.run_files import worker_folder
 
 _STATE_FILE = "trainer_state.json"  # the last file of a checkpoint
 _LOCK_FILE = "_gossamer.lock"  # `push_to_hub` leaves out names that begin so
-_PATIENCE_S = 60.0
 
 
 def read_state(checkpoint: Path | str) -> dict[str, Any]:
@@ -106,25 +103,9 @@ class OutputFolder:
         folder = Path(self._args.output_dir)
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / _LOCK_FILE).open("a+", encoding="utf-8") as file:
-            _lock(file)
+            lock_output(file)
             self._has_turn = True
             try:
                 yield file
             finally:
                 self._has_turn = False
-
-
-def _lock(file: IO[str]) -> None:
-    tell_at_s = time.monotonic() + _PATIENCE_S
-    while True:
-        try:
-            return fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            time.sleep(0.05)
-        except OSError as error:
-            text = f"cannot lock {file.name} ({error}), so each site needs its own `output_dir`"
-            return notify("output_not_locked", text, severity="info")
-        if time.monotonic() > tell_at_s:
-            tell_at_s += 10 * _PATIENCE_S
-            text = f"waiting for another site to finish saving: it holds {file.name}"
-            notify("output_is_locked", text, severity="info")

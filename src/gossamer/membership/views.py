@@ -116,10 +116,12 @@ def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     if membership.setback is not None:
         return membership.setback.note()
     plan = membership.plan
+    ready = ready + [s for s in membership.seats if (s.role, s.phase) == ("syncer", "running")]
     absent = [record for record in membership.awaited if record not in ready]
     names = _names([record.worker for record in absent], plan)
     note = f"{len(ready)} of {len(ready) + len(absent)} are here; waiting for {names}"
-    if not ready and membership.log.newest_started >= plan.num_rounds - 1 >= 0:
+    is_empty = all(record.phase == "running" for record in ready)
+    if is_empty and membership.log.newest_started >= plan.num_rounds - 1 >= 0:
         return f"{note}; if they have finished the last round, the run is over"
     workers = [record for record in ready if record.role == "worker"]
     rounds = rounds_to_resume_from(
