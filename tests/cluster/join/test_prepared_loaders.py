@@ -360,3 +360,19 @@ def test_tensor_parallel_ranks_read_the_same_batches(tp_ranks, expected):
         mesh=torch.tensor(tp_ranks), shape=(2,), mesh_dim_names=["tp"]
     )
     assert [data_rank(model, rank, 4) for rank in range(4)] == [(own, 2) for own in expected]
+
+
+@pytest.mark.parametrize(("examples", "steps", "trained"), [(40, 3, 40), (43, 3, 43), (39, 2, 32)])
+def test_accumulation_drops_no_batch_that_the_length_has_counted(examples, steps, trained):
+    batches = []
+    for site in (0, 1):
+        own = Rank(DataLoader(DATA[:examples], 4, drop_last=True), site)
+        assert -(-len(own.loader) // 2) == steps  # as a program sizes its schedule
+        own.loader.accumulate = 2
+        assert len(own.enter(steps).loader) == 2 * steps
+        for number, batch in enumerate(own.loader):
+            batches.append(batch.tolist())
+            if number % 2:
+                own.step()
+    assert [len(batch) for batch in batches] == [4] * 4 * steps
+    assert len(set(flat(batches))) == trained

@@ -159,7 +159,9 @@ class PreparedLoader(ABC):
                 f"{needed}; give more data, or use smaller batches or `drop_last=False`"
             )
         least = max(own.ranks * count for own, count in sites)
-        return Batching(examples, sizes, least, self._drops_last)
+        # `drop_last` drops no whole batch, which a `len` before `accumulate` may have counted.
+        has_last_batch = examples % sum(sizes) >= sum(own.batch for own, _ in sites)
+        return Batching(examples, sizes, least, self._drops_last and not has_last_batch)
 
     @property
     def prefetched_steps(self) -> int:
