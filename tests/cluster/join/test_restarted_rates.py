@@ -311,3 +311,18 @@ def test_a_compiled_optimizer_keeps_its_rates(tmp_path):
             program.closure = None  # the first gradient serves for all steps
             program.optimizer.step = torch.compile(program.optimizer.step, backend="eager")
             program.train(program.join(address, folder=tmp_path), crash_at).check()
+
+
+def test_a_batch_drawn_ahead_of_the_loop_has_the_site_s_own_seed(tmp_path):
+    with coordinator(tmp_path, METHOD, workers=1, rounds=None, linger_s=0.0) as address:
+        model = torch.nn.Linear(1, 1)
+        run = gm.join(address, model=model, optimizer=torch.optim.SGD(model.parameters()))
+        seed_all()
+        drawn = [torch.rand(1).item()]  # what every site would draw
+        seed_all()
+        steps = run.steps(2)
+        drawn.append(torch.rand(1).item())
+        for _ in steps:
+            drawn.append(torch.rand(1).item())
+            run.step(1.0)
+    assert len(set(drawn)) == 4

@@ -171,6 +171,8 @@ class Loops(ABC):
 
     def _steps(self, count: int, *, inclusive: bool) -> Iterator[int]:
         with self._training(count, None):
+            if self._queue() is not None:
+                self._begin_pass(None)  # for a batch that the program draws ahead of its loop
             yield _STARTED
             while (queue := self._queue()) is not None:
                 calls = self._num_step_calls
