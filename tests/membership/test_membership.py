@@ -1572,3 +1572,17 @@ def test_no_two_attempts_to_join_are_the_same() -> None:
     rig.reassign(2)
     attempts.append(rig.members.seats[2].entry.attempt)
     assert attempts == [1, 2, 3, 4]
+
+
+def test_a_worker_that_returns_and_finishes_is_not_shown_with_its_old_loss():
+    rig = Rig(2)
+    for event in (rig.enter, rig.step):
+        event(0)
+        event(1)
+    rig.kill(1)
+    assert status_of(rig.members, rig.now).workers[1].why
+    rig.enter(1)
+    rig.step(1)
+    rig.leave(1, "finished")
+    row = status_of(rig.members, rig.now).workers[1]
+    assert (row.phase, row.why) == ("finished", "")

@@ -272,7 +272,7 @@ def _worker_status(
         **(record.figures | {"ages": ages_of(record, now_s)}),
         donor=record.entry.donor if joining and record.entry is not None else None,
         joiners=joiners,
-        why="" if record.alive else record.reason,
+        why="" if record.alive or (did_all and not record.failure) else record.reason,
         waits_for=waits_for,
         goodput=goodput,
         unreached=tuple(sorted(record.unreached)) if record.alive else (),
