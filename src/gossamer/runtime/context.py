@@ -529,7 +529,7 @@ class WorkerContext(Outlet, Mail):
 
     async def _received(self, src: int, tag: Tag, wait_s: float) -> Tensor:
         if self._members().is_forsaken(src, tag):
-            raise PeerLost(f"worker {src} takes no part in this round, as is known by now")
+            raise PeerLost(f"worker {src} takes no part in this round")
         return await self._endpoint.recv(src, tag, wait_s)
 
     # -------------------------------------------------------------------------------------- letters

@@ -128,7 +128,7 @@ KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
 CERTIFICATES_EVERY_S = 1.0  # between two checks of revocations and expiry dates
 _SAVING_S = 25.0  # of the 30 s that schedulers allow after SIGTERM
-_NO_LENGTH = "waiting for the programs to start, and to say how long they train"
+_NO_LENGTH = "the programs have yet to start, and to say how long they train"
 _log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)

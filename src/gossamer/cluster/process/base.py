@@ -604,7 +604,7 @@ class Process(Participant):
 
     async def _entry(self) -> Entry:
         self._entered = entry = await super()._entry()
-        _log.info("%s %d is admitted: %s", self.role, self.index, entry)
+        _log.debug("%s %d is admitted: %s", self.role, self.index, entry)
         if self._journal is not None:
             self._journal.generation = entry.generation
         if self._checkpoints is not None and entry.start != "over":
