@@ -43,10 +43,11 @@ def test_a_few_slow_gpus_do_not_pay_for_the_loss(gossamer: Any) -> None:
     assert plan["alone"][0]["cost"] == pytest.approx(32 * 2.5 * work / h100 / 3600)
     train_s = work / (h100 + a100) / 1000  # a round has 100 steps of 2M tokens
     send_s = 8e9 * 16 / 1e9  # each of two sites sends half of the model twice
-    checkpoint_s = 5 * 4 * 8e9 / CHECKPOINT_COPY_BYTES_PER_S / 16
-    pause_s = exchange_s(8e9, 16, has_codec=True) + checkpoint_s
     rows = {row["method"]: row for row in plan["rows"]}
     for name, waits_s, perplexity in (("GlobalM1", 0, 19.42), ("diloco", send_s, 18.65)):
+        vectors = 6 if name == "GlobalM1" else 5  # with a codec, Mix1 keeps its last mean
+        checkpoint_s = vectors * 4 * 8e9 / CHECKPOINT_COPY_BYTES_PER_S / 16
+        pause_s = exchange_s(8e9, 16, has_codec=True) + checkpoint_s
         factors = by_bisection(math.log(perplexity) / math.log(17.53), 1.5e9, 10e9)
         times = [1000 * (train_s + waits_s + pause_s) * factor for factor in factors]
         assert rows[name]["token_factors"] == pytest.approx(factors)

@@ -96,9 +96,9 @@ def test_what_is_not_as_it_must_be_is_refused(fields: dict[str, Any], fault: str
 @pytest.mark.parametrize("field", sorted(Report.model_fields))
 def test_no_field_takes_just_anything(field: str) -> None:
     for nonsense in ([], {}, [[]], "x" * 4000):
-        if nonsense == [] and field in ("unreached", "sent_to", "in_vain_s", "pairs", "kept"):
+        if nonsense == [] and Report.model_fields[field].default == ():
             continue  # none
-        if nonsense == {} and field == "update_norms":
+        if nonsense == {} and field in ("update_norms", "ages", "saving"):
             continue  # all unknown
         if isinstance(nonsense, str) and field == "asks_to_end":  # a user's text is cut
             assert decode(changed(REPORT, asks_to_end=nonsense), Report).asks_to_end == "x" * 2048

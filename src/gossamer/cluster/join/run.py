@@ -856,6 +856,8 @@ class Run(Registration):
                 self._loop.call_soon_threadsafe(self._stop, error)
             self._own.end(EndOfPart())
         self._thread.shutdown(wait=True)
+        if self._holder is not None:  # still open if the run was refused before its worker began
+            self._holder.close()
         if not self._has_left and self._site.is_leader:
             done = self._own.outcome
             self._options.events("end", {"summary": None if done is None else done.summary})
