@@ -191,8 +191,8 @@ class StderrHandler(logging.Handler):
     """Prints the notices of a program that has not set up `logging`."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        # There may be no stderr, and the end of `| tee log` must not end a run.
-        with suppress(AttributeError, OSError, ValueError):
+        # No stderr, the end of `| tee log`, or a signal during a write must not end a run.
+        with suppress(AttributeError, OSError, RuntimeError, ValueError):
             sys.stderr.write(f"{getattr(record, 'notice_label', '')}{record.getMessage()}\n")
 
 

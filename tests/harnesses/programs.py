@@ -322,13 +322,17 @@ def run_worker(options: dict[str, Any], tell: Tell, holds: Holds) -> None:
     )
     if options.get("uploads_freely"):  # `rate` then limits only what it receives
         RateLimiter.send = lambda line, num_bytes, now: now  # type: ignore[method-assign]
-    if options.get("saves_at_signal"):
-        signal.signal(signal.SIGTERM, lambda *_: process.end_after_round())
     if "largest_file_bytes" in options:
         most = options["largest_file_bytes"]
         resource.setrlimit(resource.RLIMIT_FSIZE, (most, most))
+
+    async def run() -> dict[str, Any]:
+        if options.get("saves_at_signal"):  # in the loop, as commands do: a notice takes locks
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, process.end_after_round)
+        return await process.run()
+
     try:
-        summary = asyncio.run(process.run())
+        summary = asyncio.run(run())
     except (GossamerError, OSError) as error:
         tell("error", {"type": type(error).__name__, "message": str(error)})
         raise SystemExit(1) from None
