@@ -2,9 +2,9 @@
 
     python tests/stress/attached_trl.py [sft] [dpo] [torchrun] [--only whole|killed]
 
-`sft` trains LoRA, and `torchrun` does the same with two ranks at each site. Rates and checkpoint
-names must be equal in both runs, and TRL's own last save must be the model of both sites. The model
-and the data are made here, so no network is needed.
+`sft` trains LoRA, `dpo` goes through `accelerate launch`, and `torchrun` is `sft` with two ranks at
+each site. Both runs must have the planned rates and checkpoint names, and TRL's own last save must
+be the model of both sites. The model and the data are made here, so no network is needed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ EXAMPLES, STEPS, SAVE_STEPS, RATE = 320, 80, 10, 0.01
 TORCHRUN = "torchrun --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1:0"
 COMMANDS = {
     "sft": "trl sft --use_peft --dataset_name texts --per_device_train_batch_size 2",
-    "dpo": "trl dpo --dataset_name pairs --per_device_train_batch_size 2",
+    "dpo": "trl dpo --num_processes 1 --dataset_name pairs --per_device_train_batch_size 2",
     "torchrun": f"{TORCHRUN} --local-addr 127.0.0.1 -m trl.scripts.sft --use_peft "
     "--dataset_name texts --per_device_train_batch_size 1",
 }
@@ -84,8 +84,8 @@ def train(folder: Path, tool: str, *, kills: bool) -> None:
     """Launch a tool, and check what it has saved and logged."""
     name = f"{tool}-{'killed' if kills else 'whole'}"
     run, out = folder / name, folder / f"{name}-output"
-    line = f"launch --method factored_gossip:inner_steps=5 --workers 2 --out {name} --attach"
-    line += f" -- {COMMANDS[tool]} {COMMON} --output_dir {out.name}"
+    line = f"launch --method factored_gossip:inner_steps=5,outer=auto --workers 2 --out {name}"
+    line += f" --attach -- {COMMANDS[tool]} {COMMON} --output_dir {out.name}"
     variables = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "OMP_NUM_THREADS": "1"}
     variables |= {"HF_HOME": str(folder / "cache"), "PYTHONPATH": str(folder / "faults") * kills}
     words = [sys.executable, "-m", "gossamer", *line.split()]
