@@ -92,6 +92,7 @@ def moments_move_to_another_site(address: str) -> None:
     for seed in range(3):
         step(models[0], *optimizers[0], seed=seed)
     values = [UserParameters(model, None, site) for model in models]
+    values[0].read()
     values[1].flat.copy_(values[0].flat)
     values[1].give()
     state = UserOptimizer(*optimizers[0], site=site).state_tensors()

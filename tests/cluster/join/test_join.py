@@ -739,6 +739,7 @@ def test_parameters_become_views_and_others_are_copied_at_the_turns() -> None:
     model = nn.Sequential(nn.Linear(3, 2), nn.Linear(2, 1).to(torch.bfloat16))
     wide, narrow = model[0].weight, model[1].weight
     own = UserEngine(model, None, None)
+    own.values.read()
     views = own.layout.views(own.replica.parameters)
     wide.data.add_(1.0)
     assert torch.equal(views["0.weight"], wide)  # the same memory
@@ -756,6 +757,7 @@ def test_updates_smaller_than_narrow_weights_can_show_add_up() -> None:
     model = nn.Linear(4, 3).to(torch.bfloat16)
     nn.init.ones_(model.weight)
     own = UserEngine(model, None, None)
+    own.values.read()
     flat = own.replica.parameters
     flat += 1e-4 * torch.randn(flat.shape, generator=torch.Generator().manual_seed(0))
     for _ in range(100):

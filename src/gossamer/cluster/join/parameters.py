@@ -104,11 +104,13 @@ class UserParameters:
         small = self.device if site.size == 1 else "cpu"  # as the method sees `whole`
         self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
         self.integers = self.floats.new_empty(self._buffers.num_integers, dtype=torch.int64)
-        self.read()
+        # Other parameters wait for `read`: a Trainer may yet freeze them, and add an adapter.
+        self.take_buffers()
         for name, (own, _, flat, _) in zip(self.layout.names, self._parameters(), strict=True):
             is_plain = own.is_cpu and type(own.data) is Tensor and own.is_contiguous()
             is_alone = site.size == 1 and name not in sharing
             if is_plain and is_alone and flat.is_cpu and own.dtype is flat.dtype:
+                flat.copy_(own.detach().view(-1))
                 own.data = _with_own_storage(flat).view(own.shape)
 
     def read(self) -> None:
