@@ -118,7 +118,7 @@ class CoordinatorSettings(FoundingSettings):
     workers: int = Field(ge=1, le=CLUSTER_WORKERS_MAX, description="number of planned workers")
     syncers: int = Field(default=0, ge=0, le=SYNCERS_MAX, description="number of syncers")
     newcomers: bool = Field(default=False, description="workers that were not planned can join")
-    rounds: int | None = Field(ge=1, description="number of rounds; None: not known yet")
+    rounds: int | None = Field(None, ge=1, description="number of rounds; None: not known yet")
     derives_rounds: bool = Field(
         default=False, description="`rounds` follow from the programs' length, and change with it"
     )
