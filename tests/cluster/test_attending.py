@@ -149,7 +149,9 @@ def test_a_launched_run_is_stopped_from_elsewhere(
     with log.open("w") as file:
         launcher = subprocess.Popen(command, stderr=file, stdout=file)
     try:
-        launching.wait_for(log, lambda _: launching.rounds_done(Path("run")) >= 2, launcher)
+        wait_until(
+            lambda: launching.rounds_done(Path("run")) >= 2, log.read_text, running=[launcher]
+        )
         subprocess.run([COLD_PYTHON, "-c", STATUS_WITHOUT_TORCH], check=True, capture_output=True)
         assert cli.run(["drain", "run", "1"]) == 0
         wait_for("worker 1 has shut down")

@@ -36,6 +36,7 @@ class Site(pl.LightningModule):
     def __init__(self, fails_at=None):
         super().__init__()
         self.layer, self.fails_at = nn.Linear(1, 1), fails_at
+        self.wait_for_others = lambda: None
         self.notes, self.evaluated, self.logged = [], [], []
 
     def forward(self, labels):
@@ -77,6 +78,7 @@ def hugging_face(
         )  # fmt: skip
         callbacks = [GossamerCallback(run), *more] if run else []
         trainer = Trainer(site, arguments, None, data, DATA[:1], callbacks=callbacks)
+    site.wait_for_others()  # their `TrainingArguments` reset that state
     site.position = lambda: (trainer.state.global_step, trainer.state.epoch, trainer.optimizer)
     result = trainer.train(resumes and str(out / f"checkpoint-{resumes}"))
     assert result.training_loss == pytest.approx(LOSS)
@@ -110,9 +112,11 @@ def together(folder, fit, sites, *, method=METHOD, rounds=None, shards=None, **o
         run = gm.join(address, worker=worker, folder=folder / "run")
         assert (run.worker, run.num_workers) == (worker, len(sites))  # which shards nothing
         own = {"data": shards[worker]} if shards else {}
+        sites[worker].wait_for_others = built.wait
         with suppress(MemoryError):
             fit(run, sites[worker], folder / "out", **own, **options)
 
+    built = threading.Barrier(len(sites), timeout=PATIENCE_S)
     store = folder / f"store-{len(list(folder.iterdir()))}"
     store.mkdir()
     with (
