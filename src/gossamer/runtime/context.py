@@ -394,7 +394,7 @@ class WorkerContext(Outlet, Mail):
             self._note_invalid(src, error)
             self._note_cause(src, tag, error)
             raise PayloadInvalid(str(error)) from None
-        is_of_model = read is not None or payload.numel() >= self.replica.layout.numel
+        is_of_model = read is not None or payload.numel() >= self.replica.parameters.numel()
         if is_of_model and tag.kind not in STATE_KINDS:
             progress.mark("exchange")
         return payload

@@ -17,6 +17,7 @@ from gossamer.cluster.transport.wire import DTYPES, Header, Reason, Refused, Rep
 from gossamer.comm.context import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD
 from gossamer.errors import LinkFailed
+from gossamer.printing import printable
 from gossamer.testing.harness import payloads, same_bits
 from gossamer.utils.tensors import raw_bytes
 
@@ -294,14 +295,13 @@ def test_the_trailer_knows_its_checksum() -> None:
     )
 )
 def test_a_reply_comes_back(reply: Reply) -> None:
-    assert wire.parse_reply(wire.pack_reply(reply)) == reply
+    assert wire.parse_reply(wire.pack_reply(reply)) == replace(reply, text=printable(reply.text))
 
 
 @given(st.text(min_size=300, max_size=2000))
 def test_long_reasons_are_cut(text: str) -> None:
     back = wire.parse_reply(wire.pack_reply(Reply("refused", reason=Reason.RUN, text=text)))
-    assert text.startswith(back.text)
-    assert len(back.text.encode()) <= wire.REASON_BYTES_MAX
+    assert back.text == printable(text.encode()[: wire.REASON_BYTES_MAX].decode(errors="ignore"))
 
 
 @given(st.binary(max_size=700))
