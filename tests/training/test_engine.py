@@ -789,5 +789,10 @@ def test_evaluation_uses_the_model_as_it_is_used_and_changes_nothing() -> None:
 
 def test_a_method_without_state_of_its_own_has_only_its_count() -> None:
     state = LocalSGD(inner_steps=1).init(make_engine(TinyMLP()).new_replicas(1)[1][0])
-    assert vars(state) == {"rounds_completed": 0, "residuals": {}, "residual": None}
+    assert vars(state) == {
+        "rounds_completed": 0,
+        "residuals": {},
+        "residual": None,
+        "codec_origin": None,
+    }
     assert type(state) is MethodState

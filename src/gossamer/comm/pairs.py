@@ -47,7 +47,8 @@ async def average_pair(
         kind: what the bytes are for, in the ledger; the same at both ends.
         partner: a worker that names this one as its partner too; see `random_partner`.
         parts: see `PeerView`.
-        coding, origin: see `PeerView`.
+        coding: see `PeerView`.
+        origin: see `PeerView`.
     """
     if partner is None:
         return True
