@@ -24,7 +24,7 @@ LOOKS_TIMED = 2000  # the newest that saw progress: the pace changes when worker
 
 @dataclass(frozen=True)
 class Position:
-    """How far a run or one site is; `share` is the part of the run that is done, from 0 to 1."""
+    """The progress of a run or one site; `share` is the part that is done, from 0 to 1."""
 
     rounds_completed: int
     num_rounds: int

@@ -111,7 +111,7 @@ Kept = Annotated[tuple[Series, ...], Field(max_length=SERIES_REPORTED)]
 
 
 class Saving(Message):
-    """How a worker saves checkpoints: the rounds between them, and whether a URL gets copies."""
+    """A worker's checkpoint settings: the rounds between two, and whether a URL gets copies."""
 
     every: Counter = 1
     has_url: bool = False
@@ -221,7 +221,7 @@ class Reached(Message):
 
 
 class Stage(IntEnum):
-    """What a program knows: its batch, then its accumulation, and at its start its length."""
+    """The stages of a declaration: the batch, then the accumulation, and last the length."""
 
     DATASET = -1  # of a Trainer, which has yet to learn whether the others have the same
     BATCH = 0
@@ -230,7 +230,7 @@ class Stage(IntEnum):
 
 
 class Declaration(Message):
-    """What a site's program is going to train; see `cluster.coordinator.declarations`."""
+    """A program's data and length; see `cluster.coordinator.declarations`."""
 
     worker: Index
     stage: Stage

@@ -104,8 +104,10 @@ class UserParameters:
         small = self.device if site.size == 1 else "cpu"  # as the method sees `whole`
         self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
         self.integers = self.floats.new_empty(self._buffers.num_integers, dtype=torch.int64)
-        # Other parameters wait for `read`: a Trainer may yet freeze them, and add an adapter.
-        self.take_buffers()
+        if site.size > 1 or any(hasattr(own, "device_mesh") for own in self.model.parameters()):
+            self.read()  # which refuses a sharding that does not fit the site
+        else:  # copies wait for `read`: a Trainer may yet freeze the model, and add an adapter
+            self.take_buffers()
         for name, (own, _, flat, _) in zip(self.layout.names, self._parameters(), strict=True):
             is_plain = own.is_cpu and type(own.data) is Tensor and own.is_contiguous()
             is_alone = site.size == 1 and name not in sharing

@@ -1,4 +1,4 @@
-"""What a program settles with the coordinator before it trains: index, settings and length."""
+"""A program's index, settings and length, which it settles with the coordinator first."""
 
 from __future__ import annotations
 

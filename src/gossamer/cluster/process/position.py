@@ -26,7 +26,7 @@ Broadcast = Callable[[Callable[[], dict[str, Any]]], dict[str, Any]]
 
 @dataclass(frozen=True, kw_only=True)
 class Course:
-    """What a program is to train.
+    """A program's data and length, as the sites have agreed on them.
 
     Args:
         batching, size, prefetched: see `QueueSettings`.
