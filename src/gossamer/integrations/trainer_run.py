@@ -90,7 +90,7 @@ class TrainerRun:
 
     @property
     def is_ordered(self) -> bool:
-        """Whether the Trainer reads the run's data order."""
+        """Return whether the Trainer reads the run's data order."""
         return self.run._loader is not None
 
     @property
@@ -171,7 +171,7 @@ class TrainerRun:
 
     @property
     def has_epoch_ended(self) -> bool:
-        """Whether the next step is in another epoch of the run's order."""
+        """Return whether the next step is in another epoch of the run's order."""
         return self.is_ordered and self.run._epoch() != self.epoch
 
     @property

@@ -76,12 +76,12 @@ class StepQueue:
 
     @property
     def is_over(self) -> bool:
-        """Whether the site has done its last step."""
+        """Return whether the site has done its last step."""
         return self.step >= self.settings.last_step
 
     @property
     def is_regular(self) -> bool:
-        """Whether the site's next step is sure to advance the run's step by one."""
+        """Return whether the site's next step is sure to advance the run's step by one."""
         head = self.peek(0)
         return head is None or 1 < self._count_to(head.due) == head.due - self._exact
 

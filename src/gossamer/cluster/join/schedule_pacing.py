@@ -34,7 +34,7 @@ _PAUSE_MAX = 16  # steps in a row that a `GradScaler` may leave out
 
 @dataclass
 class _Cadence:
-    """When loops have stepped one scheduler, here or at a donor; times are in their steps."""
+    """The calls of one scheduler by loops, here or at a donor; times are in their steps."""
 
     calls: int = 0
     last_call: int = 0

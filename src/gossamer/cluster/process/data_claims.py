@@ -45,7 +45,7 @@ class DataClaims:
 
     @property
     def is_calm(self) -> bool:
-        """Whether each planned site trains its shard, so that asking would only cost time."""
+        """Return whether each planned site trains its shard, so asking would only cost time."""
         planned = range(len(self.account.claim.batching.sizes))
         return not self.account.answer.overdue and {*planned} <= {*self._view().running_workers()}
 

@@ -22,7 +22,7 @@ RankStates = dict[str, list[Tensor]]
 
 @dataclass(frozen=True)
 class StateSource:
-    """Where a worker's objects and generators continue from.
+    """The source from which a worker's objects and generators continue.
 
     Args:
         checkpoint: the folder of one of its own.

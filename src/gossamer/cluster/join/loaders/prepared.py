@@ -24,7 +24,7 @@ _EMPTY_STEPS_MAX = 100
 
 @dataclass(frozen=True, kw_only=True)
 class LoaderRun:
-    """What a prepared loader needs to know of its run.
+    """A prepared loader's view of its run.
 
     Args:
         site, sites: this site's index, and the number of planned sites.
@@ -172,7 +172,7 @@ class PreparedLoader(ABC):
 
     @property
     def has_drawn_step(self) -> bool:
-        """Whether the loop has drawn all batches of a step that is not counted yet."""
+        """Return whether the loop has drawn all batches of a step that is not counted yet."""
         self._follow()
         return self._num_drawn - self._num_trained >= self.accumulate
 
