@@ -6,6 +6,7 @@ value or an unknown name raises `ConfigError` when the object is built, never la
 
 from __future__ import annotations
 
+from enum import Flag, auto
 from typing import Any, get_args
 
 from pydantic import BaseModel, ConfigDict, ValidationError, ValidationInfo, field_validator
@@ -18,6 +19,34 @@ _EXPECTED = {
     "tuple_type": "a list expected, such as [1, 2]",
     "model_type": "a table expected, such as {key = 1}",
 }
+
+
+class Scope(Flag):
+    """The uses of a setting, declared at its field: `seed: Annotated[int, Scope.PROGRAMS]`.
+
+    Without one, a setting is for recipes only, the same at all sites, and fixed for the run.
+    `[network]`, `[timing]`, `[faults]` and `[run]` are then for simulations, `[cluster]` for real
+    processes.
+    """
+
+    PROGRAMS = auto()  # `--set` takes it in a run of programs, without a recipe
+    CHANGEABLE = auto()  # a run between real processes may resume with another value
+    SITE = auto()  # sites may differ in it
+    REAL = auto()  # it applies between real processes, unlike the rest of its section
+    SIMULATED = auto()  # it applies to simulations, unlike the rest of its section
+    PLAYED = auto()  # `run.play` imitates it between real processes
+    FAULT = auto()  # it injects faults
+
+
+def keys_with(scopes: Scope, model: type[BaseModel], prefix: str = "") -> tuple[str, ...]:
+    """Return the dotted keys of the settings with any of the scopes, also in sections."""
+    keys: list[str] = []
+    for name, field in model.model_fields.items():
+        if any(isinstance(note, Scope) and scopes & note for note in field.metadata):
+            keys.append(prefix + name)
+        elif isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
+            keys += keys_with(scopes, field.annotation, f"{prefix}{name}.")
+    return tuple(keys)
 
 
 class Settings(BaseModel):

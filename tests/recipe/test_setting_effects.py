@@ -13,7 +13,7 @@ from gossamer import cli
 from gossamer.commands import processes
 from gossamer.deployment import coordinator_of
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.program_recipe import SETTINGS, of_user_loops
+from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.methods import METHODS
 from gossamer.recipe.loading import Recipe, build_recipe
 from gossamer.recipe.runtime_support import (
@@ -185,14 +185,14 @@ def test_without_a_recipe_the_coordinator_uses_each_key_that_it_accepts(tmp_path
         values |= {"seed": 1, "train.batch_sizes": [2, 1, 1], "train.tokens": 99}
         changes = [f"{key}={values[key]}" for key in keys]
         recipe, shared = of_user_loops(
-            "decoupled_diloco", 3, 2, changes, allowed=SETTINGS, base=tmp_path
+            "decoupled_diloco", 3, 2, changes, allowed=program_settings(), base=tmp_path
         )
         return coordinator_of(recipe, shared, store=tmp_path), recipe.cluster.certificates
 
-    for key in SETTINGS:
+    for key in program_settings():
         needed = [NEEDS[key]] if key in NEEDS else []
         assert started(*needed, key) != started(*needed), key
-    for key in set(KEYS) - set(SETTINGS):
+    for key in set(KEYS) - set(program_settings()):
         with pytest.raises(ConfigError, match=f"--set {key}: would be ignored"):
             started(key)
 

@@ -9,43 +9,32 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.methods import METHODS
+from gossamer.methods.auto_outer import OuterMethod
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
+from gossamer.settings import Scope, keys_with
+from gossamer.training.settings import Training
 
 Changes = dict[str, list[Any]]
 """The old and the new value, by dotted key."""
 
-PER_SITE = {"accumulate": 1, "precision": "fp32"}
+PER_SITE = {name: Training.model_fields[name].default for name in keys_with(Scope.SITE, Training)}
 """Settings of `[train]` in which sites may differ, with the defaults that a configuration omits.
 
 Each process records its own, as a replay needs them.
 """
 
+_RECIPE_KEYS = {"deadline_s": "network.deadline", "keepalive_s": "network.keepalive"}
+_OF_METHODS = (
+    key
+    for kind in (OuterMethod, *METHODS.values())
+    for key in keys_with(Scope.CHANGEABLE, kind, "method.")
+)
+# By name, so that a method that redeclares a setting, or a user's own, has the same rule.
 MAY_CHANGE = (
-    "method.inner_steps",
-    "method.outer_learning_rate",
-    "method.outer_momentum",
-    "method.codec",
-    "method.codec_down",
-    "method.codec_differences",
-    "method.error_feedback",
-    "method.norm_ratio_max",
-    "method.update_guard",
-    "train.rounds",
-    "train.tokens",
-    "train.workers",
-    "train.learning_rate",
-    "train.schedule",
-    "train.schedule_steps",
-    "train.warmup_steps",
-    "train.final_learning_rate",
-    "train.weight_decay",
-    "train.beta1",
-    "train.beta2",
-    "train.epsilon",
-    "train.clip_norm",
-    *(f"train.{name}" for name in PER_SITE),
-    "network.deadline",
-    "network.keepalive",
+    *dict.fromkeys(_OF_METHODS),
+    *keys_with(Scope.CHANGEABLE, Training, "train."),
+    *_RECIPE_KEYS.values(),
 )
 
 ANY_INNER_STEPS = (
@@ -57,8 +46,6 @@ ANY_INNER_STEPS = (
     "local_mixvr",
 )
 """Methods that count H steps in each round, and derive nothing from round times H."""
-
-_RECIPE_KEYS = {"deadline_s": "network.deadline", "keepalive_s": "network.keepalive"}
 
 
 def shared_part(configuration: Any) -> Any:

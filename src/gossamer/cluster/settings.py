@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Any, Self
+from typing import Annotated, Any, Self
 
 from pydantic import Field, model_validator
 
@@ -25,6 +25,7 @@ from gossamer.migrations.defaults import (
 )
 from gossamer.migrations.tasks import task_as_released
 from gossamer.outer.rule import outer_values_in
+from gossamer.settings import Scope
 from gossamer.tracking import TrackerName
 from gossamer.utils.fingerprint import fingerprint, first_difference
 from gossamer.utils.limits import CLUSTER_WORKERS_MAX, SYNCERS_MAX
@@ -59,7 +60,7 @@ def inner_steps_in(configuration: dict[str, Any]) -> int:
 class ClusterSettings(FoundingSettings):
     """`[cluster]`: how a run begins and workers join it; addresses of real processes."""
 
-    coordinator: str = Field(
+    coordinator: Annotated[str, Scope.PROGRAMS] = Field(
         default="127.0.0.1:0",
         description="HOST:PORT at which the coordinator listens and the workers reach it; port 0 "
         f"means any free one with `gossamer launch`, and {COORDINATOR_PORT} otherwise",
@@ -68,7 +69,7 @@ class ClusterSettings(FoundingSettings):
         default="127.0.0.1:0",
         description="HOST:PORT at which a worker listens; port 0: any free one",
     )
-    certificates: str | None = Field(
+    certificates: Annotated[str | None, Scope.PROGRAMS] = Field(
         default=None,
         description="folder with the certificates that `gossamer certs` makes; if unset: "
         "connections are not encrypted, and work within one machine only",

@@ -27,7 +27,7 @@ from gossamer.commands.options import (
     print_json,
 )
 from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
-from gossamer.launch.program_recipe import SETTINGS, of_user_loops
+from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.notices import NoticeRecord, notify
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
 from gossamer.report.event_lines import event_line
@@ -307,7 +307,9 @@ def user_loops_of(
         raise ConfigError(
             "give a RECIPE, or --method and --workers for programs that join by themselves"
         )
-    return of_user_loops(method, workers, rounds, changes, allowed=SETTINGS, base=Path.cwd())
+    return of_user_loops(
+        method, workers, rounds, changes, allowed=program_settings(), base=Path.cwd()
+    )
 
 
 def worker(

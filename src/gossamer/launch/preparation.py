@@ -16,7 +16,7 @@ from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
-from gossamer.launch.program_recipe import SETTINGS, of_user_loops
+from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.launch.site_file import (
     COORDINATOR_FILE,
     PreparedSettings,
@@ -155,7 +155,7 @@ def _resolved(settings: PreparedSettings) -> tuple[Recipe, dict[str, Any]]:
     elif settings.method is None or settings.workers is None:
         raise ConfigError("give a RECIPE, or --method and --workers for your own program")
     else:
-        allowed = [key for key in (*SETTINGS, "cluster.restarts") if key not in _REPLACED]
+        allowed = [key for key in (*program_settings(), "cluster.restarts") if key not in _REPLACED]
         run = settings.method, settings.workers, settings.rounds, settings.changes
         recipe, configuration = of_user_loops(*run, allowed=allowed, base=Path.cwd())
     return recipe, {**configuration, "method": with_outer_values(recipe).method.identity()}

@@ -6,31 +6,21 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from gossamer.errors import ConfigError
+from gossamer.membership.settings import FoundingSettings
+from gossamer.settings import Scope, keys_with
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from gossamer.recipe.loading import Recipe
 
-# The settings that --set can change in such a run.
-SETTINGS = (
-    "seed",
-    "train.batch_sizes",
-    "train.tokens",
-    "measure.every",
-    "network.deadline",
-    "network.keepalive",
-    "cluster.coordinator",
-    "cluster.certificates",
-    "cluster.first_step",
-    "cluster.min_workers",
-    "cluster.start_timeout",
-    "cluster.joiners_per_donor",
-    "cluster.keep_checkpoints",
-    "cluster.milestone_every",
-    "faults.rejoin_moments",
-    "run.track",
-)
+
+def program_settings() -> tuple[str, ...]:
+    """Return the keys that `--set` can change in such a run, with all of the coordinator's."""
+    from gossamer.recipe.loading import Recipe
+
+    founding = (f"cluster.{name}" for name in FoundingSettings.model_fields)
+    return tuple(sorted({*keys_with(Scope.PROGRAMS, Recipe), *founding}))
 
 
 def of_user_loops(

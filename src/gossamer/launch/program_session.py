@@ -19,7 +19,7 @@ from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.events import Failed
-from gossamer.launch.program_recipe import SETTINGS, of_user_loops
+from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.launch.programs import NOT_ATTACHED, Program, RecipeProgram, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
 from gossamer.launch.resources import Needs, On, Resources, resources_of
@@ -79,7 +79,7 @@ class LaunchedProgram(Settings):
             self.workers,
             self.rounds,
             self.changes,
-            allowed=(*SETTINGS, "cluster.restarts"),
+            allowed=(*program_settings(), "cluster.restarts"),
             base=self.directory,
         )
         if self.on == "local":

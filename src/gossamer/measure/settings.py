@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from pydantic import Field
 
 from gossamer.errors import ConfigError
-from gossamer.settings import Settings
+from gossamer.settings import Scope, Settings
 from gossamer.training.task import Task, Writes
 from gossamer.utils.limits import SAMPLES_MAX
 
@@ -13,7 +15,7 @@ from gossamer.utils.limits import SAMPLES_MAX
 class Measure(Settings):
     """Measurements during a run. They take time on this machine, but no simulated time."""
 
-    every: int = Field(
+    every: Annotated[int, Scope.PROGRAMS] = Field(
         10,
         ge=0,
         description="rounds between evaluations of the averaged model; 0: only at the end, and "

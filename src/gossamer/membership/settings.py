@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 from pydantic import Field
 
-from gossamer.settings import Settings
+from gossamer.settings import Scope, Settings
 from gossamer.utils.units import Duration
 
 FIRST_STEP_S = 600.0  # unless `cluster.first_step` says otherwise
@@ -20,16 +22,16 @@ class FoundingSettings(Settings):
         description="timeout for a worker's first inner step, which includes loading data "
         "and compiling; the deadline applies if it is longer",
     )
-    min_workers: int | None = Field(
+    min_workers: Annotated[int | None, Scope.SIMULATED] = Field(
         default=None,
         ge=1,
         description="number of workers with which the run begins if no more have joined after "
         "`start_timeout`; if unset: it waits for all",
     )
-    start_timeout: Duration = Field(
+    start_timeout: Annotated[Duration, Scope.SIMULATED] = Field(
         default=60.0, ge=0, description="time to wait for all workers if `min_workers` have joined"
     )
-    joiners_per_donor: int = Field(
+    joiners_per_donor: Annotated[int, Scope.SIMULATED] = Field(
         default=2,
         ge=1,
         description="number of workers that may copy their state from the same worker at a time",

@@ -7,12 +7,13 @@ stands for them, so that more rounds, other workers or a later rule change nothi
 
 from __future__ import annotations
 
-from typing import Any, Literal, Self, TypeGuard
+from typing import Annotated, Any, Literal, Self, TypeGuard
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from gossamer.methods.base import SHARED, Method, outer_learning_rate, outer_momentum
 from gossamer.outer.rule import OuterValues, outer_rule, outer_values_in
+from gossamer.settings import Scope
 
 _FAR = 2.5  # factor between effective rates from which a run is told of the rule's values
 
@@ -26,8 +27,8 @@ class OuterMethod(Method):
         'workers, rounds and inner steps; "fixed": use them as written, or their defaults',
         json_schema_extra=SHARED,
     )
-    outer_learning_rate: float = outer_learning_rate()
-    outer_momentum: float = outer_momentum()
+    outer_learning_rate: Annotated[float, Scope.CHANGEABLE] = outer_learning_rate()
+    outer_momentum: Annotated[float, Scope.CHANGEABLE] = outer_momentum()
 
     @model_validator(mode="after")
     def _auto_has_no_values(self) -> Self:

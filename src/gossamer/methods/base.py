@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar, TypeVar
 
 from pydantic import ConfigDict, Field, model_validator
 from torch import Tensor
@@ -22,7 +22,7 @@ from gossamer.errors import ConfigError
 from gossamer.migrations import names
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 from gossamer.notices import notify_once
-from gossamer.settings import Settings
+from gossamer.settings import Scope, Settings
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 from gossamer.training.settings import OWN_STEPS, Training, with_own_steps
@@ -75,37 +75,37 @@ class Method(Settings):
     since_later: ClassVar[tuple[str, ...]] = ("norm_ratio_max", "update_guard")
     State: ClassVar[Any] = names.StateClass()
 
-    inner_steps: int = Field(
+    inner_steps: Annotated[int, Scope.CHANGEABLE] = Field(
         100,
         ge=1,
         description="H, number of inner steps in a round",
         json_schema_extra=SHARED,
     )
-    codec: str = Field(
+    codec: Annotated[str, Scope.CHANGEABLE] = Field(
         PLAIN,
         description='compression of the data that is sent, such as "bf16", "int8" or "topk:0.01" '
         '(the largest 1 % of the values); "none": no compression',
         json_schema_extra=SHARED,
     )
-    error_feedback: bool | None = Field(
+    error_feedback: Annotated[bool | None, Scope.CHANGEABLE] = Field(
         None,
         description="add the compression error to the data that is sent next; if unset: "
         "only with topk; needs a small outer_momentum",
     )
-    codec_differences: bool | None = Field(
+    codec_differences: Annotated[bool | None, Scope.CHANGEABLE] = Field(
         None,
         description="a codec compresses differences of the parameters; false: the parameters "
         "themselves, which loses small updates; if unset: true, except in a run that was begun "
         "with such a codec before 0.5.0",
     )
 
-    update_guard: bool | None = Field(
+    update_guard: Annotated[bool | None, Scope.CHANGEABLE] = Field(
         None,
         description="a worker drops an update that is ten times as large as its recent ones and "
         "its peers'; if unset: true, except in a run that was begun before 0.4.0",
         json_schema_extra=SHARED,
     )
-    norm_ratio_max: float | None = Field(
+    norm_ratio_max: Annotated[float | None, Scope.CHANGEABLE] = Field(
         None,
         gt=1,
         description="protection from diverged workers: averages scale a contribution down to at "

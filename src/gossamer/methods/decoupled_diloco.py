@@ -73,7 +73,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 
 import torch
 from pydantic import Field, model_validator
@@ -106,6 +106,7 @@ from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragm
 from gossamer.mixing.merge import merge_fragment, token_weight
 from gossamer.mixing.schedule import Schedule
 from gossamer.outer.nesterov import nesterov_step_on_
+from gossamer.settings import Scope
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica, TrainReport
 
@@ -174,7 +175,7 @@ class DecoupledDiLoCo(OuterMethod):
         description="tensors that are always averaged, as patterns of their names; if unset: these "
         "patterns, and embeddings of any name (paper)",
     )
-    codec_down: str = Field(
+    codec_down: Annotated[str, Scope.CHANGEABLE] = Field(
         "none", description="compression of the data that syncers send to learners, as in `codec`"
     )
     syncers: int = Field(

@@ -31,7 +31,7 @@ from gossamer.notices import notify_once
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.outer_settings import without_replaced_outer
 from gossamer.recipe.overrides import apply_overrides, parse_value, split_outside_brackets
-from gossamer.settings import Settings, explain
+from gossamer.settings import Scope, Settings, explain
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
@@ -52,7 +52,7 @@ _STORED = "# Every setting of the run, as it was understood."  # begins a run's 
 class RunSettings(Settings):
     """`[run]`: simulated or real, checkpoints, threads."""
 
-    world: Literal["sim", "cluster"] = Field(
+    world: Annotated[Literal["sim", "cluster"], Scope.REAL] = Field(
         "sim",
         description='"sim" simulates all workers in one process; "cluster" runs each worker in a '
         "process of its own",
@@ -66,31 +66,31 @@ class RunSettings(Settings):
         description="compute the steps of several simulated workers in one pass: many times "
         "faster for many small models; the results differ by rounding",
     )
-    track: tuple[TrackerName, ...] = Field(
+    track: Annotated[tuple[TrackerName, ...], Scope.PROGRAMS | Scope.REAL] = Field(
         (),
         description="experiment trackers that receive the measurements; if one fails, the run "
         "continues without it",
         examples=[["tensorboard"]],
     )
-    play: bool = Field(
+    play: Annotated[bool, Scope.REAL] = Field(
         False,
         description="between real processes, emulate network.bandwidth, network.latency and "
         "timing.step_time; false: run as fast as the machines and links allow",
     )
-    checkpoint_every: int | None = Field(
+    checkpoint_every: Annotated[int | None, Scope.REAL] = Field(
         None,
         ge=0,
         description="rounds between checkpoints; if unset: 1 between real processes, while a "
         "simulation saves when it is stopped and at its end; 0: only when a run is stopped",
     )
-    threads: int | None = Field(
+    threads: Annotated[int | None, Scope.REAL] = Field(
         None,
         ge=1,
         le=1024,
         description="CPU threads of PyTorch in each process; if unset: 1 for each worker of "
         "`gossamer launch`, else PyTorch's default",
     )
-    tape: bool = Field(
+    tape: Annotated[bool, Scope.REAL] = Field(
         True,
         description="real processes record the order of events, so that `gossamer replay` can "
         "repeat the run",
@@ -134,7 +134,9 @@ def _named(given: str) -> Iterator[None]:
 class Recipe(Settings):
     """A whole run."""
 
-    seed: int = Field(0, ge=0, lt=2**63, description="seed of all random numbers")
+    seed: Annotated[int, Scope.PROGRAMS] = Field(
+        0, ge=0, lt=2**63, description="seed of all random numbers"
+    )
     task: Annotated[SerializeAsAny[TaskSettings], BeforeValidator(parse_task)] = Field(
         default_factory=TextSettings, description="the model and its data"
     )

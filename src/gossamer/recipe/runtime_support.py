@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from gossamer.errors import ConfigError
 from gossamer.membership.settings import FoundingSettings
-from gossamer.settings import Settings
+from gossamer.settings import Scope, Settings, keys_with
 
 if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe
 
-# The keys of [network] that also apply between real machines.
-_REAL = {"network.deadline", "network.keepalive"}
-# The keys that `run.play` imitates between real processes.
-_PLAYED = {"network.bandwidth", "network.latency", "timing.step_time"}
-# The keys of [network] that inject faults; the others describe its speed.
-_FAULTS = {"network.failure_probability", "network.failure_unit", "network.corruption_probability"}
-# Of `[cluster]`, what a simulated coordinator uses too. Simulated workers load and compile nothing,
-# so their first step needs no time limit of its own.
-_SIMULATED = ("min_workers", "start_timeout", "joiners_per_donor")
 # Settings of simulations that have no effect unless another one is given.
 _NEEDS = {
     "network.failure_unit": "network.failure_probability",
@@ -38,17 +29,17 @@ def refuse_simulated(recipe: Recipe) -> None:
 
     Speeds of machines and links are allowed: `run.play` imitates them, or `unplayed` notes them.
     """
-    if recipe.run.play and (named := [key for key in _machines(recipe) if key not in _PLAYED]):
+    if recipe.run.play and (named := _without(Scope.PLAYED, recipe, _machines(recipe))):
         raise ConfigError(
             f"run.play = true cannot imitate {_listed(named)} between real processes; leave it "
             f"out, or set run.play = false to run as fast as this machine can"
         )
-    heeded = ("world", "play", "checkpoint_every", "threads", "tape", "track")
+    faults = keys_with(Scope.FAULT, type(recipe))
     named = [
-        *(key for key in _given(recipe.network, "network") if key in _FAULTS),
-        *(["[faults]"] if _given(recipe.faults, "faults", but=("rejoin_moments",)) else []),
+        *(key for key in _given(recipe.network, "network") if key in faults),
+        *(["[faults]"] if _without(Scope.REAL, recipe, _given(recipe.faults, "faults")) else []),
         *(["measure.inner_consensus"] if recipe.measure.inner_consensus else []),
-        *_given(recipe.run, "run", but=heeded),
+        *_without(Scope.REAL, recipe, _given(recipe.run, "run")),
     ]
     if named:
         are = "is" if len(named) == 1 else "are"
@@ -106,7 +97,7 @@ def unsimulated(recipe: Recipe) -> str | None:
     """Return a note of the settings that a simulation of the recipe ignores; None: it has none."""
     sections = ("network", "timing", "faults", "run")
     given = [key for name in sections for key in _given(getattr(recipe, name), name)]
-    real = _given(recipe.cluster, "cluster", but=_SIMULATED)
+    real = _without(Scope.SIMULATED, recipe, _given(recipe.cluster, "cluster"))
     real += [key for key in given if key in ("run.play", "run.tape")]
     parts = [f"{_listed(real)} (for real processes)"] if real else []
     parts += [
@@ -127,15 +118,21 @@ def unsimulated(recipe: Recipe) -> str | None:
 def _machines(recipe: Recipe) -> list[str]:
     """Return the keys given that say how fast machines and links are."""
     given = _given(recipe.network, "network") + _given(recipe.timing, "timing")
-    return [key for key in given if key not in _REAL | _FAULTS]
+    return _without(Scope.REAL | Scope.FAULT, recipe, given)
 
 
-def _given(section: Settings, name: str, *, but: Collection[str] = ()) -> list[str]:
+def _without(scopes: Scope, recipe: Recipe, keys: Sequence[str]) -> list[str]:
+    """Return those of the keys that have none of the scopes."""
+    scoped = keys_with(scopes, type(recipe))
+    return [key for key in keys if key not in scoped]
+
+
+def _given(section: Settings, name: str) -> list[str]:
     """Return the dotted keys that differ from their defaults."""
     return [
         f"{name}.{key}"
         for key in type(section).model_fields
-        if key not in but and getattr(section, key) != _default(section, key)
+        if getattr(section, key) != _default(section, key)
     ]
 
 

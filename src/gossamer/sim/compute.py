@@ -11,12 +11,12 @@ import functools
 import math
 from fractions import Fraction
 from statistics import NormalDist
-from typing import Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
 from gossamer.errors import ConfigError, check
-from gossamer.settings import Settings
+from gossamer.settings import Scope, Settings
 from gossamer.sim.clock import to_ns
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.utils.seeding import stream
@@ -52,7 +52,7 @@ class Timing(Settings):
         description="number format for which transfers are timed; if unset: that of the data "
         "that is sent",
     )
-    step_time: Duration = Field(
+    step_time: Annotated[Duration, Scope.PLAYED] = Field(
         default=0.1, gt=0, description="time of an inner step of a worker with speed 1"
     )
     speeds: tuple[float, ...] | None = Field(

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, model_validator
 
 from gossamer.errors import ConfigError
-from gossamer.settings import Settings
+from gossamer.settings import Scope, Settings
 from gossamer.training.devices import AUTO, check_device
 from gossamer.training.optimizer_classes import check_optimizer, is_own
 from gossamer.utils.limits import BATCH_SIZE_MAX, WORKERS_MAX
@@ -37,9 +37,11 @@ class Training(Settings):
     own, and different values here are refused.
     """
 
-    workers: int = Field(8, ge=1, le=WORKERS_MAX, description="number of workers")
-    rounds: int = Field(60, ge=1, description="number of rounds")
-    tokens: Count | None = Field(
+    workers: Annotated[int, Scope.CHANGEABLE] = Field(
+        8, ge=1, le=WORKERS_MAX, description="number of workers"
+    )
+    rounds: Annotated[int, Scope.CHANGEABLE] = Field(60, ge=1, description="number of rounds")
+    tokens: Annotated[Count | None, Scope.PROGRAMS | Scope.CHANGEABLE] = Field(
         None,
         ge=1,
         description="token budget: tokens (or samples) of all workers together after which the run "
@@ -49,7 +51,9 @@ class Training(Settings):
     batch_size: int = Field(
         8, ge=1, le=BATCH_SIZE_MAX, description="sequences (or samples) in each batch of a worker"
     )
-    batch_sizes: tuple[Annotated[int, Field(le=BATCH_SIZE_MAX)], ...] | None = Field(
+    batch_sizes: Annotated[
+        tuple[Annotated[int, Field(le=BATCH_SIZE_MAX)], ...] | None, Scope.PROGRAMS
+    ] = Field(
         None,
         description="one for each worker, in place of `batch_size`, for machines of unequal speed: "
         "a slower one gets a smaller batch, so that no worker waits for it, and less weight in "
@@ -62,12 +66,12 @@ class Training(Settings):
         description='device of each worker: "cpu", "cuda", "cuda:1", ...; "auto": a GPU if there '
         "is one",
     )
-    precision: Literal["fp32", "bf16"] = Field(
+    precision: Annotated[Literal["fp32", "bf16"], Scope.SITE | Scope.CHANGEABLE] = Field(
         "fp32",
         description="number format of the forward and backward passes; parameters and optimizer "
         "state are fp32; may differ between sites",
     )
-    accumulate: int = Field(
+    accumulate: Annotated[int, Scope.SITE | Scope.CHANGEABLE] = Field(
         1,
         ge=1,
         description="number of micro-batches into which each batch is split to save memory "
@@ -81,44 +85,48 @@ class Training(Settings):
         'layers, AdamW for the rest), or a class of your own as "package.module:Class" or '
         '"file.py:Class"',
     )
-    learning_rate: float = Field(
+    learning_rate: Annotated[float, Scope.CHANGEABLE] = Field(
         4e-3, gt=0, description="peak learning rate of the inner optimizer"
     )
-    beta1: float = Field(0.9, ge=0, lt=1, description="AdamW: decay rate of the first moment")
-    beta2: float = Field(0.95, ge=0, lt=1, description="AdamW: decay rate of the second moment")
-    epsilon: float = Field(
+    beta1: Annotated[float, Scope.CHANGEABLE] = Field(
+        0.9, ge=0, lt=1, description="AdamW: decay rate of the first moment"
+    )
+    beta2: Annotated[float, Scope.CHANGEABLE] = Field(
+        0.95, ge=0, lt=1, description="AdamW: decay rate of the second moment"
+    )
+    epsilon: Annotated[float, Scope.CHANGEABLE] = Field(
         1e-8, gt=0, description="AdamW: constant that is added to the denominator"
     )
     momentum: float = Field(
         0.0, ge=0, lt=1, description="SGD and Muon: momentum; if unset with Muon: 0.95"
     )
-    weight_decay: float = Field(
+    weight_decay: Annotated[float, Scope.CHANGEABLE] = Field(
         0.1,
         ge=0,
         description="weight decay of matrices; other tensors have none; decoupled from the "
         "gradient with AdamW and Muon, added to it with SGD",
     )
-    clip_norm: float = Field(
+    clip_norm: Annotated[float, Scope.CHANGEABLE] = Field(
         1.0,
         ge=0,
         description="gradient clipping: maximum norm of the gradient; 0: no clipping",
     )
-    schedule: Literal["cosine", "constant"] = Field(
+    schedule: Annotated[Literal["cosine", "constant"], Scope.CHANGEABLE] = Field(
         "cosine", description="learning-rate schedule after the warm-up"
     )
-    warmup_steps: int = Field(
+    warmup_steps: Annotated[int, Scope.CHANGEABLE] = Field(
         0,
         ge=0,
         description="inner steps in which the learning rate rises linearly to `learning_rate`",
     )
-    schedule_steps: int | None = Field(
+    schedule_steps: Annotated[int | None, Scope.CHANGEABLE] = Field(
         None,
         ge=1,
         description="inner step at which the cosine schedule ends; if unset: the last one of the "
         "run",
         examples=[6000],
     )
-    final_learning_rate: float = Field(
+    final_learning_rate: Annotated[float, Scope.CHANGEABLE] = Field(
         0.1,
         ge=0,
         le=1,

@@ -22,7 +22,7 @@ from gossamer.cluster.join.run_length import RunLength, TokenCheck
 from gossamer.cluster.join.schedules import length_warning, steps_left_in
 from gossamer.cluster.process import idling
 from gossamer.integrations import GossamerCallback, LightningCallback
-from gossamer.launch.program_recipe import SETTINGS, of_user_loops
+from gossamer.launch.program_recipe import of_user_loops, program_settings
 from harnesses.joining import PATIENCE_S, with_syncers
 
 pytestmark = pytest.mark.filterwarnings(
@@ -143,7 +143,9 @@ def test_counts_and_schedules_that_do_not_fit_the_tokens_are_named() -> None:
 
 def test_a_method_that_tokens_cannot_end_is_refused(tmp_path: Path) -> None:
     with pytest.raises(gm.ConfigError, match=r"train.tokens: gasloc.*decoupled_diloco"):
-        of_user_loops("gasloc", 2, 2, ["train.tokens=1M"], allowed=SETTINGS, base=tmp_path)
+        of_user_loops(
+            "gasloc", 2, 2, ["train.tokens=1M"], allowed=program_settings(), base=tmp_path
+        )
 
 
 def test_only_a_long_wait_is_worth_a_warning() -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field, model_validator
 
-from gossamer.settings import Settings
+from gossamer.settings import Scope, Settings
 from gossamer.sim.faults.chaos import Chaos
 from gossamer.utils.limits import FAULTS_PER_HOUR_MAX, WORKERS_MAX
 from gossamer.utils.units import Duration, format_duration
@@ -293,11 +293,13 @@ class Faults(Settings):
     mean_downtime: Duration = Field(
         default=600.0, gt=0, description="mean time until a worker returns after a random crash"
     )
-    rejoin_moments: Literal["donor", "reset", "keep"] = Field(
-        default="donor",
-        description='optimizer state of a worker that returns: "donor": a copy from the worker '
-        'that it takes its parameters from; "reset": zero; "keep": that of its own last '
-        "checkpoint (zero if it has none)",
+    rejoin_moments: Annotated[Literal["donor", "reset", "keep"], Scope.PROGRAMS | Scope.REAL] = (
+        Field(
+            default="donor",
+            description='optimizer state of a worker that returns: "donor": a copy from the worker '
+            'that it takes its parameters from; "reset": zero; "keep": that of its own last '
+            "checkpoint (zero if it has none)",
+        )
     )
 
     @model_validator(mode="after")

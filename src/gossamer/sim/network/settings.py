@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import permutations
-from typing import Any, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, NonNegativeInt, model_validator
 
 from gossamer.errors import ConfigError
 from gossamer.membership.spec import KEEPALIVE_S
-from gossamer.settings import Settings
+from gossamer.settings import Scope, Settings
 from gossamer.utils.units import Duration, Latency, Rate
 
 _BANDWIDTH_MIN = 0.125  # bytes per second; below, shares of it would be rounded to nothing
@@ -126,7 +126,7 @@ FailureUnit = Literal["worker", "step", "transfer", "collective"]
 class Network(Settings):
     """The simulated links: bandwidth, latency, and the probability of a failure."""
 
-    bandwidth: Rate = Field(
+    bandwidth: Annotated[Rate, Scope.PLAYED] = Field(
         default=12.5e6,
         validate_default=False,
         ge=_BANDWIDTH_MIN,
@@ -135,7 +135,9 @@ class Network(Settings):
     )
     upload: Rate | None = _rate_field("rate at which each worker sends; if unset: `bandwidth`")
     download: Rate | None = _rate_field("rate at which each worker receives; if unset: `bandwidth`")
-    latency: Latency = Field(default=0.0, ge=0, description="one-way latency between two workers")
+    latency: Annotated[Latency, Scope.PLAYED] = Field(
+        default=0.0, ge=0, description="one-way latency between two workers"
+    )
     workers: tuple[WorkerLink, ...] = Field(
         default=(), description="links of single workers that differ from the rest"
     )
@@ -160,29 +162,29 @@ class Network(Settings):
         "costs slow start, and their windows limit the rate; if unset: a transfer "
         "has its full rate at once",
     )
-    failure_probability: float = Field(
+    failure_probability: Annotated[float, Scope.FAULT] = Field(
         default=0.0, ge=0, lt=1, description="probability that a `failure_unit` fails"
     )
-    failure_unit: FailureUnit = Field(
+    failure_unit: Annotated[FailureUnit, Scope.FAULT] = Field(
         default="worker",
         description='what fails together: "worker": the link of one worker for a whole '
         'collective; "step": a step of a collective; "transfer": a single transfer; '
         '"collective": a whole collective',
     )
-    corruption_probability: float = Field(
+    corruption_probability: Annotated[float, Scope.FAULT] = Field(
         default=0.0,
         ge=0,
         lt=1,
         description="probability that the data of a transfer arrives damaged",
     )
-    deadline: Duration | None = Field(
+    deadline: Annotated[Duration | None, Scope.PROGRAMS | Scope.REAL] = Field(
         default=None,
         gt=0,
         description="timeout after which an awaited message counts as lost, unless the transfers "
         "of its average still make progress; an all-reduce that needs all workers waits for "
         "stragglers; if unset: computed from the network, the model and the step time",
     )
-    keepalive: Duration = Field(
+    keepalive: Annotated[Duration, Scope.PROGRAMS | Scope.REAL] = Field(
         default=KEEPALIVE_S,
         gt=0,
         description="time after which a transfer without progress has failed, and a connection "
