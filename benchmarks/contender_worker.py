@@ -14,8 +14,9 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from pathlib import Path
@@ -267,20 +268,19 @@ def with_pccl(setup: Setup, place: Place, worker: int, watch: Stopwatch) -> None
     loop.run_by_hand(all_reduce)
 
 
-def with_torchft(setup: Setup, place: Place, worker: int, watch: Stopwatch) -> None:
-    """Run torchft's DiLoCo, as one replica group of one rank."""
+@contextmanager
+def torchft_manager(server: str, worker: int, workers: int) -> Iterator[Any]:
+    """Yield torchft's manager of one replica group of one rank, and keep its store open."""
     import torch
     import torchft
-    from torchft.local_sgd import DiLoCo
 
-    loop = Loop(setup, worker, watch)
-    dialled(place.server).close()  # a manager gives up soon
+    dialled(server).close()  # a manager gives up soon
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    manager = torchft.Manager(
+    yield torchft.Manager(
         pg=torchft.ProcessGroupGloo(timeout=timedelta(seconds=TIMEOUT_S)),
         state_dict=dict,
         load_state_dict=lambda state: None,
-        min_replica_size=setup.workers,
+        min_replica_size=workers,
         use_async_quorum=False,
         init_sync=False,
         replica_id=f"worker-{worker}",
@@ -289,12 +289,23 @@ def with_torchft(setup: Setup, place: Place, worker: int, watch: Stopwatch) -> N
         hostname="127.0.0.1",
         store_addr="127.0.0.1",
         store_port=store.port,
-        lighthouse_addr=f"http://{place.server}",
+        lighthouse_addr=f"http://{server}",
     )
+
+
+def with_torchft(setup: Setup, place: Place, worker: int, watch: Stopwatch) -> None:
+    """Run torchft's DiLoCo."""
+    import torch
+    from torchft.local_sgd import DiLoCo
+
+    loop = Loop(setup, worker, watch)
     outer = torch.optim.SGD(
         loop.model.parameters(), lr=OUTER_RATE, momentum=OUTER_MOMENTUM, nesterov=True
     )
-    with DiLoCo(manager, [loop.model], loop.optimizer, outer, sync_every=1):
+    with (
+        torchft_manager(place.server, worker, setup.workers) as manager,
+        DiLoCo(manager, [loop.model], loop.optimizer, outer, sync_every=1),
+    ):
         loop.run(lambda: None)
 
 

@@ -87,7 +87,7 @@ class Host:
     inside: Sequence[str] = ()
 
 
-def _free_port() -> int:
+def free_port() -> int:
     while True:
         port = next(_ports)
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
@@ -124,14 +124,14 @@ class Contender:
         while self._processes:
             self._processes.pop().kill()
         setup, server = self.setup, self._server
-        place = Place(f"{server.address}:{_free_port()}", str(self._folder))
+        place = Place(f"{server.address}:{free_port()}", str(self._folder))
         if setup.system == "gossamer":
             self._start(server, self._coordinator(place.server))
         elif setup.system in ("torchft", "pccl"):
             self._start(server, self._part(place))
         self._workers = []
         for index, host in enumerate(self._hosts):
-            own = replace(place, worker=index, host=host.address, port=_free_port())
+            own = replace(place, worker=index, host=host.address, port=free_port())
             self._workers.append(self._start(host, self._part(own), answers=True))
 
     def wait_until_ready(self) -> None:
