@@ -32,7 +32,9 @@ def settings_of(recipe: Recipe) -> SharedSettings:
         deadline_s=DEADLINE_S if deadline_s is None else deadline_s,
         keepalive_s=recipe.network.keepalive,
         rejoin_moments=recipe.faults.rejoin_moments,
-        founding=recipe.cluster,
+        founding=recipe.cluster.model_copy(
+            update={"checkpoint_every": recipe.run.checkpoint_every}
+        ),
     )
 
 
@@ -122,7 +124,7 @@ def coordinator_of(
         newcomers=recipe.method.takes_newcomers,
         rounds=recipe.train.rounds if has_rounds else None,
         deadline=configuration["deadline_s"],
-        **cluster.model_dump(include=set(FoundingSettings.model_fields)),
+        **settings_of(recipe).founding.model_dump(include=set(FoundingSettings.model_fields)),
         configuration=configuration,
         method=method,
         given_method=recipe.method,

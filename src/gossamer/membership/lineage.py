@@ -17,10 +17,11 @@ Labels = Mapping[int, Mapping[str, Any]]
 
 
 class Retention(NamedTuple):
-    """The rule for keeping checkpoints: the newest few (None: all), and milestones."""
+    """The rule for keeping checkpoints: the newest few (None: all), milestones, `older` ones."""
 
     newest: int | None
     milestone_every: int = 0
+    older: tuple[int, ...] = ()
 
     def is_milestone(self, completed: int) -> bool:
         """Return whether the checkpoint of this round is to stay."""
@@ -29,7 +30,8 @@ class Retention(NamedTuple):
     def kept(self, labels: Labels) -> set[int]:
         """Return the checkpoints to keep. Milestones are marked, so they outlast another rule."""
         newest = sorted(labels)[-(self.newest or len(labels)) :]
-        return {*newest, *(number for number, label in labels.items() if label.get("milestone"))}
+        marked = (number for number, label in labels.items() if label.get("milestone"))
+        return {*newest, *marked, *(labels.keys() & self.older)}
 
 
 def series_of(labels: Labels) -> tuple[Series, ...]:

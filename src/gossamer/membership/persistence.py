@@ -7,7 +7,7 @@ from typing import Any
 
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.member_log import MemberLog
-from gossamer.membership.protocol import LEAD_ROUNDS, EarlyEnd, Loss, Rollback, View
+from gossamer.membership.protocol import LEAD_ROUNDS, CheckpointPlan, EarlyEnd, Loss, Rollback, View
 from gossamer.membership.records import MemberRecord, Suspicion, new_records
 from gossamer.membership.resuming import SavedRounds
 from gossamer.membership.spec import EventRefused, RunSpec
@@ -43,8 +43,10 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
     leases = {"leases": [record.lease() for record in membership.seats]} if with_leases else {}
     rollbacks = [back.model_dump(mode="json") for back in membership.rollbacks]
     saved_rounds = [list(pair) for pair in sorted(membership.saved.by_worker.items())]
+    checkpoints = membership.checkpoints.model_dump(mode="json", exclude_defaults=True)
     return {
         **leases,
+        **({"checkpoints": checkpoints} if checkpoints else {}),
         **({"rollbacks": rollbacks} if rollbacks else {}),
         **({"early_end": dict(membership.early_end)} if membership.early_end else {}),
         **({"saved_rounds": saved_rounds} if saved_rounds else {}),
@@ -97,7 +99,9 @@ def load(
 
 
 def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) -> None:
-    """Take the rollbacks and the saved rounds from the JSON that `dump` returned."""
+    """Take the rollbacks, and the saved and planned rounds, from the JSON that `dump` returned."""
+    if "checkpoints" in saved:
+        membership.checkpoints = CheckpointPlan.model_validate(saved["checkpoints"], strict=False)
     membership.go_back(rollbacks_in(saved), now_s)
     if saved["generation"] >= last_generation(membership.rollbacks):
         membership.saved = SavedRounds(dict(saved.get("saved_rounds", ())))
@@ -159,6 +163,7 @@ def rebuild(
         "losses": [loss.model_dump(mode="json") for loss in view.losses],
         "leaving": view.leaving,
         "rollbacks": view.rollbacks,
+        "checkpoints": view.checkpoints,
         **({"early_end": dict(view.early_end)} if view.early_end else {}),
     }
     membership = load(plan, saved, now_s=now_s)

@@ -26,7 +26,7 @@ from pydantic import (
 
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.sent_events import SENT
-from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S
+from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S, Interval, StateOn
 from gossamer.order.messages import Answer, Claim
 from gossamer.printing import printable
 from gossamer.settings import explain
@@ -111,10 +111,45 @@ Kept = Annotated[tuple[Series, ...], Field(max_length=SERIES_REPORTED)]
 
 
 class Saving(Message):
-    """A worker's checkpoint settings: the rounds between two, and whether a URL gets copies."""
+    """A worker's checkpoint settings, and its recent times (0: unknown); see `checkpoint_plan`."""
 
-    every: Counter = 1
+    every: Counter = 1  # rounds between two at present
     has_url: bool = False
+    given: Interval | None = None  # by its own program or recipe
+    is_large: bool = False
+    stored_interval: Interval | None = None  # `CheckpointPlan.given` in its newest checkpoint
+    stored_kept: Annotated[tuple[Counter, ...], Field(max_length=16)] = ()  # likewise
+    round_s: Annotated[float, Field(ge=1e-6, lt=1e9)] | Literal[0] = 0
+    save_s: Annotated[float, Field(ge=0, lt=1e7)] = 0.0  # to copy and write one
+    upload_s: Annotated[float, Field(ge=0, lt=1e7)] = 0.0
+
+
+class Period(Message):
+    """From round `since` on, the rounds `offset` plus multiples of `every` are saved; 0: none."""
+
+    since: Counter = 0
+    every: Counter = 1
+    offset: Counter = 0
+
+
+class CheckpointPlan(Message):
+    """The rounds that all sites save and keep; see `checkpoint_plan`."""
+
+    given: Interval | None = None  # the run's setting
+    periods: Annotated[tuple[Period, ...], Field(min_length=1)] = (Period(),)
+    kept: tuple[Counter, ...] = ()  # beside the newest ones and milestones
+    round_s: Seconds = 0.0  # when the interval was chosen; 0: nothing is timed yet
+
+    @property
+    def every(self) -> int:
+        """Return the newest interval, in rounds."""
+        return self.periods[-1].every
+
+    def is_due(self, completed: int) -> bool:
+        """Return whether the state after so many rounds is saved."""
+        period = next((p for p in reversed(self.periods) if p.since <= completed), self.periods[0])
+        is_regular = period.every > 0 and (completed - period.offset) % period.every == 0
+        return is_regular or completed in self.kept
 
 
 class Rollback(Message):
@@ -352,6 +387,8 @@ class View(Message):
     rollbacks: tuple[Rollback, ...] = ()
     keep_checkpoints: Counter = CHECKPOINTS_KEPT
     milestone_every: Counter = 0
+    checkpoints: CheckpointPlan = CheckpointPlan()
+    evaluated_every: Counter = 0  # rounds between the checkpoints that a launcher evaluates
     has_one_start: bool = False  # all processes are known to have built the same bits
     agreement: Agreement | None = None  # for a coordinator that loses its store
 
@@ -789,6 +826,7 @@ class RunSettings(Message):
     deadline_s: Seconds
     keepalive_s: Seconds
     rejoin_moments: Literal["donor", "reset", "keep"]
+    state_on: StateOn = "auto"
 
 
 class Declared(Message):

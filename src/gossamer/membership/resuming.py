@@ -33,11 +33,6 @@ class Setback(NamedTuple):
         )
 
 
-def checkpoint_interval(workers: Sequence[MemberRecord]) -> int:
-    """Return the rounds between the run's checkpoints."""
-    return max(record.saving.every for record in workers)
-
-
 @dataclass
 class SavedRounds:
     """Each worker's newest saved round since the run last began; it outlasts a lost disk."""
@@ -50,7 +45,9 @@ class SavedRounds:
         if rounds and record.role == "worker" and record.phase != "waiting":
             self.by_worker[record.worker] = max(rounds)
 
-    def setback(self, workers: Sequence[MemberRecord], rounds: Mapping[int, int]) -> Setback | None:
+    def setback(
+        self, workers: Sequence[MemberRecord], rounds: Mapping[int, int], every: int
+    ) -> Setback | None:
         """Return what is lost if these workers begin with these rounds; None within the limit."""
         # Uploads lag, so a worker that is back from its URL has all that is left of its rounds.
         newest = self.by_worker | {
@@ -59,7 +56,7 @@ class SavedRounds:
             if record.saving.has_url and record.checkpoint_rounds
         }
         to_round = max(rounds.values())
-        limit = to_round + max(ROUNDS_BACK_MAX, checkpoint_interval(workers))
+        limit = to_round + max(ROUNDS_BACK_MAX, every, *(record.saving.every for record in workers))
         if max(newest.values(), default=0) <= limit:
             return None
         here = {record.worker for record in workers}

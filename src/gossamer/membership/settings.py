@@ -2,15 +2,35 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from contextlib import suppress
+from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import BeforeValidator, Field
 
 from gossamer.settings import Scope, Settings
-from gossamer.utils.units import Duration
+from gossamer.utils.units import Duration, parse_duration
 
 FIRST_STEP_S = 600.0  # unless `cluster.first_step` says otherwise
 CHECKPOINTS_KEPT = 3  # at least: workers may be a round or two apart, and resume from a common one
+AUTO = "auto"
+
+
+def parse_interval(value: object) -> int | str:
+    """Return rounds as a number, and a time or "auto" as text. Raises `ValueError`."""
+    text = str(value).strip()
+    with suppress(ValueError):
+        if text[-1:].isalpha() and len(text) < 64 and (text == AUTO or parse_duration(text) > 0):
+            return text
+        number = float(value if isinstance(value, bool) else text)
+        if number.is_integer() and 0 <= number < 1 << 53:
+            return int(number)
+    raise ValueError(
+        f'rounds (0 or more), a time such as "10min", or "auto" expected; got {value!r:.80}'
+    )
+
+
+Interval = Annotated[int | str, BeforeValidator(parse_interval)]
+StateOn = Literal["auto", "device", "host"]
 
 
 class FoundingSettings(Settings):
@@ -36,12 +56,25 @@ class FoundingSettings(Settings):
         ge=1,
         description="number of workers that may copy their state from the same worker at a time",
     )
+    checkpoint_every: Interval | None = Field(
+        default=None,
+        description="rounds or time between checkpoints, the same setting as run.checkpoint_every; "
+        '"auto": each round for a small model, else so that saving takes about 2% of the time; 0: '
+        'only when a run is stopped; if unset: what a resumed run had, or "auto"',
+        examples=["10min"],
+    )
+    state_on: StateOn = Field(
+        default="auto",
+        description="place of the outer state in programs that give `gm.join` no `state_on`: the "
+        'model\'s "device", the "host", or with "auto" the device if it clearly has room',
+    )
     keep_checkpoints: int = Field(
         default=CHECKPOINTS_KEPT,
         ge=CHECKPOINTS_KEPT,
         le=1000,
         description="number of newest checkpoints that each worker and syncer keeps, for "
-        "`gossamer rollback`",
+        "`gossamer rollback`, beside two older ones; at the default, and 3 or more rounds between "
+        "checkpoints, one of the newest makes room for those",
     )
     milestone_every: int = Field(
         default=0,

@@ -35,6 +35,7 @@ from dataclasses import replace
 from typing import Any
 
 from gossamer.events import Declined
+from gossamer.membership.checkpoint_plan import first_plan, revised
 from gossamer.membership.eviction import (
     choose_eviction,
     cut_from,
@@ -50,6 +51,7 @@ from gossamer.membership.lineage import last_generation, restrict
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import (
     LEAD_ROUNDS,
+    CheckpointPlan,
     EarlyEnd,
     Effort,
     Entry,
@@ -109,6 +111,7 @@ class Membership:
         self.generation = 0  # see `Entry`
         self.rollbacks: tuple[Rollback, ...] = ()
         self.saved = SavedRounds()
+        self.checkpoints = CheckpointPlan(given=plan.founding.checkpoint_every)
         self.setback: Setback | None = None  # that keeps the run from beginning again
         self.phase: RunPhase = "gathering"
         self.revision = 0
@@ -278,6 +281,7 @@ class Membership:
         record.occupy(report.busy, now_s)
         record.starting = report.starting
         record.kept = report.kept
+        is_news = (record.saving, record.round_started) != (report.saving, report.round_started)
         record.saving = report.saving
         self.saved.note(record, self.generation)
         record.trains = report.trains
@@ -302,6 +306,8 @@ class Membership:
         record.blame = report.blame if is_member else None
         if record.blame is not None:
             self._evict_blocker(now_s)
+        if is_news and report.saving.round_s:
+            self._plan_checkpoints()
         self._advance(now_s)
 
     def reassign(self, request: ReassignRequest, now_s: float) -> None:
@@ -486,6 +492,15 @@ class Membership:
         if effort is not None and record.phase in ("joining", "running"):
             is_founder = record.entry is not None and record.entry.start != "donor"
             self.accounts.note(record.worker, effort, now_s, is_founder=is_founder)
+
+    def _plan_checkpoints(self) -> None:
+        """Revise the rounds to save and to keep, once each running worker has reported."""
+        workers = [record for record in workers_of(self.seats) if record.phase == "running"]
+        if all(record.figures for record in workers):
+            given, lead = self.plan.founding.checkpoint_every, LEAD_ROUNDS + self.unheard_rounds
+            plan = revised(self.checkpoints, given, workers, lead)
+            self.revision += plan != self.checkpoints
+            self.checkpoints = plan
 
     def _evict_blocker(self, now_s: float) -> None:
         """Evict one worker if a round cannot be completed with it."""
@@ -751,7 +766,8 @@ class Membership:
         rounds = rounds_to_resume_from(
             workers, num_rounds=self.plan.num_rounds, in_step=not self.plan.num_syncers
         )
-        self.setback = self.saved.setback(workers, rounds) if rounds else None
+        every = self.checkpoints.every
+        self.setback = self.saved.setback(workers, rounds, every) if rounds else None
         if self.setback is not None or (rounds is None and self.history):
             return  # nobody has a state that is new enough: `note` says so
         self.saved = SavedRounds(dict(rounds or {}))
@@ -768,6 +784,7 @@ class Membership:
             if self.rollbacks and self.generation == last_generation(self.rollbacks) + 1:
                 self._events.append(("rollback", self.rollbacks[-1].event()))
                 self.accounts.go_back(self.rollbacks[-1].to_round)  # syncers go back too
+        self.checkpoints = first_plan(self.plan.founding.checkpoint_every, workers, rounds.values())
         members = tuple(rounds)
         round_index = min(rounds.values())
         if not self.plan.num_syncers:  # which keep what was merged

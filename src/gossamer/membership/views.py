@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from gossamer.membership.checkpoint_plan import newest_kept
 from gossamer.membership.eviction import cut_from, link_advice
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.pair_selection import most_telling
@@ -156,7 +157,7 @@ def _names(peer_ids: list[int], plan: RunSpec) -> str:
 
 def view_of(membership: Membership) -> View:
     """Return the view that the workers are sent."""
-    log = membership.log.dump()
+    log, founding = membership.log.dump(), membership.plan.founding
     return View(
         run_id=membership.run_id,
         revision=membership.revision,
@@ -171,8 +172,9 @@ def view_of(membership: Membership) -> View:
         has_long_rounds=membership.has_long_rounds and membership.is_stopping,
         overdue=tuple(membership.overdue),
         rollbacks=membership.rollbacks,
-        keep_checkpoints=membership.plan.founding.keep_checkpoints,
-        milestone_every=membership.plan.founding.milestone_every,
+        keep_checkpoints=newest_kept(membership.checkpoints, founding.keep_checkpoints),
+        milestone_every=founding.milestone_every,
+        checkpoints=membership.checkpoints,
     )
 
 

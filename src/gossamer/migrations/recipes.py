@@ -54,6 +54,8 @@ def upgrade_keys(tables: Mapping[str, Any]) -> dict[str, Any]:
     sections = {"cluster", "network", "timing", "faults", "run"}
     if all(isinstance(tables.get(name, {}), dict) for name in sections):
         cluster = tables.get("cluster", {})
+        if cluster.get("checkpoint_every", 0) is None:
+            del cluster["checkpoint_every"]
         if old := {key: cluster.pop(key) for key in _MOVED if key in cluster}:
             _move(old, tables)
     return tables
@@ -65,7 +67,8 @@ def _move(old: dict[str, Any], tables: dict[str, Any]) -> None:
         tables["network"] = _with_units(tables["network"])
     is_real = tables.get("run", {}).get("world") == "cluster"
     # A stored recipe has every default, and those of [cluster] did not apply to a simulation.
-    used = {key: value for key, value in old.items() if is_real or value != _MOVED[key][2]}
+    is_synonym = old.keys() == {"checkpoint_every"}  # which has both names today
+    used = {k: value for k, value in old.items() if is_real or is_synonym or value != _MOVED[k][2]}
     played = {key for key in _NOT_PLAYED if used.get(key)}
     new: dict[tuple[str, str], Any] = {}
     if played and is_real and not tables["run"].get("play"):
@@ -75,6 +78,8 @@ def _move(old: dict[str, Any], tables: dict[str, Any]) -> None:
         new["run", "play"] = True
     for (section, key), value in new.items():
         tables.setdefault(section, {})[key] = value
+    if is_synonym:
+        return
     renamed = ", ".join(f"cluster.{key} is now {'.'.join(_MOVED[key][:2])}" for key in old)
     values = ", ".join(f"{section}.{key} = {value!r}" for (section, key), value in new.items())
     notify_once(

@@ -42,6 +42,7 @@ def settings_to_share(settings: CoordinatorSettings) -> RunSettings:
         deadline_s=settings.deadline,
         keepalive_s=settings.keepalive_s,
         rejoin_moments=configuration.get("rejoin_moments", "donor"),
+        state_on=settings.state_on,
     )
 
 

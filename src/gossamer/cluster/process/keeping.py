@@ -49,7 +49,8 @@ class Keeper:
     def follow(self, view: View) -> None:
         """Take the run's retention. While it stops for a rollback, nothing is removed."""
         is_pending = self._checkpoints.generation < last_generation(view.rollbacks)
-        retention = Retention(None if is_pending else view.keep_checkpoints, view.milestone_every)
+        newest = None if is_pending else view.keep_checkpoints
+        retention = Retention(newest, view.milestone_every, view.checkpoints.kept)
         self._checkpoints.retention = retention
         if self._copies is not None:
             self._copies.retention = retention
@@ -99,14 +100,14 @@ class Keeper:
             beside: the number of others of that size, such as a syncer's newest merges.
         """
         checkpoints = self._checkpoints
-        newest, milestone_every = checkpoints.retention
+        newest, milestone_every, _ = checkpoints.retention
         if self._has_told_need or newest is None or not (labels := checkpoints.labels()):
             return
         last = max(labels)
         milestones = sum(bool(label.get("milestone")) for label in labels.values())
         if milestone_every:
             milestones += num_rounds // milestone_every - last // milestone_every
-        newest = min(newest, num_rounds // every if every else 1)
+        newest_given, newest = newest, min(newest, num_rounds // every if every else 1)
         count = newest + milestones + 1  # one is being written
         with suppress(OSError):  # the next checkpoint says what is wrong with the disk
             size, free = checkpoints.size_of(last), shutil.disk_usage(checkpoints.root).free
@@ -119,5 +120,5 @@ class Keeper:
             if (count - len(labels)) * size > free:
                 advice = "make room, or change cluster.keep_checkpoints or cluster.milestone_every"
                 notify("disk_too_small", f"{message}: {advice}")
-            elif checkpoints.retention != Retention(CHECKPOINTS_KEPT):
+            elif newest_given > CHECKPOINTS_KEPT or milestone_every:
                 self._emit("disk", {"message": message})

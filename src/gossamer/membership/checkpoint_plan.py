@@ -1,0 +1,135 @@
+"""Decides the rounds that all sites save, and the older checkpoints that they keep.
+
+Workers report how long their rounds and checkpoints take, and the view has the plan. A change
+applies from a round that no worker has reached, so all save the same rounds, and continue to do so
+without a coordinator. Ages are rounds times a round's length: a pause makes no checkpoint older.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+
+from gossamer.membership.protocol import CheckpointPlan, Period, Saving
+from gossamer.membership.records import MemberRecord
+from gossamer.membership.settings import AUTO, CHECKPOINTS_KEPT, Interval
+from gossamer.utils.units import format_duration, parse_duration
+
+SAVING_SHARE = 0.02  # of a run's time
+SMALL_MODEL_BYTES = 64 * 2**20  # of trained parameters; a smaller model is saved in each round
+UNMEASURED_ROUNDS = 50  # between a large model's checkpoints, until the first one is timed
+FIRST_KEPT_S, HOUR_S, DAY_S = 300.0, 3600.0, 86400.0
+OLDER_KEPT = 2  # one is replaced each hour, and one each day
+_PERIODS_KEPT = 32  # for learners that are behind
+
+
+def rounds_between(given: Interval | None, *, save_s: float, round_s: float, is_large: bool) -> int:
+    """Return the rounds between checkpoints that cost `save_s` each; 0: none are saved."""
+    if isinstance(given, int):
+        return given
+    round_s = max(round_s, 1e-6)
+    if given not in (None, AUTO):
+        return max(1, round(parse_duration(given) / round_s))
+    return max(1, math.ceil(save_s / SAVING_SHARE / round_s)) if is_large else 1
+
+
+def first_plan(
+    given: Interval | None, workers: Sequence[MemberRecord], rounds: Collection[int]
+) -> CheckpointPlan:
+    """Return the plan of workers that begin at these rounds; their checkpoints have the last."""
+    newest = max(workers, key=lambda r: (r.generation, max(r.checkpoint_rounds, default=0))).saving
+    given = newest.stored_interval if given is None else given
+    sites = [record.saving for record in workers]
+    period = Period()
+    if isinstance(interval := _interval(given, sites), int):
+        period = Period(every=interval)
+    elif any(site.is_large for site in sites):
+        period = Period(every=UNMEASURED_ROUNDS, offset=min(rounds) + 1)
+    kept = tuple(number for number in newest.stored_kept if number <= max(rounds))
+    return CheckpointPlan(given=given, periods=(period,), kept=kept)
+
+
+def revised(
+    plan: CheckpointPlan, given: Interval | None, workers: Sequence[MemberRecord], lead: int
+) -> CheckpointPlan:
+    """Return the plan after the newest reports of the running workers.
+
+    Args:
+        lead: the rounds that may begin before all workers know of a change.
+    """
+    sites = [record.saving for record in workers if record.saving.round_s]
+    if not sites:
+        return plan
+    started = [record.round_started for record in workers]
+    since, round_s = max(started) + lead, max(site.round_s for site in sites)
+    given = plan.given if given is None else given
+    kept = _spread(plan, workers, range(since, since + lead), min(s.round_s for s in sites))
+    is_settled = bool(plan.round_s) and given == plan.given
+    plan = plan.model_copy(update={"given": given, "kept": kept})
+    interval = _interval(given, sites)
+    if interval != AUTO:
+        every = rounds_between(interval, save_s=0.0, round_s=round_s, is_large=False)
+    elif not (every := max(map(_rounds_by_cost, sites))):
+        return plan
+    is_exact = isinstance(interval, int)
+    is_close = not is_exact and 0.9 * every <= plan.every <= 1.25 * every
+    if is_settled and (every == plan.every or is_close):
+        return plan
+    if not is_settled and max(started) - min(started) > UNMEASURED_ROUNDS:
+        since = min(started) + lead  # or a slow learner would keep the old interval for long
+    last = next((n for n in range(since - 1, max(0, since - every), -1) if plan.is_due(n)), since)
+    period = Period(since=since, every=every, offset=0 if is_exact else last)
+    earlier = [old for old in plan.periods if old.since < since][-_PERIODS_KEPT:]
+    return plan.model_copy(update={"periods": (*earlier, period), "round_s": round_s})
+
+
+def _interval(given: Interval | None, sites: Sequence[Saving]) -> Interval:
+    """Return the run's interval, or else one that a site has set for itself."""
+    own = (s.given for s in sites if s.given and (s.is_large or isinstance(s.given, str)))
+    return next(own, AUTO) if given is None else given
+
+
+def _rounds_by_cost(site: Saving) -> int:
+    """Return the interval that a site can afford; 0 until it has timed a checkpoint."""
+    if not site.is_large or not site.save_s:
+        return int(not site.is_large)
+    # An upload mostly waits for the network: it costs training no more than writing the same bytes.
+    cost_s = site.save_s + min(site.upload_s, site.save_s)
+    affordable = rounds_between(AUTO, save_s=cost_s, round_s=site.round_s, is_large=True)
+    return max(affordable, math.ceil(1.25 * site.upload_s / site.round_s))  # all reach the URL
+
+
+def _spread(
+    plan: CheckpointPlan, workers: Sequence[MemberRecord], coming: range, round_s: float
+) -> tuple[int, ...]:
+    """Return the older rounds to keep. Each is named before it is saved, so no site removes it."""
+    saved = [series.rounds for record in workers for series in record.kept]
+    newest = max((rounds[-1] for rounds in saved), default=0)
+    kept = list(plan.kept)
+    if kept and kept[-1] >= newest:  # it replaces none until it is about to need room of its own
+        return plan.kept
+    if len(kept) > OLDER_KEPT:
+        missing = (number for number in kept if not any(number in rounds for rounds in saved))
+        has_aged = (kept[1] - kept[0]) * round_s >= DAY_S
+        kept.remove(next(missing, kept[0] if has_aged else kept[1]))
+    first = kept[-1] + HOUR_S / round_s if kept else FIRST_KEPT_S / round_s
+    return (*kept, *[number for number in coming if number >= first and plan.is_due(number)][:1])
+
+
+def newest_kept(plan: CheckpointPlan, keep_checkpoints: int) -> int:
+    """Return the number of newest checkpoints to keep: by default one makes room for older ones."""
+    are_apart = plan.every >= CHECKPOINTS_KEPT  # so no worker is two checkpoints ahead of another
+    has_older = len(plan.kept) >= OLDER_KEPT
+    return keep_checkpoints - (keep_checkpoints == CHECKPOINTS_KEPT and are_apart and has_older)
+
+
+def interval_line(every: int, round_s: float, *, is_by_cost: bool) -> str:
+    """Return the interval, and what a total outage would lose, for the user."""
+    if not every:
+        return "checkpoints are saved only at a stop: an outage of all sites loses all rounds since"
+    rounds = "round" if every == 1 else f"{every} rounds"
+    why = f", to spend about {SAVING_SHARE:.0%} of the time on them" * (is_by_cost and every > 1)
+    return (
+        f"checkpoints are saved every {rounds}{why}: an outage of all sites loses up to "
+        f"{format_duration(every * round_s)} of training (see cluster.checkpoint_every)"
+    )
