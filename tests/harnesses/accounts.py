@@ -175,11 +175,11 @@ class AccountedDiLoCo(DecoupledDiLoCo):
         state: SyncerState,
         part: Fragment,
         answers: list[Letter],
-        agree: Callable[[Tensor], Tensor],
+        merge: Callable[[list[Tensor], list[float]], None],
     ) -> list[tuple[int, int]]:
         p, before = part.index, int(state.versions[part.index])
         merged = state.merged_in[p].clone()
-        found = super()._commit(state, part, answers, agree)
+        found = super()._commit(state, part, answers, merge)
         after = int(state.versions[p])
         check(
             bool(torch.isfinite(state.point).all()), "a merge has made values that are not finite"

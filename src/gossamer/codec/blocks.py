@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import math
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from functools import cache, cached_property, partial
+from functools import cache, cached_property, lru_cache, partial
 
 import torch
 from torch import Tensor
@@ -202,6 +202,31 @@ class BlockCodec:
             decoded.copy_(levels).view(num_whole, self.block).mul_(scales)
         if not is_direct:
             out.copy_(decoded)
+
+    def span_decoder(self, like: Tensor) -> Callable[[Tensor, slice], Tensor]:
+        """Return a function that decodes a span of a payload; its result is valid until the next.
+
+        Args:
+            like: has the length and type of the payloads' values.
+        """
+        room = like.new_empty(0)
+        scratch_for = lru_cache(maxsize=2)(partial(_Scratch, like.device))
+
+        def decode(payload: Tensor, span: slice) -> Tensor:
+            nonlocal room
+            first, last = span.start // self.block, -(-span.stop // self.block)
+            start, stop = first * self.block, min(last * self.block, like.numel())
+            if room.numel() < stop - start:
+                room = returned_memory((stop - start) * like.element_size()).view(like.dtype)
+            stored, packed = self._sections(payload, like.numel())
+            size = self.scale_dtype.itemsize
+            scales = from_bytes(stored[first * size : last * size], self.scale_dtype).float()
+            codes = packed[start * self.bits // 8 : -(-stop * self.bits // 8)]
+            scratch = scratch_for((last - first, self.block))
+            self._read_codes(codes, scales.view(-1, 1), scratch, room[: stop - start])
+            return room[span.start - start : span.stop - start]
+
+        return decode
 
     def largest_decoded(self, payload: Tensor, numel: int) -> float:
         """See `Codec`."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
+from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.registry import codec_of
 from gossamer.codec.sharded import decode_sharded, encode_sharded
 from gossamer.codec.sparse import TopKCodec
@@ -28,6 +29,12 @@ def is_lossy(name: str) -> bool:
 def is_sparse(name: str) -> bool:
     """Return whether values that are left out of a payload are decoded as 0."""
     return name != PLAIN and isinstance(codec_of(name), TopKCodec)
+
+
+def block_codec_of(name: str) -> BlockCodec | None:
+    """Return the codec of this name if it encodes block by block, else None."""
+    codec = None if name == PLAIN else codec_of(name)
+    return codec if isinstance(codec, BlockCodec) else None
 
 
 @profiled("encode")

@@ -27,6 +27,7 @@ class Rules:
         encodes_differences: a codec gets differences of parameters, and a joiner exact ones.
         keeps_survivors_together: a peer that crashes or is late in `average_survivors` leaves the
             others with the same survivors and chunks.
+        merges_by_blocks: a syncer merges long fragments by `merge_by_blocks`.
         syncers_catch_up: each request for a lost fragment has a step of its own; and where
             learners wait for merges, they repeat their reports and a new syncer skips no merge.
     """
@@ -42,4 +43,5 @@ class Rules:
     long_plain_segments: bool = True
     encodes_differences: bool = True
     keeps_survivors_together: bool = True
+    merges_by_blocks: bool = True
     syncers_catch_up: bool = True

@@ -71,7 +71,7 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated, ClassVar, Literal
 
@@ -103,7 +103,7 @@ from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
-from gossamer.mixing.merge import merge_fragment, token_weight
+from gossamer.mixing.merge import token_weight
 from gossamer.mixing.schedule import Schedule
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.settings import Scope
@@ -349,10 +349,11 @@ class DecoupledDiLoCo(OuterMethod):
             pulled = await syncer.gather_and_pull()
             part = pulled.part
             deltas = await syncer.outer_gradients(pulled)
-            agree = partial(syncer.shards.agree, part)
-            commit = partial(self._commit, state, part, deltas, agree)
-            merged = await ctx.compute(syncer.merge, part, commit)
-            del deltas, commit  # before the next answers take up memory
+            is_plain = [self._is_plain(slot) for slot in part.slots]
+            rows = part.rows if self.merge_norm == "row" else None
+            merge = partial(syncer.merge, part, is_direct=is_plain, rows=rows)
+            merged = await ctx.compute(self._commit, state, part, deltas, merge)
+            del deltas  # before the next answers take up memory
             if syncer.conclude(pulled, merged):
                 await syncer.save(part)  # before the broadcast, so that no merge is undone
                 await syncer.broadcast(part)
@@ -362,14 +363,14 @@ class DecoupledDiLoCo(OuterMethod):
         state: SyncerState,
         part: Fragment,
         answers: list[Letter],
-        agree: Callable[[Tensor], Tensor],
+        merge: Callable[[list[Tensor], list[float]], None],
     ) -> list[tuple[int, int]]:
         """Merge outer gradients of learners, and take one outer step on the fragment.
 
         Returns the tokens and steps of each learner that is in the merge.
 
         Args:
-            agree: gives the merged outer gradient as all syncers have it.
+            merge: merges outer gradients with these weights, and calls `_take_step`.
         """
         p = part.index
         deltas = list[Tensor]()
@@ -385,13 +386,9 @@ class DecoupledDiLoCo(OuterMethod):
                 state.merged_in[p, answer.src] = state.step
                 state.merged_tokens[p, answer.src] = tokens
                 merged.append((tokens, steps))
-        if not deltas:
-            return merged
-        is_plain = [self._is_plain(slot) for slot in part.slots]
-        rows = part.rows if self.merge_norm == "row" else None
-        delta = merge_fragment(deltas, weights, part.tensors, is_plain, rows)
-        self._take_step(state, part, agree(delta))
-        state.versions[p] = state.step
+        if deltas:
+            merge(deltas, weights)
+            state.versions[p] = state.step
         return merged
 
     def _is_plain(self, slot: Slot) -> bool:
@@ -402,11 +399,11 @@ class DecoupledDiLoCo(OuterMethod):
             return True
         return any(slot.matches(pattern) for pattern in self.averaged)
 
-    def _take_step(self, state: SyncerState, part: Fragment, delta: Tensor) -> None:
+    def _take_step(self, state: SyncerState, slices: Sequence[slice], delta: Tensor) -> None:
         nesterov_step_on_(
             state.point,
             state.momentum,
-            part.slices,
+            slices,
             delta,
             learning_rate=self.outer_learning_rate,
             momentum=self.outer_momentum,

@@ -31,6 +31,7 @@ _UNTIL_0_3_0: dict[str, Any] = {
 _UNTIL_0_4_0: dict[str, Any] = {
     "encodes_differences": False,
     "keeps_survivors_together": False,
+    "merges_by_blocks": False,
     "syncers_catch_up": False,
 }
 

@@ -2,7 +2,7 @@
 
 Source: Decoupled DiLoCo (arXiv:2604.21428): its weights, and its Radial-Directional Averaging. What
 one norm spans is left open there: the formulas take a whole fragment, the text speaks of tensors.
-Here it is a tensor or a row of one.
+Here it is a tensor or a row of one. Long fragments in host memory are merged by `block_merge`.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def weighted_average(
 
     Raises `ConfigError` where the weights are not so.
     """
-    shares = _relative(vectors, weights)
+    shares = relative_weights(vectors, weights)
     out = new_like(vectors[0]) if out is None else out
     if out.is_meta:
         return out
@@ -112,7 +112,7 @@ def radial_directional_average(
         rows: so many equal parts of the vectors, one behind the other, are each merged by itself.
         out: none of the vectors.
     """
-    shares = _relative(vectors, weights)
+    shares = relative_weights(vectors, weights)
     direction = new_like(vectors[0]) if out is None else out
     if direction.is_meta or direction.numel() == 0:
         return direction
@@ -202,7 +202,7 @@ def merge_fragment(
     return merged
 
 
-def _relative(vectors: Sequence[Tensor], weights: Sequence[float]) -> list[float]:
+def relative_weights(vectors: Sequence[object], weights: Sequence[float]) -> list[float]:
     """Check the weights, and return them divided by the largest."""
     if not vectors or len(vectors) != len(weights):
         raise ConfigError(f"{len(vectors)} vectors and {len(weights)} weights cannot be merged")

@@ -222,6 +222,22 @@ def merge(slices: Iterable[slice]) -> tuple[slice, ...]:
     return tuple(merged)
 
 
+def cut_slices(slices: Sequence[slice], sizes: Iterable[int]) -> list[tuple[slice, ...]]:
+    """Divide slices, in their order, into groups with at most these numbers of values."""
+    left, groups = list(reversed(slices)), []
+    for size in sizes:
+        group, room = [], size
+        while left and room:
+            piece = left.pop()
+            stop = min(piece.stop, piece.start + room)
+            group.append(slice(piece.start, stop))
+            room -= stop - piece.start
+            if stop < piece.stop:
+                left.append(slice(stop, piece.stop))
+        groups.append(tuple(group))
+    return groups
+
+
 def new_like(values: Tensor, dtype: torch.dtype | None = None) -> Tensor:
     """Return `torch.empty_like(values)`; for a large one on the host, in `returned_memory`."""
     dtype = dtype or values.dtype

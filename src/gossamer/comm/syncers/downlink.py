@@ -12,14 +12,16 @@ loses is added to the fragment's next step. The letters are:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from gossamer.comm.checks import checksum
+from gossamer.codec.blocks import BlockCodec
+from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.checks import Digest, checksum
 from gossamer.comm.coding import Coding
 from gossamer.comm.syncers.letters import (
     LOST,
@@ -35,12 +37,22 @@ from gossamer.comm.syncers.notes import UpdateNote
 from gossamer.comm.syncers.shards import Merging
 from gossamer.comm.traffic import CONTROL
 from gossamer.mixing.fragments import Fragment
-from gossamer.training.layout import gather, scatter, subtract_from_
+from gossamer.training.layout import (
+    cut_slices,
+    gather,
+    has_blocks,
+    new_like,
+    pieces_in,
+    scatter,
+    subtract_from_,
+)
+from gossamer.utils.tensors import as_one_call
 
 KINDS = ("exact", "update", "version")
 """The letters that `StepReceiver` takes."""
 
 _UNSENT = "unsent"  # in `residuals`: a step's payload, as a merge is saved before it is sent
+_MARKS = 2**61 - 1  # a prime, so that a note's number depends on all bits
 _NUMBERS = len(UpdateNote._fields)
 
 
@@ -62,13 +74,20 @@ def sends_steps(ctx: LetterContext) -> bool:
 
 
 def _mark(values: Tensor) -> int:
-    return checksum(values) % (2**61 - 1)  # a prime, so that a note's number depends on all bits
+    return checksum(values) % _MARKS
 
 
 class UpdateSender:
     """A syncer's updates to its learners, with a codec or without."""
 
-    def __init__(self, ctx: LetterContext, state: _Sending, fragments: Sequence[Fragment]) -> None:
+    def __init__(
+        self,
+        ctx: LetterContext,
+        state: _Sending,
+        fragments: Sequence[Fragment],
+        step: Callable[[Sequence[slice], Tensor], None],
+    ) -> None:
+        self._step = step
         self._ctx = ctx
         self._state = state
         self._fragments = fragments
@@ -77,18 +96,51 @@ class UpdateSender:
             state.residuals.pop(_UNSENT, None)
             state.unsent = []
 
-    def start_of_step(self, part: Fragment) -> tuple[int, Tensor] | None:
-        """Return a fragment's version and values for `round_step`; None if it needs none."""
+    def take_step(self, part: Fragment, delta: Tensor) -> None:
+        """Take the outer step on a fragment, rounded as its learners will receive it."""
         if not self._sends_steps:
-            return None
-        return int(self._state.versions[part.index]), gather(self._state.point, part.slices)
-
-    def round_step(self, part: Fragment, start: tuple[int, Tensor] | None) -> None:
-        """Encode the outer step since `start`, and replace it by what it decodes to."""
-        if start is None:
+            self._step(part.slices, delta)
             return
         state, encoding = self._state, self._ctx.encoding
-        version, before = start
+        codec = block_codec_of(encoding.codec_down)
+        if codec is not None and has_blocks(delta) and not encoding.feeds_back_down:
+            state.residuals[_UNSENT], mark = self._round_by_blocks(part, delta, codec)
+        else:
+            state.residuals[_UNSENT], mark = self._round_at_once(part, delta)
+        state.unsent = [int(state.versions[part.index]), mark]
+
+    @as_one_call
+    def _round_by_blocks(
+        self, part: Fragment, delta: Tensor, codec: BlockCodec
+    ) -> tuple[Tensor, int]:
+        """Do all of `_round_at_once` for one block after the other, while it is in the cache."""
+        point = self._state.point
+        payload, digest = codec.new_payload(delta), Digest(delta, checks_finite=False)
+        blocks = codec.pieces_of(delta)
+        places = cut_slices(part.slices, [block.numel() for block in blocks])
+        starts, steps = (new_like(blocks[0]) for _ in range(2))
+
+        def step_of(block: Tensor, slices: Sequence[slice]) -> Tensor:
+            start = torch.cat([point[piece] for piece in slices], out=starts[: block.numel()])
+            self._step(slices, block)
+            for (piece, before), (_, step) in zip(
+                pieces_in(slices, start), pieces_in(slices, steps), strict=True
+            ):
+                torch.sub(before, point[piece], out=step)
+            return steps[: block.numel()]
+
+        rounded = codec.encode_pieces(map(step_of, blocks, places), delta, payload, rounds=True)
+        for step, slices in zip(rounded, places, strict=True):
+            values = starts[: step.numel()].sub_(step)
+            scatter(point, slices, values)
+            digest.add(values)
+        return payload, digest.checksum % _MARKS
+
+    def _round_at_once(self, part: Fragment, delta: Tensor) -> tuple[Tensor, int]:
+        """Take the outer step as it is decoded; return its payload, and the mark of its result."""
+        state, encoding = self._state, self._ctx.encoding
+        before = gather(state.point, part.slices)
+        self._step(part.slices, delta)
         values = gather(state.point, part.slices)
         error = None
         if encoding.feeds_back_down:
@@ -97,11 +149,11 @@ class UpdateSender:
                 state.residuals[name] = torch.zeros_like(values)
             error = state.residuals[name]
             error.copy_(values.add_(error))
-        state.residuals[_UNSENT] = Coding(encoding.codec_down).of(values).round_step(before)
+        payload = Coding(encoding.codec_down).of(values).round_step(before)
         if error is not None:
             error.sub_(values)
         scatter(state.point, part.slices, values)
-        state.unsent = [version, _mark(values)]
+        return payload, _mark(values)
 
     async def payload(self, part: Fragment) -> Tensor | None:
         """Return the payload of a fragment's update; None if only its version is to be sent."""

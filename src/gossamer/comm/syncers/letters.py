@@ -214,16 +214,18 @@ async def newest_vector(
     coding: Coding | None = None,
     within: range = COUNTS,
     step: int | None = None,
+    decodes: bool = True,
 ) -> Letter | None:
     """Take the newest letter as `newest` does, and check and decode it by `ctx.compute`.
 
     With a `step`, a letter of another step is dropped unread: it may rightly have another size.
+    Without `decodes`, a payload that can be decoded block by block is only checked.
     """
     letter = ctx.poll(src, kind, part)
     if letter is None or step not in (None, letter.step):
         return None
     return await checked_letter(
-        ctx, letter, kind, numbers=numbers, like=like, coding=coding, within=within
+        ctx, letter, kind, numbers=numbers, like=like, coding=coding, within=within, decodes=decodes
     )
 
 
@@ -236,12 +238,14 @@ async def checked_letter(
     like: Tensor,
     coding: Coding | None = None,
     within: range = COUNTS,
+    decodes: bool = True,
 ) -> Letter | None:
-    """Return a letter that was taken, decoded; None if it is damaged. See `newest`."""
+    """Return a letter that was taken, decoded; None if it is damaged. See `newest_vector`."""
     src = letter.src
     try:
         _check_note(letter, kind, numbers, within)
-        return await ctx.compute(_decoded, letter, coding or Coding(_codec_of(ctx, src)), like)
+        coding = coding or Coding(_codec_of(ctx, src))
+        return await ctx.compute(_decoded, letter, coding, like, decodes=decodes)
     except PayloadCorrupt as error:
         _note_damaged(ctx, src, error)
         return None
@@ -259,8 +263,10 @@ def _check_note(letter: Letter, kind: str, numbers: int, within: range) -> None:
         raise PayloadCorrupt(f"a {kind!r} letter cannot have the note {letter.note[:8]}")
 
 
-def _decoded(letter: Letter, coding: Coding, like: Tensor) -> Letter:
-    values = coding.of(like).read(letter.payload)
+def _decoded(letter: Letter, coding: Coding, like: Tensor, *, decodes: bool = True) -> Letter:
+    vector = coding.of(like)
+    read = vector.read if decodes or not vector.goes_by_blocks else vector.accept
+    values = read(letter.payload)
     return letter if values is letter.payload else replace(letter, payload=values)
 
 

@@ -152,7 +152,7 @@ class ByFragment:
         like = self._state.point[: part.numel]
         key = self._rule.answer_part(part.index)
         return await newest_vector(
-            self._ctx, learner, "fragment", numbers=3, like=like, part=key, step=step
+            self._ctx, learner, "fragment", numbers=3, like=like, part=key, step=step, decodes=False
         )
 
     async def outer_gradients(self, part: Fragment, answers: Sequence[Letter]) -> list[Letter]:
@@ -295,7 +295,15 @@ class ByLearner(ByFragment):
         like = self._state.point[: part.numel]
         key = self._rule.answer_part(part.index, learner)
         share = await newest_vector(
-            ctx, home, "share", numbers=5, like=like, part=key, coding=self._coding, step=step
+            ctx,
+            home,
+            "share",
+            numbers=5,
+            like=like,
+            part=key,
+            coding=self._coding,
+            step=step,
+            decodes=False,
         )
         return None if share is None else replace(share, src=learner)
 

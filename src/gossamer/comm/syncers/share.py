@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from gossamer.mixing.fragments import Fragment
-from gossamer.training.layout import merge
+from gossamer.training.layout import cut_slices, merge
 
 
 class SyncerShare:
@@ -50,12 +50,4 @@ class SyncerShare:
 
     def pieces(self, size: int) -> list[tuple[slice, ...]]:
         """Return the slices of the flat vector for each `size` values of the syncer's vectors."""
-        pieces: list[list[slice]] = [[] for _ in range(0, self.numel, size)]
-        for held, offset in zip(self.slices, self._offsets, strict=False):
-            start = held.start
-            while start < held.stop:
-                index, filled = divmod(offset + start - held.start, size)
-                stop = min(held.stop, start + size - filled)
-                pieces[index].append(slice(start, stop))
-                start = stop
-        return [tuple(piece) for piece in pieces]
+        return cut_slices(self.slices, [size] * -(-self.numel // size))

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, ClassVar
 
 from torch import Tensor
 
+from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.coding import Coding
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.state import make_room
 from gossamer.comm.syncers.downlink import UpdateSender
@@ -30,7 +32,10 @@ from gossamer.comm.syncers.shards import (
     ByLearner,
 )
 from gossamer.comm.syncers.token_budget import Tally
+from gossamer.mixing.block_merge import SpanReader, merge_by_blocks
 from gossamer.mixing.fragments import Fragment
+from gossamer.mixing.merge import merge_fragment
+from gossamer.training.layout import has_blocks, new_like
 
 
 @dataclass(kw_only=True)
@@ -66,7 +71,7 @@ class SyncerFragments:
     """One syncer's fragments, and its letters about them.
 
     Args:
-        take_step: takes the outer step on a fragment of the state.
+        take_step: takes the outer step on slices of the state.
     """
 
     def __init__(
@@ -75,16 +80,16 @@ class SyncerFragments:
         state: SyncerState,
         rule: MergeRule,
         fragments: tuple[Fragment, ...],
-        take_step: Callable[[Fragment, Tensor], None],
+        take_step: Callable[[Sequence[slice], Tensor], None],
     ) -> None:
         self._ctx = ctx
         self._state = state
         self._rule = rule
         self._fragments = fragments
-        self._take_step = take_step
-        self._updates = UpdateSender(ctx, state, fragments)
+        self._updates = UpdateSender(ctx, state, fragments, take_step)
+        follow = self._updates.take_step
         self.shards = (
-            ByLearner(ctx, state, rule, fragments, take_step=self._follow, tell=self._send_update)
+            ByLearner(ctx, state, rule, fragments, take_step=follow, tell=self._send_update)
             if rule.beside
             else ByFragment(ctx, state, rule)
         )
@@ -183,7 +188,7 @@ class SyncerFragments:
         return True
 
     async def outer_gradients(self, pulled: Pulled) -> list[Letter]:
-        """Return the answers that may be merged, with their pseudo-gradients as payloads."""
+        """Return the answers that may be merged, with pseudo-gradients that may be encoded."""
         given = await self.shards.outer_gradients(pulled.part, pulled.answers)
         if self._rule.due_steps is not None:
             return given
@@ -194,19 +199,31 @@ class SyncerFragments:
         return AnswerNote.of(answer).version < int(self._state.versions[part.index])
 
     def merge(
-        self, part: Fragment, commit: Callable[[], list[tuple[int, int]]]
-    ) -> list[tuple[int, int]]:
-        """Return what `commit` has merged, and round its outer step as learners will receive it."""
-        start = self._updates.start_of_step(part)
-        if merged := commit():
-            self._updates.round_step(part, start)
-        return merged
-
-    def _follow(self, part: Fragment, delta: Tensor) -> None:
-        """Take the outer step of another syncer's merge, and round it alike."""
-        start = self._updates.start_of_step(part)
-        self._take_step(part, delta)
-        self._updates.round_step(part, start)
+        self,
+        part: Fragment,
+        payloads: Sequence[Tensor],
+        weights: Sequence[float],
+        *,
+        is_direct: Sequence[bool],
+        rows: Sequence[int] | None,
+    ) -> None:
+        """Merge payloads of `outer_gradients` as `merge_fragment` does, and take the outer step."""
+        encoding, like = self._ctx.encoding, self._state.point[: part.numel]
+        name = encoding.codec_across if self._rule.beside else encoding.codec
+        vector = Coding(name).of(like)
+        if has_blocks(like) and self._ctx.rules.merges_by_blocks:
+            codec = block_codec_of(name)
+            decode = None if codec is None else codec.span_decoder(like)
+            readers: list[SpanReader] = [
+                partial(decode, given) if decode and vector.is_encoded(given) else given.__getitem__
+                for given in payloads
+            ]
+            delta = new_like(like)
+            merge_by_blocks(readers, weights, part.tensors, is_direct, rows, out=delta)
+        else:
+            values = [vector.values_of(given) for given in payloads]
+            delta = merge_fragment(values, weights, part.tensors, is_direct, rows)
+        self._updates.take_step(part, self.shards.agree(part, delta))
 
     def conclude(self, pulled: Pulled, merged: list[tuple[int, int]]) -> bool:
         """Record a merge of these tokens and steps; return whether its result is to be sent now."""
