@@ -11,6 +11,7 @@ values: PyTorch takes several times as long for them as for arithmetic.
 from __future__ import annotations
 
 import math
+import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -69,6 +70,23 @@ class _Scratch:
     def other_pairs(self) -> Tensor:
         """More memory like `pairs`."""
         return torch.empty_like(self.pairs)
+
+
+@lru_cache(maxsize=16)
+def _host_scratch(thread: int, is_inference: bool, shape: tuple[int, ...]) -> _Scratch:
+    return _Scratch(torch.device("cpu"), shape)
+
+
+def _scratches(device: torch.device) -> Callable[[tuple[int, ...]], _Scratch]:
+    """Return a function from a piece's shape to scratch memory, valid until the next piece.
+
+    On the host a thread's payloads share it, as each would push the others' out of the cache.
+    """
+    if device.type != "cpu":
+        return cache(partial(_Scratch, device))
+    return lambda shape: _host_scratch(
+        threading.get_ident(), torch.is_inference_mode_enabled(), shape
+    )
 
 
 @dataclass(frozen=True)
@@ -138,11 +156,13 @@ class BlockCodec:
         """
         stored, packed = self._sections(payload, like.numel())
         places = self._pieces(like, stored.view(self.scale_dtype).view(-1, 1), packed)
-        scratch_for = cache(partial(_Scratch, like.device))
+        scratch_for = _scratches(like.device)
         for piece, (_, stored_scales, codes) in zip(pieces, places, strict=True):
             rows = self._rows(piece)
             scratch = scratch_for(rows.shape)
-            largest = torch.abs(rows, out=scratch.floats).amax(dim=1, keepdim=True)
+            # Magnitudes have the order of their bits, and integers compare without a test for NaN.
+            bits = torch.abs(rows, out=scratch.floats).view(torch.int32)
+            largest = bits.amax(dim=1, keepdim=True).view(torch.float32)
             if not float(largest.max()) < LARGEST:  # NaN where one is
                 check_encodable(piece, self, LARGEST)
             scales = self.scales_of(largest)
@@ -182,7 +202,7 @@ class BlockCodec:
         """
         stored, packed = self._sections(payload, like.numel())
         all_scales = from_bytes(stored, self.scale_dtype).float().view(-1, 1)
-        scratch_for, room_for = cache(partial(_Scratch, like.device)), cache(like.new_empty)
+        scratch_for, room_for = _scratches(like.device), cache(like.new_empty)
         for piece, scales, codes in self._pieces(like, all_scales, packed):
             out = piece if writes else room_for(piece.numel())
             self._read_codes(codes, scales, scratch_for((scales.numel(), self.block)), out)

@@ -137,7 +137,7 @@ class Encoding:
         if self.residuals is None or not feedback:
             return Coding(self.codec, parts)
         if name not in self.residuals:
-            self.residuals[name] = torch.zeros_like(values)
+            self.residuals[name] = new_like(values).zero_()
         return Coding(self.codec, parts, residual=self.residuals[name])
 
     def posted(self, name: str, values: Tensor) -> Tensor:
@@ -150,7 +150,8 @@ class Encoding:
         written = self.coding(name, values).of(values)
         payload = written.encode(written.source)
         if self.residuals is not None:
-            lost = written.source - written.decode(payload)
+            decoded = written.decode(payload)
+            lost = torch.sub(written.source, decoded, out=decoded)
             unsettled = name + _UNSETTLED
             # After a letter without an answer nobody can tell which of the two will be merged.
             self.residuals[unsettled] = lost.zero_() if unsettled in self.residuals else lost
@@ -319,7 +320,10 @@ class EncodedVector:
 
         Raises `PayloadCorrupt` unless there are n, of the dtype of mine, and all finite.
         """
-        return checked(self.decode(payload), self.values)
+        values = self.decode(payload)
+        if self._block_codec is not None and has_blocks(values) and self._is_surely_finite(payload):
+            return values  # the scales show it, which saves a pass
+        return checked(values, self.values)
 
     def accept(self, payload: Tensor) -> Tensor:
         """Check a peer's payload as `read` does, and return it for `take`.
