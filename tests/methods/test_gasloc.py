@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from gossamer.comm.context import Context, Round
-from gossamer.comm.neighbours import add_differences_
+from gossamer.comm.neighbours import mix_accepted_
 from gossamer.comm.news import NOTHING, News, Row, steps_by_speed
 from gossamer.comm.shown import PeerView
 from gossamer.errors import ConfigError
@@ -319,7 +319,7 @@ def test_vectors_are_mixed_beside_the_network(
 
     monkeypatch.setattr(WorkerContext, "compute", noted)
     run(GASLoC(inner_steps=2, local_steps=local_steps), workers=2, rounds=1)
-    assert PeerView in beside and add_differences_ in beside
+    assert PeerView in beside and mix_accepted_ in beside
 
 
 def test_who_does_not_fit_into_a_round_rests_so_that_rounds_lengthen_by_half() -> None:

@@ -15,17 +15,18 @@ from torch import Tensor
 
 from gossamer.comm import buffer_marks
 from gossamer.comm.coding import Coding
-from gossamer.comm.context import Context, Round, Transfer
+from gossamer.comm.context import Context, Read, Round, Transfer
 from gossamer.comm.shown import PeerView
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CommError
 from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, gather, scatter, temporary
+from gossamer.utils.tensors import as_one_call
 
 
 async def exchange(
-    ctx: Context, tag: Tag, mine: PeerView, peers: Sequence[int]
+    ctx: Context, tag: Tag, mine: PeerView, peers: Sequence[int], *, read: Read | None = None
 ) -> dict[int, Tensor]:
     """Send this worker's values to each peer and receive theirs, full duplex.
 
@@ -37,6 +38,7 @@ async def exchange(
     Args:
         tag: equal on both ends.
         peers: sorted workers, without this one; each has this one among its own.
+        read: replaces `mine.of_peer`; `mine.accept` for `mix_accepted_`.
 
     Returns:
         The values (`PeerView.of_peer`) of the peers whose edge held, in the order of `peers`.
@@ -46,7 +48,7 @@ async def exchange(
         edges: dict[int, tuple[_Receiving, asyncio.Task[CommError | None]]] = {}
         for peer in peers:
             transfer = ctx.send(peer, tag, mine.payload, mine.traffic)
-            receiving = tasks.start(_received(ctx, peer, tag, mine, transfer))
+            receiving = tasks.start(_received(ctx, peer, tag, read or mine.of_peer, transfer))
             edges[peer] = receiving, tasks.start(_refusal(transfer, receiving))
         for peer, (receiving, sending) in edges.items():
             refusal = await sending
@@ -68,14 +70,14 @@ _Receiving = asyncio.Task[Tensor | None]
 
 
 async def _received(
-    ctx: Context, peer: int, tag: Tag, mine: PeerView, transfer: Transfer
+    ctx: Context, peer: int, tag: Tag, read: Read, transfer: Transfer
 ) -> Tensor | None:
     """Return the peer's values, or None where they did not come in time, or damaged.
 
     In that case `transfer`, the message to the peer, is cancelled.
     """
     try:
-        return await ctx.recv(peer, tag, read=mine.of_peer)
+        return await ctx.recv(peer, tag, read=read)
     except CommError:
         transfer.cancel()
         return None
@@ -108,6 +110,16 @@ def add_differences_(
     here = [(received[peer], weight) for peer, weight in weights if peer in received]
     if here:
         _add_differences_(values, *zip(*here, strict=True))
+
+
+@as_one_call
+def mix_accepted_(
+    mine: PeerView, accepted: Mapping[int, Tensor], weights: Sequence[tuple[int, float]]
+) -> None:
+    """Do `add_differences_` with the results of `mine.accept`, which are decoded block by block."""
+    if accepted:
+        for own, *theirs in mine.blocks_with(*accepted.values()):
+            add_differences_(own, dict(zip(accepted, theirs, strict=True)), weights)
 
 
 @elementwise()
@@ -158,8 +170,8 @@ async def mix_neighbours(
     )
     peers = [peer for peer, _ in neighbours]
     tag = round_.tag(kind, step=step)
-    received = await exchange(ctx, tag, mine, peers)
-    await ctx.compute(add_differences_, values, received, neighbours)
+    received = await exchange(ctx, tag, mine, peers, read=mine.accept)
+    await ctx.compute(mix_accepted_, mine, received, neighbours)
     return tuple(received)
 
 

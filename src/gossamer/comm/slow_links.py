@@ -23,12 +23,12 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.context import Context, Round
-from gossamer.comm.neighbours import add_differences_, swap
+from gossamer.comm.neighbours import exchange, mix_accepted_, swap
 from gossamer.comm.news import News, Row
 from gossamer.comm.shown import PeerView
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
-from gossamer.training.layout import gather, scatter
+from gossamer.training.layout import gather, pieces_in
 
 SLOW_RATIO = 2.5  # to the best link; equal links differ by up to 2 where exchanges share them
 SHARE_MIN = 1 / 8  # of the vector in a round, even if peers must wait: with less, replicas drift
@@ -148,7 +148,7 @@ class TimedMix:
         self._budget = budget
         self._closes_ring = closes_ring
         self._edges: dict[int, asyncio.Task[_Edge | None]] = {}
-        self._received: dict[int, Tensor] = {}  # whole vectors
+        self._received: dict[int, Tensor] = {}  # whole vectors, from `PeerView.accept`
         self._swaps: list[TimedSwap] = []
         self._differences: dict[int, tuple[list[slice], Tensor, float]] = {}  # with their weights
 
@@ -184,19 +184,21 @@ class TimedMix:
                 if peer in present:
                     tasks.start(self._swap_whole(peer, edge, view))
                 tasks.start(self._bypass(peer, present, view))
-        await ctx.compute(add_differences_, values, self._received, sorted(self._weights.items()))
+        await ctx.compute(mix_accepted_, view, self._received, sorted(self._weights.items()))
         self._received.clear()
 
-    async def add_slices(self, gain: float) -> None:
-        """Add the slow edges' differences to the parameters, and note the link's speed.
+    async def add_slices(self, gain: float, point: Tensor) -> None:
+        """Add the slow edges' differences to the parameters and `point`; note the link's speed.
 
         Args:
             gain: bound on the eigenvalues of the slow edges' Laplacian; a lone edge has half of it
                 as its weight.
+            point: equals the parameters, before and after.
         """
         ctx = self._ctx
+        vectors = ctx.replica.parameters, point
         for _, (slices, difference, weight) in sorted(self._differences.items()):
-            await ctx.compute(_add_, ctx.replica.parameters, slices, difference, gain * weight)
+            await ctx.compute(_add_, vectors, slices, difference, gain * weight)
         ctx.record("slow_edges", len(self._differences))
         mine = self._news.row(ctx.worker)
         link_s = link_seconds(mine.exchange_s, self._swaps)
@@ -267,9 +269,10 @@ class TimedMix:
     async def _swap_timed(self, peer: int, edge: _Edge, view: PeerView) -> Tensor | None:
         ctx = self._ctx
         begun_s = ctx.now()
-        theirs = await swap(ctx, self._round.tag("mix"), view, peer)
+        read = view.of_peer if edge.slices else view.accept
+        theirs = (await exchange(ctx, self._round.tag("mix"), view, [peer], read=read)).get(peer)
         if theirs is not None:
-            share = theirs.numel() / ctx.replica.parameters.numel()
+            share = theirs.numel() / ctx.replica.parameters.numel() if edge.slices else 1.0
             self._swaps.append(TimedSwap(begun_s, ctx.now(), share, edge.peer_s))
         return theirs
 
@@ -282,9 +285,13 @@ class TimedMix:
         return None if theirs is None else theirs.tolist()
 
 
-def _add_(values: Tensor, slices: Sequence[slice], difference: Tensor, weight: float) -> None:
-    if not values.is_meta:
-        scatter(values, slices, gather(values, slices).add_(difference, alpha=weight))
+def _add_(
+    vectors: Sequence[Tensor], slices: Sequence[slice], difference: Tensor, weight: float
+) -> None:
+    if not difference.is_meta:
+        for piece, part in pieces_in(slices, difference):
+            for vector in vectors:
+                vector[piece].add_(part, alpha=weight)
 
 
 def _least(times: Iterable[float]) -> float:

@@ -68,6 +68,7 @@ from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.pairs import average_, average_pair, partners_values
 from gossamer.comm.points import average_points
 from gossamer.comm.predictions import group_js_distance
+from gossamer.comm.shown import reusing_memory
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.matchings import partner_of, random_matching
@@ -175,28 +176,33 @@ class FactoredGossip(OuterMethod):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(FactoredGossipState, state)
-        async for round_ in ctx.rounds(state):
-            async with ctx.task_group() as tasks:
-                mix1 = tasks.start(self._mix1(ctx, round_, state))
-                await ctx.train(self.inner_steps)
-                delta = await outer_gradient(ctx, state.point, just_trained=True)
-            state.point = mix1.result()  # x; nothing needs z any longer, nor its memory
-            await self._mix2(ctx, round_, delta)
-            await outer_step(
-                ctx,
-                state.point,
-                state.momentum,
-                delta,
-                learning_rate=self.outer_learning_rate,
-                momentum=self.outer_momentum,
-            )
-            await synchronise_buffers(ctx, round_, self._buffer_group(ctx, round_))
+        swaps_delta = self.mix2 == "pair" and self.mix2_subset is None
+        with reusing_memory(ctx, peers=int(swaps_delta), vectors=int(self.mix1 != "none")):
+            async for round_ in ctx.rounds(state):
+                await self._round(ctx, round_, state)
+
+    async def _round(self, ctx: Context, round_: Round, state: FactoredGossipState) -> None:
+        async with ctx.task_group() as tasks:
+            mix1 = tasks.start(self._mix1(ctx, round_, state))
+            await ctx.train(self.inner_steps)
+            delta = await outer_gradient(ctx, state.point, just_trained=True)
+        state.point = mix1.result()  # x; the next round's x takes the memory of z
+        await self._mix2(ctx, round_, delta)
+        await outer_step(
+            ctx,
+            state.point,
+            state.momentum,
+            delta,
+            learning_rate=self.outer_learning_rate,
+            momentum=self.outer_momentum,
+        )
+        await synchronise_buffers(ctx, round_, self._buffer_group(ctx, round_))
 
     async def _mix1(self, ctx: Context, round_: Round, state: FactoredGossipState) -> Tensor:
         """Return x = Mix1(z), in new memory if it differs; z is kept during training."""
         base = await self._mixed(ctx, round_, state)
-        if self.mix1_weight != 1:  # a lazy mix: part of the way
-            base = await ctx.compute(torch.lerp, state.point, base, self.mix1_weight)
+        if self.mix1_weight != 1 and base is not state.point:  # a lazy mix: part of the way
+            await ctx.compute(torch.lerp, state.point, base, self.mix1_weight, out=base)
         if self.mix_momentum:
             await self._mix(ctx, round_, "mix1_momentum", self.mix1, state.momentum)
         return base

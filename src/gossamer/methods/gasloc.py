@@ -44,8 +44,8 @@ Reduces to  diloco          complete graph
 
 Cost        sent per worker and round: P values to each neighbour, blocking; 32 M bytes of news
             ("by_time": 56 bytes more; over a slow link P / 8 to P values for all peers together)
-            extra memory: P (v), and P during a round, P more per neighbour while mixing; with a
-            codec P more (`gossamer.comm.points`)
+            extra memory: 2 P (x, v), and a payload for each neighbour; with a codec the own
+            payload, and P more (`gossamer.comm.points`)
 
 Fails       a failed edge leaves its weight with both ends' own y, so the mean over all is kept, and
             nothing is retried. A slow peer is waited for. A group of workers that is cut off
@@ -54,18 +54,18 @@ Fails       a failed edge leaves its weight with both ends' own y, so the mean o
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
-import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.comm.news import News, steps_by_speed
-from gossamer.comm.outer_step import outer_step
+from gossamer.comm.shown import reusing_memory
 from gossamer.comm.slow_links import TimedMix
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
@@ -73,6 +73,7 @@ from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import NesterovGossip, check_agreement, consensus_rate, stable_choice
 from gossamer.mixing.topologies import RandomRing, TopologySetting, mixing_graph, topology_field
+from gossamer.outer.nesterov import nesterov_step_towards_
 from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import ParameterLayout, copy_of
 from gossamer.training.replica import Replica
@@ -175,45 +176,48 @@ class GASLoC(OuterMethod):
         return OuterValues(*(stable or (1.0, 0.0)))
 
     def temporary_vectors(self, num_workers: int) -> float:
-        return 2 + self.topology.mean_degree(num_workers)
+        return 1 + self.topology.mean_degree(num_workers)
 
     def init(self, replica: Replica) -> GASLoCState:
         return GASLoCState(momentum=replica.parameters.new_zeros(replica.parameters.shape))
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(GASLoCState, state)
-        replica = ctx.replica
-        async for round_ in ctx.rounds(state):
-            graph = mixing_graph(
-                self.topology,
-                "metropolis",
-                seed=ctx.seed,
-                round_index=round_.index,
-                members=round_.members.workers,
-            )
-            neighbours = graph.neighbours(ctx.worker)
-            news = News(state.news, ctx.num_workers)
-            point = await ctx.compute(copy_of, replica.parameters)
-            timed = self._timed_mix(ctx, round_, news, neighbours)
-            async with ctx.task_group() as tasks:
-                if timed:
-                    state.next_slice = timed.begin(tasks, point, state.next_slice)
-                await self._train(ctx, round_, news, neighbours, point)
-                await (timed.mix() if timed else self._mix(ctx, round_, news, neighbours))
-            ctx.record("reached", news.num_reached(round_.members.workers, round_.index))
-            delta = ctx.scratch()
-            await ctx.compute(torch.sub, point, replica.parameters, out=delta)
-            await outer_step(
-                ctx,
-                point,
-                state.momentum,
-                delta,
-                learning_rate=self.outer_learning_rate,
-                momentum=self.outer_momentum,
-            )
+        point = await ctx.compute(copy_of, ctx.replica.parameters)
+        with reusing_memory(ctx, peers=math.ceil(self.topology.mean_degree(ctx.num_workers))):
+            async for round_ in ctx.rounds(state):
+                await self._round(ctx, round_, state, point)
+
+    async def _round(self, ctx: Context, round_: Round, state: GASLoCState, point: Tensor) -> None:
+        """Do one round; `point` is x, which equals the parameters before and after."""
+        graph = mixing_graph(
+            self.topology,
+            "metropolis",
+            seed=ctx.seed,
+            round_index=round_.index,
+            members=round_.members.workers,
+        )
+        neighbours = graph.neighbours(ctx.worker)
+        news = News(state.news, ctx.num_workers)
+        timed = self._timed_mix(ctx, round_, news, neighbours)
+        async with ctx.task_group() as tasks:
             if timed:
-                await timed.add_slices(self._stale_gain)
-            await mix_buffers(ctx, round_, neighbours)
+                state.next_slice = timed.begin(tasks, point, state.next_slice)
+            await self._train(ctx, round_, news, neighbours, point)
+            await (timed.mix() if timed else self._mix(ctx, round_, news, neighbours))
+        ctx.record("reached", news.num_reached(round_.members.workers, round_.index))
+        await ctx.compute(
+            nesterov_step_towards_,
+            point,
+            state.momentum,
+            ctx.replica.parameters,  # the mean of y
+            learning_rate=self.outer_learning_rate,
+            momentum=self.outer_momentum,
+            frozen=ctx.replica.frozen,
+        )
+        if timed:
+            await timed.add_slices(self._stale_gain, point)
+        await mix_buffers(ctx, round_, neighbours)
 
     def _timed_mix(
         self, ctx: Context, round_: Round, news: News, neighbours: Neighbours

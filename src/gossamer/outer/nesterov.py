@@ -49,12 +49,38 @@ def nesterov_step_(
     _step_((point, velocity, delta, *copies), learning_rate, momentum, portable=portable)
 
 
+@profiled("outer_step")
+def nesterov_step_towards_(
+    point: Tensor,
+    velocity: Tensor,
+    end: Tensor,
+    *,
+    learning_rate: float,
+    momentum: float,
+    frozen: Sequence[slice] = (),
+) -> None:
+    """Do `nesterov_step_` with Delta = `point - end` and `copy_to=end`, in one pass."""
+    if point.is_meta:
+        return
+    for piece in frozen:
+        if torch.equal(point[piece], end[piece]):
+            velocity[piece].zero_()
+    _step_((point, velocity, end, end), learning_rate, momentum, portable=False, subtracts=True)
+
+
 @elementwise()
 def _step_(
-    vectors: Sequence[Tensor], learning_rate: float, momentum: float, *, portable: bool
+    vectors: Sequence[Tensor],
+    learning_rate: float,
+    momentum: float,
+    *,
+    portable: bool,
+    subtracts: bool = False,
 ) -> None:
     add_ = fused_add_ if portable else _add_
     for z, v, d, *others in blocks_of(*vectors):
+        if subtracts:
+            torch.sub(z, d, out=d)
         v.mul_(momentum).add_(d)
         add_(z, d, -learning_rate)
         add_(z, v, -learning_rate * momentum)

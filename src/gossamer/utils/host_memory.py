@@ -12,7 +12,8 @@ import mmap
 import platform
 import weakref
 from collections import deque
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 import numpy as np
 import torch
@@ -26,6 +27,7 @@ HUGE_PAGE_BYTES = 2 << 20
 _POOLS = 2
 _KEPT_BYTES = 96 << 20  # of all spare blocks
 _spare = deque[memoryview](maxlen=6)  # freed blocks; the garbage collector adds them, in any thread
+_pools: dict[object, dict[int, deque[memoryview]]] = {}  # of each `keeping_blocks`, by size
 
 
 def return_freed_memory() -> bool:
@@ -62,15 +64,47 @@ def returned_memory(num_bytes: int) -> Tensor:
     """
     if num_bytes < _LARGE_BYTES or not hasattr(mmap, "MAP_PRIVATE"):
         return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
-    size = -(-num_bytes // _LARGE_BYTES) * _LARGE_BYTES
-    block = _spare_block(size) or _new_block(size)
+    size = _block_size(num_bytes)
+    block = _pooled_block(size) or _spare_block(size) or _new_block(size)
     memory = np.frombuffer(block, np.uint8, count=num_bytes)
-    if 2 * size <= _KEPT_BYTES:
-        weakref.finalize(memory, _keep, block).atexit = False
+    weakref.finalize(memory, _keep, block).atexit = False
     return torch.from_numpy(memory)
 
 
+@contextmanager
+def keeping_blocks(sizes: Sequence[int]) -> Iterator[None]:
+    """Keep one freed block of `returned_memory` for each of these sizes in bytes, however large.
+
+    For memory that every round needs again, so `return_unused_memory` leaves it.
+    """
+    key, blocks = object(), [_block_size(size) for size in sizes]
+    _pools[key] = {size: deque(maxlen=blocks.count(size)) for size in blocks}
+    try:
+        yield
+    finally:
+        del _pools[key]
+
+
+def _block_size(num_bytes: int) -> int:
+    return -(-num_bytes // _LARGE_BYTES) * _LARGE_BYTES
+
+
+def _pools_for(size: int) -> list[deque[memoryview]]:
+    return [by_size[size] for by_size in _pools.copy().values() if size in by_size]
+
+
+def _pooled_block(size: int) -> memoryview | None:
+    for pool in _pools_for(size):
+        with suppress(IndexError):
+            return pool.pop()
+    return None
+
+
 def _keep(block: memoryview) -> None:
+    if pools := _pools_for(len(block)):
+        min(pools, key=len).append(block)
+    if pools or 2 * len(block) > _KEPT_BYTES:
+        return
     _spare.append(block)
     with suppress(IndexError, RuntimeError):  # another thread changes them; the next call trims
         while sum(map(len, _spare)) > _KEPT_BYTES:
