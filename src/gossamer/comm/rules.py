@@ -16,6 +16,7 @@ class Rules:
         answers_between_steps: a learner answers a pull only when its step has ended. An answer
             during the step needs a copy of the parameters after each step, which is too slow for a
             large model, and for a user's model whose values have to be fetched.
+        works_beside_steps: such a learner checks, encodes and decodes fragments during its steps.
         takes_means_early: an all-reduce adopts its first segments while it sends later ones, which
             saves memory and changes no result. If false, only with long, encoded vectors.
         norms_by_blocks: long gradients are clipped by `norm_of`.
@@ -34,6 +35,7 @@ class Rules:
 
     estimates_tokens: bool = True
     answers_between_steps: bool = False
+    works_beside_steps: bool = False
     takes_means_early: bool = False
     norms_by_blocks: bool = True
     compares_buffers: bool = True

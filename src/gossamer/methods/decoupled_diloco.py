@@ -80,7 +80,8 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.syncers.learner import LearnerFragments, LearnerState, OverlappedFragments
+from gossamer.comm.syncers.background import BackgroundFragments, fragments_type
+from gossamer.comm.syncers.learner import LearnerState
 from gossamer.comm.syncers.letters import (
     Letter,
     LetterContext,
@@ -297,6 +298,7 @@ class DecoupledDiLoCo(OuterMethod):
                     await learner.train(round_.index)
                     async with learner.fragments.lock:  # an answer that was begun is sent
                         serving.cancel()
+                        await learner.fragments.end_round()
                 learner.fragments.unmerged.end_round(round_.index)
                 is_in_round = False
             learner.check_result()
@@ -422,7 +424,7 @@ class _Learner:
         self.state = state
         self.copy = copy
         rule = method._rule(ctx)
-        kind = OverlappedFragments if rule.due_steps is None else LearnerFragments
+        kind = fragments_type(ctx, rule)
         self.fragments = kind(ctx, state, rule, method.cut(ctx.replica.layout), copy)
         self.times = StepTimes(state.step_times)
         self.shared: SharedRounds | None = None
@@ -453,7 +455,13 @@ class _Learner:
     async def step(self) -> None:
         """Train, report, and take the updates that are due."""
         ctx = self.ctx
-        state = self.state
+        if isinstance(self.fragments, BackgroundFragments):
+            async with self.fragments.working():
+                report = await self._train()
+            self._count(report)
+            await self.fragments.exchange()
+            self._report(report)
+            return
         if self.copy is None:
             async with self.fragments.lock:
                 report = await self._train()
@@ -463,10 +471,7 @@ class _Learner:
             async with self.fragments.lock:
                 self._count(report)
                 await ctx.compute(self.copy.copy_, ctx.replica.parameters)
-        send_report(ctx, state.step, self.times)
-        if self.shared is not None:
-            self.shared.add(report.num_samples)
-            state.trained = self.shared.trained
+        self._report(report)
         await self.fragments.receive()
         if self.fragments.rule.in_step:
             await self.fragments.await_due()
@@ -478,6 +483,12 @@ class _Learner:
         self.times.add(self.ctx.now() - began_s)
         self.fragments.merges.step()
         return report
+
+    def _report(self, report: TrainReport) -> None:
+        send_report(self.ctx, self.state.step, self.times)
+        if self.shared is not None:
+            self.shared.add(report.num_samples)
+            self.state.trained = self.shared.trained
 
     def _count(self, report: TrainReport) -> None:
         useful_s = report.useful_s  # no more can be discarded than was counted

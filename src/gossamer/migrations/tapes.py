@@ -29,6 +29,7 @@ _UNTIL_0_3_0: dict[str, Any] = {
     "long_plain_segments": False,
 }
 _UNTIL_0_4_0: dict[str, Any] = {
+    "works_beside_steps": False,
     "encodes_differences": False,
     "keeps_survivors_together": False,
     "merges_by_blocks": False,

@@ -65,9 +65,11 @@ from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import to_device, to_host
+from gossamer.training.layout import gather
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.utils.seeding import torch_stream
+from gossamer.utils.tensors import is_finite
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -133,6 +135,8 @@ class WorkerContext(Outlet, Mail):
         continues: see `gossamer.comm.syncers.letters.LetterContext`.
         rules: see `gossamer.comm.context.Context`.
         needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
+        is_replayable: false for a user's loop, whose tape needs no checksums.
+        hands_on: returns whether the state at this boundary is saved, donated or the result.
         failure: why the method has called its result spoilt; None if it has not.
     """
 
@@ -142,7 +146,10 @@ class WorkerContext(Outlet, Mail):
     failure: str | None = None
     rules: Rules = Rules()
     needed_ahead: Callable[[], int] | None = None
+    is_replayable = True
+    hands_on: Callable[[MethodState], bool] | None = None
     _guard: UpdateGuard | None = None
+    _is_in_parts = False  # the newest training
 
     def __init__(
         self,
@@ -582,6 +589,7 @@ class WorkerContext(Outlet, Mail):
         self, num_steps: int, *, in_parts: bool = False, base: Tensor | None = None
     ) -> TrainReport:
         train = self._parts.train_in_parts if in_parts and self._parts else self._trainer.train
+        self._is_in_parts = in_parts
         if self._guard is not None:
             await self._guard.before_training(base, in_parts=in_parts)
         report = await self._training("train", train(num_steps))
@@ -597,6 +605,20 @@ class WorkerContext(Outlet, Mail):
             await self._parts.refresh(slices, to_write=to_write)
         if self._guard is not None:
             await self._guard.check_slices(slices, to_write=to_write)
+        elif self._parts is not None and self._is_in_parts:
+            await self._parts.check_finite(slices)
+
+    async def copy_parameters(self, slices: Sequence[slice], out: Tensor | None) -> Tensor:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        if self._parts is not None:
+            await self._parts.refresh(slices)
+        return await self.compute(gather, self.replica.parameters, slices, out)
+
+    async def is_suspect(self, slices: Sequence[slice], values: Tensor) -> bool:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        if self._guard is None:
+            return not await self.compute(is_finite, values)
+        return await self._guard.suspects_copy(slices, values)
 
     async def gradient(self) -> Tensor:
         if self._guard is not None:
@@ -651,7 +673,9 @@ class WorkerContext(Outlet, Mail):
         if self._parts is not None:
             await self._parts.refresh(None)
         if self._guard is not None:
-            await self._guard.end_round()
+            await self._guard.end_round(is_handed_on=self.hands_on is None or self.hands_on(state))
+        elif self._parts is not None and self._is_in_parts:
+            await self._parts.check_finite()
         progress = self.progress
         self.round_index = state.rounds_completed
         self.round_loss = self._loss_sum / self._loss_steps if self._loss_steps else None
@@ -682,10 +706,10 @@ class WorkerContext(Outlet, Mail):
         await self.recorder.boundary(state.rounds_completed, self._summed_boundary(state))
 
     async def _summed_boundary(self, state: MethodState) -> int:
-        """Pass the boundary, and return a checksum of the parameters; 0 for a syncer."""
+        """Pass the boundary, and return a checksum of the parameters; 0 if no replay needs it."""
         untaped = self._untaped()
         await self._boundary(untaped, state)
-        if self.worker in self.syncers:
+        if self.worker in self.syncers or not self.is_replayable:
             return 0
         return await untaped.compute(checksum, self.replica.parameters)
 

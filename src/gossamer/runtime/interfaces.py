@@ -70,9 +70,9 @@ class PartsTrainer(Protocol):
         """Do inner steps, after which the parameters are undefined until `refresh`."""
 
     async def refresh(self, slices: Sequence[slice] | None, *, to_write: bool = False) -> None:
-        """See `Context.refresh_parameters`; None: the whole replica, at a boundary."""
+        """As `Context.refresh_parameters`, unchecked; None: the whole replica, at a boundary."""
 
-    async def check_finite(self) -> None:
+    async def check_finite(self, slices: Sequence[slice] | None = None) -> None:
         """Raise `NonFiniteError` if a user's loop has left a parameter that is not finite."""
 
 

@@ -254,11 +254,13 @@ def copy_of(vector: Tensor) -> Tensor:
     return new_like(vector).copy_(vector)
 
 
-def gather(flat: Tensor, slices: Sequence[slice]) -> Tensor:
-    """The selected elements of `flat`, contiguous, in a tensor of their own."""
+def gather(flat: Tensor, slices: Sequence[slice], out: Tensor | None = None) -> Tensor:
+    """The selected elements of `flat`, contiguous, in `out` or a tensor of their own."""
     if flat.is_meta:  # nothing to copy, and torch works out shapes at length
         return torch.empty(sum(s.stop - s.start for s in slices), dtype=flat.dtype, device="meta")
     parts = [flat[s] for s in slices]
+    if out is not None:
+        return torch.cat(parts, out=out)
     numel = sum(part.numel() for part in parts)
     if BLOCK_VALUES < numel <= flat.numel() and type(flat) is Tensor:
         return torch.cat(parts, out=new_like(flat[:numel]))
@@ -279,6 +281,15 @@ def subtract_from_(flat: Tensor, slices: Sequence[slice], values: Tensor) -> Ten
     for piece, part in pieces_in(slices, values):
         torch.sub(flat[piece], part, out=part)
     return values
+
+
+def add_to_(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
+    """Add `values`, as `gather` gave them, to their slices of `flat`."""
+    if isinstance(flat, ShardedTensor):  # few operations count for more than a copy
+        scatter(flat, slices, gather(flat, slices).add_(values))
+        return
+    for piece, part in pieces_in(slices, values):
+        flat[piece].add_(part)
 
 
 def has_blocks(vector: Tensor) -> bool:

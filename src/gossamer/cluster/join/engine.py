@@ -229,11 +229,9 @@ class UserEngine:
         return self._train(Asked("train", num_steps, on_step, in_parts=True))
 
     def refresh(self, slices: Sequence[slice] | None, *, to_write: bool) -> None:
-        """See `gossamer.cluster.job.PartsEngine`. Raises `NonFiniteError`."""
-        flat = self.replica.parameters
+        """See `gossamer.cluster.job.PartsEngine`."""
         slots = None if slices is None else self.layout.slots_in(slices)
         self._ask(Asked("refresh", slots=slots, to_write=to_write))
-        self.check_finite([flat] if slices is None else [flat[part] for part in slices])
 
     def begin_method(self) -> None:
         """See `gossamer.cluster.job.PartsEngine`."""

@@ -650,6 +650,7 @@ class Process(Participant):
             has_recipe = self.job.recipe is not None
             self._tape = Tape(self.root / TAPE, process, is_replayable=has_recipe)
         ctx.recorder = self._tape
+        ctx.is_replayable = self.job.recipe is not None
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
         rules = {"beside": ctx.computes_in_thread, **asdict(ctx.rules)}
         return self._tape.part({**entry, **about, **rules})
@@ -846,6 +847,7 @@ class Process(Participant):
         )
         ctx.rules = Rules(
             answers_between_steps=self._trainer.has_costly_copies,
+            works_beside_steps=self._trainer.has_costly_copies and self._is_large,
             takes_means_early=True,
             overlaps_slow_links=not waits_for_slow_links(job.method),
         )

@@ -374,9 +374,11 @@ class ThreadTrainer:
         if slices is None and self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:
             await self._in_thread(return_unused_memory)
 
-    async def check_finite(self) -> None:
+    async def check_finite(self, slices: Sequence[slice] | None = None) -> None:
         if self._parts is not None:  # other engines check each step's gradient
-            await self._in_thread(partial(self._parts.check_finite, [self._replica.parameters]))
+            flat = self._replica.parameters
+            parts = [flat] if slices is None else [flat[part] for part in slices]
+            await self._in_thread(partial(self._parts.check_finite, parts))
 
     async def gradient(self) -> tuple[Tensor, TrainReport]:
         engine, pacer = self._own_steps, self._pacer()

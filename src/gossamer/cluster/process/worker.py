@@ -544,7 +544,15 @@ class WorkerProcess(Process, Worker):
             warn=ctx.warn_once,
         )
         ctx.advice = MethodAdvice(self._method, notify, self._seems_sound, knows_faults=False)
+        ctx.hands_on = self._hands_on
         return ctx
+
+    def _hands_on(self, state: MethodState) -> bool:
+        """Return whether the state at the coming boundary may be saved, donated or the result."""
+        index, view = state.rounds_completed, self._newest_view()
+        may_end = self._is_last(state) or self.loop_has_ended or self._asks_to_end or view.early_end
+        is_kept = index >= self._last_round or self._is_due(index)
+        return bool(may_end or is_kept or view.joining_workers())
 
     def _norm_board(self) -> StatusNormBoard:
         return StatusNormBoard(self._client, self.peer_id, self.progress, 3 * self._report_every_s)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple
 
@@ -36,6 +37,8 @@ from gossamer.training.layout import gather, scatter, subtract_from_
 
 _REPEAT_S, _REPEATS_MAX = 5.0, 32  # of a waiting learner's report: least pause; in a deadline
 _SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
+
+_Take = Callable[[Fragment, Letter], Awaitable[None]]
 
 
 @dataclass(kw_only=True)
@@ -169,6 +172,9 @@ class LearnerFragments:
                 await self._answer_requests()
             seen = await self.ctx.mail(seen)
 
+    async def end_round(self) -> None:
+        """Send the answers that would else wait for the next round; call it with the `lock`."""
+
     async def _answer_requests(self) -> None:
         for syncer in self.ctx.syncers:
             pull = newest(self.ctx, syncer, "pull", numbers=1, within=range(len(self.fragments)))
@@ -186,12 +192,23 @@ class LearnerFragments:
         state = self.state
         p = part.index
         note = AnswerNote(int(state.versions[p]), int(state.steps[p]), int(state.tokens[p]))
-        await self.ctx.refresh_parameters(part.slices)
-        values = (state.anchor, self._stepped)
-        await answer_pull(self.ctx, self.rule, part, values, note, syncer=syncer, step=step)
+        await self._send(syncer, step, part, note)
         state.pulled[p] = state.step
         if state.asked[p] < 0:
             state.asked[p] = step
+
+    async def _send(self, syncer: int, step: int, part: Fragment, note: AnswerNote) -> None:
+        await self.ctx.refresh_parameters(part.slices)
+        values = (self.state.anchor, self._stepped)
+        await answer_pull(self.ctx, self.rule, part, values, note, syncer=syncer, step=step)
+
+    async def _answered_values(self, part: Fragment) -> Tensor:
+        """Return a copy of a fragment that has just been answered with."""
+        return await self.ctx.compute(gather, self._stepped, part.slices)
+
+    def _sent_values(self, part: Fragment) -> Tensor | None:
+        """Return the values of a fragment's answer, if the steps since then are to be kept."""
+        return self.state.residuals.get(f"{_SENT}{part.index}")
 
     async def _answer_restore(self, syncer: int) -> None:
         state = self.state
@@ -209,34 +226,43 @@ class LearnerFragments:
             await self._receive()
 
     async def _receive(self) -> None:
+        syncers = self._senders()
+        await self._read_updates(syncers, self.state.step, self._apply)
+        if sends_steps(self.ctx):
+            StepReceiver(self.ctx, self.state).ask(syncers, at_once=self.rule.in_step)
+
+    def _senders(self) -> list[int]:
+        """Return the syncer that sends each fragment's updates."""
+        own = in_charge(self.ctx, self.ctx.worker) if self.rule.beside else None
+        return [self._syncers_of(part)[0] if own is None else own for part in self.fragments]
+
+    async def _read_updates(self, syncers: list[int], step: int, take: _Take) -> None:
+        """Check and decode the updates that are due after an own step, and `take` each."""
         ctx = self.ctx
-        state = self.state
-        own = in_charge(ctx, ctx.worker) if self.rule.beside else None
-        syncers = [self._syncers_of(part)[0] if own is None else own for part in self.fragments]
         if sends_steps(ctx):
-            await self._receive_steps(StepReceiver(ctx, state), syncers)
+            await self._read_steps(syncers, step, take)
             return
-        for part, pulled in zip(self.fragments, state.pulled.tolist(), strict=True):
+        for part, pulled in zip(self.fragments, self.state.pulled.tolist(), strict=True):
             p = part.index
-            if self._is_early(p, pulled):
+            if self._is_early(p, pulled, step):
                 continue
             update = await newest_vector(
                 ctx, syncers[p], "update", numbers=3, like=self.likes[p], part=p
             )
             if update is not None:
-                await self._apply(part, update)
+                await take(part, update)
 
-    async def _receive_steps(self, steps: StepReceiver, syncers: list[int]) -> None:
-        """Do as `_receive`, where updates are encoded steps."""
+    async def _read_steps(self, syncers: list[int], step: int, take: _Take) -> None:
+        """Do as `_read_updates`, where updates are encoded steps."""
+        steps = StepReceiver(self.ctx, self.state)
         # Sorted, a fragment's exact values come before the step that may follow from them.
         for syncer, kind, p in sorted(self.ctx.arrived()):
             if kind not in KINDS or p >= len(syncers) or syncer != syncers[p]:
                 continue
-            if not self._is_early(p, int(self.state.pulled[p])):
+            if not self._is_early(p, int(self.state.pulled[p]), step):
                 update = await steps.take(syncer, kind, self.fragments[p])
                 if update is not None:
-                    await self._apply(self.fragments[p], update)
-        steps.ask(syncers, at_once=self.rule.in_step)
+                    await take(self.fragments[p], update)
 
     async def _apply(self, part: Fragment, update: Letter) -> None:
         """Note an update, and adopt its values if they are newer."""
@@ -295,12 +321,12 @@ class LearnerFragments:
         state.tokens[p] -= tokens
         state.settled_s[p] = until_s
 
-    def _is_early(self, p: int, pulled: int) -> bool:
+    def _is_early(self, p: int, pulled: int, step: int) -> bool:
         """Return whether fragment p's update has to wait: it is due tau steps after its pull."""
         due_steps = self.rule.due_steps or 0
         if self.rule.in_step:
-            return self.rule.schedule.steps_since(p, self.state.step) < due_steps
-        return pulled >= 0 and self.state.step < pulled + due_steps
+            return self.rule.schedule.steps_since(p, step) < due_steps
+        return pulled >= 0 and step < pulled + due_steps
 
     async def await_due(self) -> None:
         """Wait, within the deadline, for the update of what was due tau steps ago."""
@@ -347,11 +373,13 @@ class OverlappedFragments(LearnerFragments):
             p, pull = int(name), _Pull(*state.owed[name])
             if self._is_ready(p, pull):
                 del state.owed[name]
-                part = self.fragments[p]
-                await self._answer(pull.syncer, pull.step, part)
-                sent = await self.ctx.compute(gather, self._stepped, part.slices)
-                state.residuals[_SENT + name] = sent
-                state.sent[name] = [int(state.steps[p]), int(state.tokens[p]), state.train_s]
+                await self._answer(pull.syncer, pull.step, self.fragments[p])
+
+    async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
+        state, p = self.state, part.index
+        await super()._answer(syncer, step, part)
+        state.residuals[f"{_SENT}{p}"] = await self._answered_values(part)
+        state.sent[str(p)] = [int(state.steps[p]), int(state.tokens[p]), state.train_s]
 
     def _is_ready(self, p: int, pull: _Pull) -> bool:
         """Return whether this learner has trained enough on the version that is asked for."""

@@ -21,6 +21,7 @@ For messages that are waited for, see `gossamer.comm.context`.
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, runtime_checkable
 
@@ -136,6 +137,15 @@ class LetterContext(Context, Mail, Protocol):
 
         Then what the state says of letters still holds. Else this is the first process with its
         peer id, or another one has died, and what that one had sent or received may be lost.
+        """
+
+    async def copy_parameters(self, slices: Sequence[slice], out: Tensor | None) -> Tensor:
+        """Return a copy of slices of the parameters, between trainings; ask `is_suspect` of it."""
+
+    async def is_suspect(self, slices: Sequence[slice], values: Tensor) -> bool:
+        """Return whether such a copy must not be sent; training may go on meanwhile.
+
+        It is not finite, or may be an outlier. `refresh_parameters` then decides.
         """
 
     def warn_once(self, topic: str, message: str) -> None:

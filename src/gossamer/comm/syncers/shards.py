@@ -90,6 +90,20 @@ async def answer_pull(
         syncer, step: the sender and the global step of the pull.
     """
     payload = await ctx.compute(_pulled, ctx, part, *values)
+    post_answer(ctx, rule, part, payload, note, syncer=syncer, step=step)
+
+
+def post_answer(
+    ctx: LetterContext,
+    rule: MergeRule,
+    part: Fragment,
+    payload: Tensor,
+    note: AnswerNote,
+    *,
+    syncer: int,
+    step: int,
+) -> None:
+    """Send a payload like that of `answer_pull`."""
     home = in_charge(ctx, ctx.worker) if rule.beside else syncer
     if home == syncer:
         ctx.post(home, "fragment", payload, step=step, part=rule.answer_part(part.index), note=note)

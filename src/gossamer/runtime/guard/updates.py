@@ -27,12 +27,14 @@ from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.interfaces import PartsTrainer, Recorder
 from gossamer.runtime.progress import Progress
 from gossamer.sharding import elementwise
-from gossamer.training.layout import blocks_of, temporary
+from gossamer.training.layout import blocks_of, gather, has_blocks, pieces_in, temporary
 from gossamer.training.replica import TrainReport
 from gossamer.utils.tensors import is_finite
 
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
 _OVERFLOW = 1e19  # the norm whose square fp32 can just hold
+_SAMPLED_MIN = 1 << 22  # values, of which a sample gives the norm
+_STRIDE, _RUN = 32_749, 1024  # a sample has a run in each stride; a prime meets all columns
 
 
 class GuardedContext(Context, Protocol):
@@ -76,6 +78,7 @@ class UpdateGuard:
         self._buffers: Tensor | None = None  # at the round's start
         self._trainings = 0  # in this round
         self._is_in_parts = False  # the newest training
+        self._checks_copies = False  # in this round
         self._keeps_updates = False  # the method asks for them, so it has the scratch vector anyway
         self._kept_from: Tensor | None = None  # the base of the update that lies there
 
@@ -142,11 +145,29 @@ class UpdateGuard:
             return
         if to_write and self._state.update_base:  # nothing of what is overwritten is sent
             return
-        if await self._verdict(self._suspects(slices, base)):
+        parameters = self._replica.parameters
+
+        def norm() -> float:
+            return math.hypot(*(distance(parameters[part], base[part]) for part in slices))
+
+        numel = sum(len(range(base.numel())[part]) for part in slices)
+        if await self._verdict(self._suspects(norm, numel, base)):
             if self._parts is not None:
                 await self._parts.refresh(None)
             await self.check_parameters()
             self._base = base  # the next steps may be in parts too
+
+    async def suspects_copy(self, slices: Sequence[slice], values: Tensor) -> bool:
+        """Return whether a copy of slices needs `check_slices`; it reads no parameter."""
+        base = getattr(self._state, self._state.update_base)
+        self._checks_copies = True
+
+        def norm() -> float:
+            if not has_blocks(values):
+                return distance(values, gather(base, slices))
+            return math.hypot(*(distance(own, base[at]) for at, own in pieces_in(slices, values)))
+
+        return bool(await self._verdict(self._suspects(norm, values.numel(), base)))
 
     async def checked_gradient(self, gradient: Tensor, learning_rate: float) -> Tensor:
         """Return the gradient for the inner optimizer's next step; zero if it is an outlier."""
@@ -177,10 +198,22 @@ class UpdateGuard:
                 await self._ctx.compute(gradient.zero_)
             self._restore_buffers()
 
-    async def end_round(self) -> None:
-        """Check what was trained in parts, before it is saved or given to a joiner."""
+    async def end_round(self, *, is_handed_on: bool = True) -> None:
+        """Check what was trained in parts, before it is saved or given to a joiner.
+
+        If only checked copies leave the worker, a sample that is not suspect gives the norm.
+        """
+        base = self._base if self._checks_copies else None
+        if base is not None and not await self._verdict(self._needs_all(base, is_handed_on)):
+            self._base = None
         await self.check_parameters()
-        self._trainings = 0
+        self._trainings, self._checks_copies = 0, False
+
+    async def _needs_all(self, base: Tensor, is_handed_on: bool) -> int:
+        if is_handed_on or base.numel() < _SAMPLED_MIN or not has_blocks(base):
+            return 1
+        norm = partial(_sampled_distance, self._replica.parameters, base)
+        return await self._suspects(norm, base.numel(), base)
 
     async def _verdict(self, work: Awaitable[int]) -> int:
         recorder = self._ctx.recorder
@@ -195,15 +228,12 @@ class UpdateGuard:
             return 0
         return int(await self._judge.rejects(norm, partial(self._norm_of, weights)))
 
-    async def _suspects(self, slices: Sequence[slice], base: Tensor) -> int:
+    async def _suspects(self, measure: Callable[[], float], numel: int, base: Tensor) -> int:
+        """Return whether the update of `numel` values is not finite, or may be an outlier."""
         assert self._judge is not None
-        parameters = self._replica.parameters
-        norm = await self._ctx.compute_untaped(
-            lambda: math.hypot(*(distance(parameters[part], base[part]) for part in slices))
-        )
-        numel = sum(len(range(base.numel())[part]) for part in slices)
+        norm = await self._ctx.compute_untaped(measure)
         if math.isnan(norm) or not numel:
-            return 0
+            return int(numel > 0)
         if_all_alike = norm * math.sqrt(base.numel() / numel)
         if await self._judge.suspects(if_all_alike, partial(self._norm_of, base)):
             return 1
@@ -236,6 +266,14 @@ def distance(vector: Tensor, base: Tensor | None = None, out: Tensor | None = No
     if math.isfinite(total):
         return math.sqrt(total)
     return _OVERFLOW if is_finite(vector) else math.nan
+
+
+def _sampled_distance(vector: Tensor, base: Tensor) -> float:
+    """Return an estimate of `distance` from a thirty-second of the values."""
+    runs = [each.unfold(0, _RUN, _STRIDE) for each in (vector, base)]
+    groups = zip(*(torch.split(each, 64) for each in runs), strict=True)  # that fit the cache
+    norm = math.hypot(*(float(torch.dist(now, then)) for now, then in groups))
+    return norm * math.sqrt(vector.numel() / runs[0].numel()) if norm < math.inf else math.nan
 
 
 @elementwise(sum)
