@@ -10,6 +10,8 @@ import torch
 import gossamer as gm
 from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.site_path import SitePath
+from gossamer.comm.syncers import background
+from gossamer.training.layout import add_to_
 from harnesses.thread_sites import train_sites
 
 # With the blocking calls and all commands that a round of two steps may take. Timing adds a call
@@ -45,3 +47,22 @@ def test_encoded_differences_do_not_depend_on_the_ranks(method: gm.Method, tmp_p
     method = method.model_copy(update=dict.fromkeys(codecs, "int8"))
     sites = train_sites(tmp_path / "sites", method, (2, 1))
     assert torch.equal(sites.weights, train_sites(tmp_path / "alone", method, (1, 1)).weights)
+
+
+@pytest.mark.parametrize("codec", ["none", "int8"])
+def test_a_site_works_on_fragments_during_its_steps(
+    codec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.cluster.process.base.LONG_VECTOR", 0)
+    monkeypatch.setattr(DataPath, "_is_large", lambda _, header, *__: header.num_bytes > 4096)
+    # Merges of a lone learner that return what it has sent leave its training as it is.
+    method = gm.DecoupledDiLoCo(
+        inner_steps=8, fragments=2, outer_learning_rate=1.0, outer_momentum=0.0, merge="average",
+        codec=codec, codec_down=codec,
+    )  # fmt: skip
+    shifts: list[object] = []
+    monkeypatch.setattr(background, "add_to_", lambda *args: shifts.append(add_to_(*args)))
+    site = train_sites(tmp_path / "site", method, (2,))
+    plain = train_sites(tmp_path / "plain", gm.LocalSGD(inner_steps=8), (1,))
+    assert shifts
+    torch.testing.assert_close(site.weights, plain.weights, atol=1e-2, rtol=0)

@@ -167,6 +167,7 @@ class ParameterLayout:
         return [(s.name, list(s.shape), str(s.dtype)) for s in self.slots]
 
 
+@lru_cache(maxsize=1 << 14)  # a learner looks up all parameters in each step
 def plain_name(name: str) -> str:
     """Return a tensor's name in the model without `WRAPPED`."""
     return ".".join(part for part in name.split(".") if part not in WRAPPED)

@@ -109,9 +109,10 @@ def test_a_parameter_that_is_not_finite_is_found_when_it_is_read() -> None:
     with looping(two_vectors(), lambda model: model[1].data.fill_(torch.inf)) as own:
         train(own)
         own.refresh(FIRST, to_write=False)
-        for slices in (SECOND, None):
-            with pytest.raises(NonFiniteError):
-                own.refresh(slices, to_write=False)
+        own.check_finite([own.replica.parameters])
+        own.refresh(SECOND, to_write=False)
+        with pytest.raises(NonFiniteError):
+            own.check_finite([own.replica.parameters])
 
 
 def test_an_overwritten_fragment_is_noticed_in_turns_of_one_step() -> None:
@@ -149,12 +150,15 @@ def test_a_learner_answers_with_whole_steps_and_their_counts(tmp_path: Path) -> 
     assert (discarded, pending["mean"]) == ({"count": 4, "mean": 0.0}, 2 * 3)
 
 
+@pytest.mark.parametrize(
+    "settings", [{"quorum": 2}, {}, {"codec": "int8", "codec_down": "int8"}, {"due_steps": 2}]
+)
 async def test_learners_that_answer_between_steps_are_replayed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
 ) -> None:
     monkeypatch.setattr(trainer, "LARGE_MODEL_BYTES", 0)
     monkeypatch.setattr(base, "LONG_VECTOR", 0)  # arithmetic is on the tape, as for a large model
-    method = gm.DecoupledDiLoCo(inner_steps=4, fragments=2, quorum=2)
+    method = gm.DecoupledDiLoCo(inner_steps=4, fragments=2, **settings)
     job = Job(method, TinyMLP(), Training(workers=2, rounds=3), step_time_s=0.02)
     about: dict[str, Any] = {"workers": 2, "rounds": 3, "syncers": 1, "deadline": 60.0}
     async with running(tmp_path, configuration=job.configuration, **about) as (_, address):

@@ -500,8 +500,11 @@ class UserEngine:
                 if self._turn_goes_on:
                     return True
                 self._end_turn()  # the method asks for more steps than a short last round has
-            else:
+            elif command.what == "refresh":
                 self._serve(command)
+            else:
+                with self.values.in_use(by_user=True):
+                    self._serve(command)
 
     def _serve(self, command: SiteCommand) -> None:
         """Answer a request that takes no steps."""

@@ -90,6 +90,7 @@ class UserParameters:
         _check_buffers(self._buffers)
         sharing = _sharing_memory(self.model, self.layout.names, self._buffers.names)
         self._owns: dict[int, Tensor] = {}  # by slot, as they were last looked up
+        self._is_users, self._are_owns_current = True, False  # see `in_use`
         self.shapes = tuple(slot.shape for slot in self.layout.slots)
         self._shares = [share_of(site, shape) for shape in self.shapes]
         sizes = (share.stop - share.start for share in self._shares)
@@ -146,6 +147,22 @@ class UserParameters:
         """
         if slots is not None and not slots:
             return
+        if not self._are_owns_current:
+            self._look_up()
+        for index in range(len(self.shapes)) if slots is None else sorted(slots):
+            if views or not self._is_view(self._owns[index], index):
+                yield self._locate(self._owns[index], index)
+
+    @contextmanager
+    def in_use(self, *, by_user: bool) -> Iterator[None]:
+        """Say whose code runs in the block; without the user's, one look at the model is enough."""
+        before, self._is_users, self._are_owns_current = self._is_users, by_user, False
+        try:
+            yield
+        finally:
+            self._is_users, self._are_owns_current = before, False
+
+    def _look_up(self) -> None:
         named = named_parameters(self.model)
         for index, slot in enumerate(self.layout.slots):
             own = named.get(slot.name)
@@ -153,11 +170,10 @@ class UserParameters:
                 _check_parameter(name, named.pop(name, None), slot, own)
             assert own is not None
             self._owns[index] = own
-            if (slots is None or index in slots) and (views or not self._is_view(own, index)):
-                yield self._locate(own, index)
         for name, parameter in named.items():
             if parameter.requires_grad:
                 raise _changed(name, "was frozen and is trained now")
+        self._are_owns_current = not self._is_users
 
     def _masters(self, slots: Slots = None) -> Iterator[TensorRange]:
         """Yield each of the optimizer's own copies of these parameters.

@@ -650,7 +650,8 @@ class Run(Registration):
             assert isinstance(self._own, ClosureEngine)
             continues = self._own.step_with(loss, num_samples)
         else:
-            continues = self._own.step(float("nan") if loss is None else loss, num_samples)
+            with self._own.values.in_use(by_user=False):
+                continues = self._own.step(float("nan") if loss is None else loss, num_samples)
         self._is_at_boundary = self.rounds_completed != rounds_before
         if continues:
             self._note_epoch_end(self._epoch() != self._given_epoch)

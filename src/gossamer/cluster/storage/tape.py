@@ -14,7 +14,7 @@ process, so a killed process loses none that others depend on.
     [3,-1,17,2,1]         a letter that may have come during a computation, and in reply to the
                           turn's first send
     {"at": 12, "sum": 5}  the boundary that is passed next, with a checksum of the parameters (null
-                          if the process was asked to stop there)
+                          if the process was asked to stop there; 0 for a syncer or a user's loop)
     {"end": "finished"}   how the part ended; missing if the process was killed
 
 The `round_index` of a tag is stored as the difference to the previous tag's, so that all rounds use
