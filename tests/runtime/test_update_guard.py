@@ -91,9 +91,9 @@ def test_a_healthy_run_keeps_its_bits_and_times_and_takes_no_copy(
 ) -> None:
     end_round = UpdateGuard.end_round
 
-    async def without_copy(self: UpdateGuard) -> None:
+    async def without_copy(self: UpdateGuard, *, is_handed_on: bool) -> None:
         assert self._own_copy is None
-        await end_round(self)
+        await end_round(self, is_handed_on=is_handed_on)
 
     monkeypatch.setattr(UpdateGuard, "end_round", without_copy)
     more: dict[str, Any] = {

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
 import torch
 
 import gossamer as gm
+from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.site_path import SitePath
 from gossamer.comm.syncers import background
@@ -49,7 +51,7 @@ def test_encoded_differences_do_not_depend_on_the_ranks(method: gm.Method, tmp_p
     assert torch.equal(sites.weights, train_sites(tmp_path / "alone", method, (1, 1)).weights)
 
 
-@pytest.mark.parametrize("codec", ["none", "int8"])
+@pytest.mark.parametrize("codec", [pytest.param("none", marks=pytest.mark.matrix), "int8"])
 def test_a_site_works_on_fragments_during_its_steps(
     codec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,6 +64,11 @@ def test_a_site_works_on_fragments_during_its_steps(
     )  # fmt: skip
     shifts: list[object] = []
     monkeypatch.setattr(background, "add_to_", lambda *args: shifts.append(add_to_(*args)))
+
+    def await_merge(engine: UserEngine) -> None:  # ever slower steps, until a merge has come
+        time.sleep(0 if shifts else 0.002 * engine.steps_here**2)
+
+    monkeypatch.setattr(UserEngine, "check_loop", await_merge)
     site = train_sites(tmp_path / "site", method, (2,))
     plain = train_sites(tmp_path / "plain", gm.LocalSGD(inner_steps=8), (1,))
     assert shifts
