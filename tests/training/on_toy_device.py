@@ -30,6 +30,8 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.storage.host_copies import HostCopies
+from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.comm.checks import checksum
 from gossamer.comm.context import Outgoing
@@ -57,6 +59,7 @@ from gossamer.utils.streams import on_stream
 from harnesses.coordinators import running
 from harnesses.joining import coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
+from harnesses.polling import wait_until
 from harnesses.thread_sites import LOOP_THREAD, ThreadSite, thread_sites, train_sites
 from toy_device import Module, Stream, ToyTensor, crossings, default_stream, unset_threads
 
@@ -480,6 +483,35 @@ def test_the_ranks_of_a_site_work_on_streams_of_their_own(
     assert torch.equal(train_sites(tmp_path / "toy", method, (2, 1), "toy").weights, expected)
     assert default_stream.users
     assert all(thread.startswith(LOOP_THREAD) for thread in default_stream.users)
+
+
+def test_ranks_wait_for_no_stream_while_idle_or_writing_copies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a wait would fail the user's capture of a CUDA graph."""
+    waits: list[Stream] = []
+    monkeypatch.setattr(Stream, "synchronize", lambda stream: waits.append(stream))  # noqa: PLW0108
+    monkeypatch.setattr("gossamer.sharding.group.TICK_S", 0.01)
+    sites = thread_sites(2)
+
+    def work(site: ThreadSite) -> None:
+        with closing(site):
+            site.combine(torch.ones(2), ((4,),))  # a base, which an adapter replaces
+            whole = site.combine(torch.ones(2, device="toy"), ((4,),), sets_device=True)
+            site.barrier()
+            if site.is_leader:
+                assert whole.new_zeros(4).lies_like(whole)
+                copies = HostCopies().of({"vector": whole})
+                assert waits
+                waits.clear()
+                write_tensors(tmp_path / "copies", copies)
+                served = sites[1]._shards._num_served
+                wait_until(lambda: sites[1]._shards._num_served > served + 2)
+                assert not waits
+            site.sum([0.0])
+
+    with ThreadPoolExecutor(2) as two:
+        list(two.map(work, sites))
 
 
 def test_streams_hand_a_sites_values_over_when_they_are_done() -> None:

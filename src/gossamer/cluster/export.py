@@ -208,8 +208,8 @@ def _write_model(folder: Path, model: nn.Module, state: dict[str, Tensor], task:
 def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tensor]) -> None:
     is_sharded = any(isinstance(tensor, ShardedTensor) for tensor in state.values())
     groups = [list(state)]
-    if is_sharded and hasattr(model, "peft_config"):
-        groups = [_for_adapters(model, state)]
+    if _saves_adapters(model):
+        groups = [list(without_base(model, state))]
     elif is_sharded and _is_transformers(model):
         groups = list(_by_file(state))
     if len(groups) == 1:
@@ -255,8 +255,17 @@ def _by_file(state: Mapping[str, Tensor]) -> Iterator[list[str]]:
     yield names
 
 
-def _for_adapters(model: Any, state: Mapping[str, Tensor]) -> list[str]:
-    """Return the names that PEFT may save: all but the base model's frozen hidden matrices."""
+def _saves_adapters(model: object) -> bool:
+    """Return whether a model saves only its adapters; one with injected or merged ones does not."""
+    if _is_transformers(model):
+        return bool(getattr(model, "_hf_peft_config_loaded", False))
+    return isinstance(model, SavesPretrained) and hasattr(model, "peft_config")
+
+
+def without_base(model: Any, state: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors that a model may save: of PEFT's, all but the frozen hidden matrices."""
+    if not _saves_adapters(model):
+        return state
     getters = (getattr(model, f"get_{end}_embeddings", None) for end in ("input", "output"))
     embeddings = [module for get in getters if get is not None and (module := get()) is not None]
     kept = {id(parameter) for module in embeddings for parameter in module.parameters()}
@@ -265,8 +274,8 @@ def _for_adapters(model: Any, state: Mapping[str, Tensor]) -> list[str]:
         for name, parameter in model.named_parameters()
         if parameter.dim() > 1 and not parameter.requires_grad and id(parameter) not in kept
     }
-    adapters = set(model.peft_config)
-    return [name for name in state if name not in frozen or adapters.intersection(name.split("."))]
+    base = {name for name in frozen if set(model.peft_config).isdisjoint(name.split("."))}
+    return {name: own for name, own in state.items() if plain_name(name) not in base}
 
 
 def _takes_state(model: SavesPretrained) -> bool:

@@ -11,6 +11,7 @@ from gossamer.codec import PLAIN
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round
 from gossamer.training.layout import has_blocks, new_like
+from gossamer.utils.forks import private
 
 
 class CommonVectors:
@@ -30,7 +31,7 @@ class CommonVectors:
     def __init__(self, ctx: Context, *vectors: Tensor) -> None:
         self._ctx = ctx
         self._vectors = vectors
-        self._start = None if ctx.encoding.codec == PLAIN else torch.cat(vectors)
+        self._start = None if ctx.encoding.codec == PLAIN else private(torch.cat(vectors))
 
     async def average(self, round_: Round, kind: str) -> Round:
         """Replace each vector by its mean over the members; see `all_reduce_until_complete`."""

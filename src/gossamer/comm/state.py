@@ -16,6 +16,7 @@ from gossamer.migrations.defaults import WITHOUT_GUARD
 from gossamer.sharding import ShardedTensor
 from gossamer.training.devices import to_device
 from gossamer.training.replica import Replica
+from gossamer.utils.forks import has_loop, private
 from gossamer.utils.stored_tensors import DTYPE_NAMES
 
 S = TypeVar("S", bound=MethodState)
@@ -30,6 +31,12 @@ def state_tensors(state: MethodState) -> dict[str, Tensor]:
     if isinstance(state.residual, Tensor):
         own["residual"] = state.residual
     return shared_tensors(state) | own
+
+
+def keep_private(state: MethodState) -> None:
+    """Keep a state's tensors out of forks, however they were allocated; see `private`."""
+    for tensor in state_tensors(state).values() if has_loop() else ():
+        private(tensor)
 
 
 def shared_tensors(state: MethodState) -> dict[str, Tensor]:

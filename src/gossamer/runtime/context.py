@@ -36,6 +36,7 @@ from gossamer.comm.context import MethodState, Outgoing, Outlet, Read, Round, Tr
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.points import prepare_differences
 from gossamer.comm.rules import Rules
+from gossamer.comm.state import keep_private
 from gossamer.comm.syncers.letters import Letter, Mail
 from gossamer.comm.tags import DECISION, PRESENCE, RENEWAL, STATE_KINDS, Members, Tag
 from gossamer.comm.tasks import TaskGroup
@@ -693,6 +694,7 @@ class WorkerContext(Outlet, Mail):
         self._recv_errors.clear()
         self._endpoint.begin_round(state.rounds_completed)
         await self._pass_boundary(state)
+        keep_private(state)
         if state.rounds_completed < self.num_rounds:
             self.left_out = []
             progress.round_started = state.rounds_completed

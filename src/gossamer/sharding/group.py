@@ -8,7 +8,8 @@ Ranks exchange values only in a `transfer`. It begins when all earlier commands 
 and allocates little on the host: a function that fails on one rank leaves none waiting.
 
 On a GPU each rank obeys on a stream of its own, and a command ends when that stream has done it. So
-it never waits for training, and other threads may use its results at once.
+it never waits for training, and other threads may use its results at once. Commands without
+values on the device leave it alone: a wait for any stream would fail the capture of a CUDA graph.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 import gossamer.errors
 from gossamer.errors import GossamerError, RunFailed
@@ -35,6 +37,7 @@ from gossamer.sharding.channels import Channel, connect_channels
 from gossamer.sharding.moves import move_values
 from gossamer.sharding.placement import LocalShard, Placement
 from gossamer.utils.cores import use_share_of_cores
+from gossamer.utils.forks import private
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.streams import finish_queued, new_stream, on_stream
 
@@ -377,13 +380,23 @@ class ShardGroup:
         name, key, released, args = self._decoded(line[1:], plain)
         for each in released:
             self._shards.pop(each, None)
-        with torch.no_grad(), on_stream(self._stream):
-            result = _function(name)(self, *args)
+        function = _function(name)
+        with torch.no_grad(), on_stream(self._stream_for(function, args)):
+            result = function(self, *args)
         if isinstance(result, LocalShard):
+            private(result.local)
             self._shards[key] = result
         elif line.startswith(_ASK):
             self._asked[key] = [result]
         return result
+
+    def _stream_for(self, function: Callable[..., Any], args: Sequence[Any]) -> Any:
+        """Return the stream if a command gets a shard on the device, or may make one there."""
+        if self._stream is None:
+            return None
+        makes_shard = LocalShard.__name__ in str(function.__annotations__.get("return", LocalShard))
+        has_shard = any(isinstance(each, Tensor) and not each.is_cpu for each in tree_leaves(args))
+        return self._stream if has_shard or (makes_shard and self._device.type != "cpu") else None
 
     def _decoded(self, line: str, plain: Sequence[Tensor] = ()) -> Any:
         def decode(fields: dict[str, Any]) -> Any:
@@ -485,10 +498,11 @@ def _move(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> 
 def _begin_job(group: ShardGroup, number: int, name: str, args: list[Any]) -> None:
     function, done = _function(name), Future[Any]()
     group._jobs[number] = done
+    stream = group._stream_for(function, args)
 
     def run() -> None:
         try:
-            with listening(lambda: group._beats.update([number])), on_stream(group._stream):
+            with listening(lambda: group._beats.update([number])), on_stream(stream):
                 result = function(group, *args)
             done.set_result(result)
         except _EXPECTED as error:

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
 from gossamer.training.batches import each_tensor
+from gossamer.utils.forks import private
 from gossamer.utils.streams import finish_queued, new_stream, on_stream
 
 R = TypeVar("R")
@@ -157,7 +158,7 @@ def _copied(tensor: Tensor, device: torch.device) -> Tensor:
     """
     if tensor.numel() < _PINNED_LEAST or not tensor.is_contiguous():
         return tensor.to(device)
-    copy = torch.empty_like(tensor, device=device)
+    copy = private(torch.empty_like(tensor, device=device))
     pieces = zip(
         *(torch.split(each.view(-1), _PIECE_VALUES) for each in (tensor, copy)), strict=True
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -16,7 +17,7 @@ from torch import Tensor
 
 from gossamer.notices import notify
 from gossamer.training.plain_values import flattened, is_plain, nested
-from gossamer.training.weight_points import WeightPoints, is_pytorchs
+from gossamer.training.weight_points import WeightPoints, is_ordinary, is_pytorchs
 
 SCHEDULED = ("lr", "momentum", "betas")  # values of an optimizer's groups that schedulers set
 OWN = ""  # the owner of entries that belong to no parameter
@@ -29,6 +30,14 @@ _ATTRIBUTES = "attributes:"
 _DTYPE = "dtype:"  # of the parameter, if its state has others
 _POINTS = "points:"  # their kinds; of a parameter, the weights that they belong to
 _OUTSIDE = "outside:"  # a parameter's tensors in attributes
+
+# PyTorch's optimizers whose state begins with these values. Others must make theirs again.
+_RESETTABLE = {"Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "SGD", "Muon", "Adafactor"}
+_FIRST_VALUES = {
+    **dict.fromkeys(("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "grad_avg"), 0),
+    **dict.fromkeys(("square_avg", "momentum_buffer", "row_var", "col_var", "variance"), 0),
+    "mu_product": 1,
+}
 
 Entries = dict[Tensor | str, dict[str, Any]]
 """Values by owner, a parameter or a text, and by key."""
@@ -97,6 +106,23 @@ class OptimizerState:
             owner: dict(entry for key, value in own.items() for entry in flattened(key, value))
             for owner, own in found.items()
         }
+
+    @contextmanager
+    def keeping_tensors(self) -> Iterator[None]:
+        """Put states that the block removes back with their first values, where these are known."""
+        before = [
+            (own, parameter, own.state.get(parameter))
+            for own in (layer.optimizer for layer in self._layers)
+            if any(type(own) is getattr(torch.optim, name, None) for name in _RESETTABLE)
+            for group in own.param_groups
+            if not group.get("dampening")  # SGD leaves it out of its first step
+            for parameter in group["params"]
+        ]
+        yield
+        for own, parameter, state in before:
+            is_known = state and all(k in _FIRST_VALUES and is_ordinary(state[k]) for k in state)
+            if is_known and not own.state.get(parameter):
+                own.state[parameter] = {key: state[key].fill_(_FIRST_VALUES[key]) for key in state}
 
     def load(self, entries: Entries) -> None:
         """Load what `read` has returned, and own it from now on. With no entries, begin again."""

@@ -32,7 +32,7 @@ Pairs = list[tuple[Tensor, Tensor]]
 
 def is_pytorchs(optimizer: object) -> bool:
     """Return whether an optimizer's class is one of `torch.optim`, and no subclass."""
-    return type(optimizer).__module__.startswith("torch.optim.")
+    return type(optimizer).__module__.split(".")[:2] == ["torch", "optim"]
 
 
 class WeightPoints:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
 import platform
 import weakref
 from collections import deque
@@ -19,6 +20,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gossamer.utils.forks import private
+
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8  # <malloc.h>
 
 _LARGE_BYTES = 1 << 20  # smaller ones would make steps slower: a fresh page costs time as well
@@ -28,6 +31,8 @@ _POOLS = 2
 _KEPT_BYTES = 96 << 20  # of all spare blocks
 _spare = deque[memoryview](maxlen=6)  # freed blocks; the garbage collector adds them, in any thread
 _pools: dict[object, dict[int, deque[memoryview]]] = {}  # of each `keeping_blocks`, by size
+os.register_at_fork(after_in_child=_spare.clear)
+os.register_at_fork(after_in_child=_pools.clear)
 
 
 def return_freed_memory() -> bool:
@@ -60,7 +65,7 @@ def returned_memory(num_bytes: int) -> Tensor:
     In a user's program the C library keeps its settings, and would retain much of the memory of
     messages. Only the last few small blocks are kept, for the next messages of their size: the
     system takes longer to provide pages than a socket to fill them. Raises `OSError` or
-    `RuntimeError` where there is none.
+    `RuntimeError` where there is none. The memory is `private`.
     """
     if num_bytes < _LARGE_BYTES or not hasattr(mmap, "MAP_PRIVATE"):
         return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
@@ -68,7 +73,7 @@ def returned_memory(num_bytes: int) -> Tensor:
     block = _pooled_block(size) or _spare_block(size) or _new_block(size)
     memory = np.frombuffer(block, np.uint8, count=num_bytes)
     weakref.finalize(memory, _keep, block).atexit = False
-    return torch.from_numpy(memory)
+    return private(torch.from_numpy(memory))
 
 
 @contextmanager
@@ -82,7 +87,7 @@ def keeping_blocks(sizes: Sequence[int]) -> Iterator[None]:
     try:
         yield
     finally:
-        del _pools[key]
+        _pools.pop(key, None)
 
 
 def _block_size(num_bytes: int) -> int:

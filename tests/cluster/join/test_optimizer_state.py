@@ -145,7 +145,8 @@ def test_a_wrapper_still_sets_the_rate_after_loading_and_can_begin_again() -> No
     step(model, [wrapper], 1)
     assert torch.equal(vector(model), before)
     own.load_state_tensors({})
-    assert not wrapper.inner.state and model[0].weight in wrapper.state
+    assert not any(own.any() for state in wrapper.inner.state.values() for own in state.values())
+    assert model[0].weight in wrapper.state
 
 
 def test_moments_in_attributes_are_loaded_or_named() -> None:
@@ -271,3 +272,47 @@ def test_deepspeed_and_what_is_no_optimizer_are_refused_by_name() -> None:
     with pytest.raises(ConfigError, match=r"^optimizer: Linear has no `param_groups`"):
         join(optimizer=model[0])
     join(optimizer=of_deepspeed("FusedAdam", torch.optim.Adam, "ops.adam")(model.parameters()))
+
+
+@pytest.mark.parametrize("steps_before", [0, 2])
+@pytest.mark.parametrize(
+    ("kind", "options", "resets_in_place"),
+    [
+        *((kind, {}, True) for kind in ("Adam", "Adamax", "NAdam", "RAdam", "Adafactor", "Muon")),
+        ("AdamW", {"amsgrad": True, "fused": True}, True),
+        ("RMSprop", {"momentum": 0.9, "centered": True}, True),
+        ("SGD", {"momentum": 0.9}, True),
+        ("SGD", {"momentum": 0.9, "dampening": 0.5}, False),
+        ("Rprop", {}, False),
+    ],
+)
+def test_a_state_is_loaded_and_reset_in_the_tensors_that_a_cuda_graph_would_know(
+    kind: str, options: dict[str, Any], resets_in_place: bool, steps_before: int
+) -> None:
+    models = layers(0), layers(1)
+    donor, own = (getattr(torch.optim, kind)([m[0].weight], 0.1, **options) for m in models)
+    for seed in range(steps_before):
+        step(models[0], [donor], seed)
+    step(models[1], [own], 7)
+    known = dict(own.state[models[1][0].weight])
+    for tensor in known.values():
+        tensor.fill_(torch.nan)
+    hand_over(UserOptimizer(donor), UserOptimizer(own))
+    models[1].load_state_dict(models[0].state_dict())
+    for seed in (8, 9):
+        step(models[0], [donor], seed)
+        step(models[1], [own], seed)
+    assert torch.equal(*map(vector, models))
+    are_kept = {own.state[models[1][0].weight][key] is known[key] for key in known}
+    assert are_kept == {resets_in_place or steps_before > 0}
+
+
+def test_no_state_is_written_to_tensors_that_share_memory() -> None:
+    models = layers(0), layers(1)
+    donor, own = (torch.optim.SGD(model.parameters()) for model in models)
+    weight, zeros = models[1][0].weight, torch.zeros(3, 6)
+    donor.state[models[0][0].weight] = {key: zeros + n for n, key in enumerate("abc")}
+    own.state[weight] = {"a": weight.data, "b": zeros, "c": zeros}
+    hand_over(UserOptimizer(donor), UserOptimizer(own))
+    assert [float(own.state[weight][key].mean()) for key in "abc"] == [0, 1, 2]
+    assert torch.equal(vector(models[1]), vector(layers(1)))

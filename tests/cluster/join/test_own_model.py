@@ -435,7 +435,7 @@ def test_a_run_that_begins_again_has_a_fresh_optimizer_and_schedule() -> None:
         own.new_replicas(1)
         train(0)
         assert own.replica.steps_completed == own.replica.samples_completed == 0
-        assert not optimizer.state
+        assert not any(own.any() for state in optimizer.state.values() for own in state.values())
         assert optimizer.param_groups[0]["lr"] == 0.1 and scheduler.last_epoch == 0
 
 

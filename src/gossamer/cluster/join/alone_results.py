@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from gossamer.cluster.export import without_base
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.job import save_user_model
 from gossamer.cluster.join.site import named_parameters
@@ -147,7 +148,7 @@ class AloneResults:
     def _gathered(self, model: nn.Module) -> dict[str, Tensor]:
         named_parameters(model)  # which reshards
         state = {}
-        for name, own in exported_tensors(model).items():
+        for name, own in without_base(model, exported_tensors(model)).items():
             whole = own.full_tensor() if hasattr(own, "full_tensor") else own
             if self._is_leader:
                 state[plain_name(name)] = whole.detach().cpu()

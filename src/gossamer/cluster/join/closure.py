@@ -22,6 +22,7 @@ from gossamer.training.devices import Generators
 from gossamer.training.layout import new_like
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
+from gossamer.utils.forks import private
 from gossamer.utils.tensors import is_finite
 
 Closure = Callable[[], Tensor | float]
@@ -97,7 +98,7 @@ class PointParameters(UserParameters):
                 "run.step: the closure has left no gradient in the model; it must call "
                 "`loss.backward()`, and zero the gradients before that, not after"
             )
-        gradient = new_like(self.flat)
+        gradient = private(new_like(self.flat), surely=True)
         for index, own in enumerate(owns):
             grad = torch.zeros_like(own) if own.grad is None else own.grad
             grad = grad.to_dense() if grad.is_sparse else grad

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.site import ALONE, Site, named_parameters, whole_of
+from gossamer.cluster.join.site import ALONE, Site, local_part, named_parameters, whole_of
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.training.optimizer_state import (
@@ -23,7 +23,9 @@ from gossamer.training.optimizer_state import (
     layers_of,
 )
 from gossamer.training.plain_values import is_plain, with_plain_values, without_plain_values
+from gossamer.training.tensor_kinds import overlapping, unusual_kind
 from gossamer.training.weight_points import is_ordinary, sample_of
+from gossamer.utils.forks import inherited
 from gossamer.utils.stored_tensors import DTYPE_NAMES
 
 ALIKE = 1e-3  # relative difference that rounding explains, between the states of a site's processes
@@ -187,22 +189,26 @@ class UserOptimizer:
     ) -> None:
         """See `KeepsMoments.load_state_tensors`.
 
+        Values go into the optimizer's present tensors where they fit. A CUDA graph has their
+        addresses, and a device may lack the room for a second state.
+
         Raises `ConfigError` if they belong to other optimizers, or to these for other parameters.
 
         Args:
             forms: descriptions of all tensors, if only another process of the site has them.
         """
         named: dict[str, Any] = {}
-        trained = self._trained()
+        trained, present = self._trained(), self._writable()
         forms = forms_of(tensors) if forms is None else forms
         wholes = [
             (tensors[name], (tuple(shape),)) for name, shape, _ in forms if self._site.is_leader
         ]
         for (name, shape, _), share in zip(forms, self._site.divide(wholes), strict=True):
-            value = share.clone() if copy else share
+            value = share.clone() if copy else inherited(share)
             number, of, _ = _parts(name)
             like = trained[number].get(of) if number < len(trained) else None
-            named[name] = self._site.hold(value, torch.Size(shape), like)
+            held = self._site.hold(value, torch.Size(shape), like)
+            named[name] = _written_to(present.get(name), held)
         named = without_plain_values(named)
         states: list[Entries] = [{} for _ in self.optimizers]
         known = set(self._named()).union(*trained)
@@ -224,7 +230,30 @@ class UserOptimizer:
             if of in trained[number] or of == OWN or not is_in_group(key):
                 states[number].setdefault(trained[number].get(of, of), {})[key] = value
         for state, given in zip(self._states, states, strict=True):
-            state.load(given)
+            with state.keeping_tensors():
+                state.load(given)
+
+    def _writable(self) -> dict[str, Tensor]:
+        """Return the state's tensors that share no memory with each other or with the model."""
+        found = {name: own for _, name, own in self._values() if is_ordinary(own)}
+        weights = [own for state in self._states for own in state.parameters()]
+        others = filter(is_ordinary, (*weights, *(own.grad for own in weights)))
+        every = found | {str(index): own for index, own in enumerate(others)}
+        local = {name: local_part(own) for name, own in every.items()}
+        shared = {name for pair in overlapping(local) for name in pair}
+        return {n: own for n, own in found.items() if not (n in shared or unusual_kind(local[n]))}
+
+
+def _written_to(own: Tensor | None, value: Tensor) -> Tensor:
+    """Return `own` with the values of `value`; `value` itself if the two differ in form."""
+
+    def form(tensor: Tensor) -> tuple[object, ...]:
+        return tensor.shape, tensor.dtype, getattr(tensor, "placements", None)
+
+    if own is None or form(own) != form(value):
+        return value
+    local_part(own).copy_(local_part(value))
+    return own
 
 
 _ADD_EARLY = "Call `add_param_group` before `gm.join`, with a rate of 0 until the group is trained"

@@ -7,10 +7,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
 
+from gossamer.cluster.export import without_base
 from gossamer.cluster.join.site import (
     ALONE,
     Site,
@@ -36,6 +38,7 @@ from gossamer.training.layout import (
     plain_name,
 )
 from gossamer.training.tensor_kinds import exported_tensors, overlapping
+from gossamer.utils.forks import inherited, private
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
@@ -101,23 +104,29 @@ class UserParameters:
             state_on, trained, numel * dtype.itemsize, site
         )
         self.flat = new_like(torch.empty((), dtype=dtype, device=self.device).expand(numel))
-        self.whole = site.combine(self.flat, self.shapes)
+        inherited(self.flat)  # the model may become a view of it
+        self.whole = site.combine(self.flat, self.shapes, sets_device=True)
         small = self.device if site.size == 1 else "cpu"  # as the method sees `whole`
         self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
         self.integers = self.floats.new_empty(self._buffers.num_integers, dtype=torch.int64)
-        if site.size > 1 or any(hasattr(own, "device_mesh") for own in self.model.parameters()):
-            self.read()  # which refuses a sharding that does not fit the site
-        else:  # copies wait for `read`: a Trainer may yet freeze the model, and add an adapter
-            self.take_buffers()
-        for name, (own, _, flat, _) in zip(self.layout.names, self._parameters(), strict=True):
+        # Copies wait for `read`: a Trainer may yet freeze the model, and add an adapter.
+        self.take_buffers()
+        self._views = WeakValueDictionary[str, Any]()  # arrays, which live while a tensor uses them
+        for name, (own, part, flat, _) in zip(self.layout.names, self._parameters(), strict=True):
+            if hasattr(own, "device_mesh"):
+                site.read(own, part)  # which refuses a sharding that does not fit the site
             is_plain = own.is_cpu and type(own.data) is Tensor and own.is_contiguous()
             is_alone = site.size == 1 and name not in sharing
             if is_plain and is_alone and flat.is_cpu and own.dtype is flat.dtype:
                 flat.copy_(own.detach().view(-1))
-                own.data = _with_own_storage(flat).view(own.shape)
+                # Libraries that save models take tensors with the same storage for tied.
+                array = self._views[name] = flat.numpy()
+                own.data = torch.from_numpy(array).view(own.shape)
 
     def read(self) -> None:
         """Copy the model's values to the flat vectors, as before the first step."""
+        if not self._views:  # also if a Trainer has moved the model to its device since
+            private(self.flat, surely=True)
         for own, part, flat, _ in self._parameters():
             flat.copy_(self._site.read(own, part))
         self.take_buffers()
@@ -229,10 +238,10 @@ class UserParameters:
         return {index: each.own for index, each in found if not hasattr(each.own, "to_local")}
 
     def state_dict(self) -> dict[str, Tensor]:
-        """Return the model's tensors by name, on a site's rank 0; see `whole_of`."""
+        """Return the tensors to save by name, on a site's rank 0; see `whole_of`."""
         named = {
             plain_name(name): whole_of(self._site, own)
-            for name, own in exported_tensors(self.model).items()
+            for name, own in without_base(self.model, exported_tensors(self.model)).items()
         }
         self._site.barrier()
         return {name: whole.cpu() for name, whole in named.items()} if self._site.is_leader else {}
@@ -359,14 +368,6 @@ def _sharing_memory(
                 f"undo the outer step: register a `.clone()`, or use `persistent=False`"
             )
     return {name for pair in pairs for name in pair}
-
-
-def _with_own_storage(flat: Tensor) -> Tensor:
-    """Return a tensor with the memory of `flat`, but a storage of its own.
-
-    Libraries that save models take tensors with the same storage for tied, and save only one.
-    """
-    return torch.from_numpy(flat.numpy())
 
 
 def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:

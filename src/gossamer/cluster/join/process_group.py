@@ -206,9 +206,12 @@ class GroupSite(ReleasedSiteNames):
         self.write(whole, share_of(self, shape), values.reshape(-1))
         return placed(whole, like)
 
-    def combine(self, shares: Tensor, shapes: Shapes) -> Tensor:
+    def combine(self, shares: Tensor, shapes: Shapes, *, sets_device: bool = False) -> Tensor:
         shard = sharding.LocalShard(_placement_of(shapes, self.size), shares)
-        return sharding.adopted(self._shard_group(shares.device), shard)
+        group = self._shard_group(shares.device)
+        if sets_device and group.device != shares.device:  # an adapter fits where its base did not
+            group.device = shares.device
+        return sharding.adopted(group, shard)
 
     def _shard_group(self, device: torch.device) -> sharding.ShardGroup:
         if self._shards is None:

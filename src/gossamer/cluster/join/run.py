@@ -82,6 +82,7 @@ from gossamer.training.devices import own_stream
 from gossamer.training.norm_statistics import STALE, gathers_statistics
 from gossamer.utils import grpc_environment
 from gossamer.utils.debug_log import start_debug_log
+from gossamer.utils.forks import forget_loop, note_loop
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -451,6 +452,7 @@ class Run(Registration):
             self._own.position = Position(self._course(), self._site.broadcast)
         self._watchdog = RankWatchdog(self._own)
         self._is_inside = True
+        note_loop(self)
         try:
             self._own.begin()
             self._own.rates.begin(self._method.inner_steps, self._own.position)
@@ -635,6 +637,7 @@ class Run(Registration):
             self._started_in = threading.current_thread()
         if self._is_inside:
             self._watchdog.loop_thread = threading.get_ident()
+            note_loop(self)
         if self._has_reported_end:
             warnings.warn(
                 "the run is over, and this loop continues for nothing: end it when `run.step` "
@@ -849,6 +852,7 @@ class Run(Registration):
             error: the exception of the user's program, which is reported to the others.
         """
         self._watchdog.is_leaving = True
+        forget_loop(self)
         self._at_exit.pop_all()  # it would keep the model in memory until the program ends
         if self._result is not None and not self._result.done():
             self._begun.wait()

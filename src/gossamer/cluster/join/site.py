@@ -78,11 +78,11 @@ class Site(Protocol):
             values: this process's share of it.
         """
 
-    def combine(self, shares: Tensor, shapes: Shapes) -> Tensor:
+    def combine(self, shares: Tensor, shapes: Shapes, *, sets_device: bool = False) -> Tensor:
         """Return the flat vector that consists of all processes' `shares`, without a copy.
 
         Only rank 0 gets it, and may use it after the next `barrier`. Vectors that are
-        made from it lie on the device of the first `shares` that the site has combined.
+        made from it lie on the device of the first `shares`, or of the last with `sets_device`.
         """
 
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
@@ -147,7 +147,7 @@ class LoneProcess(ReleasedSiteNames):
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         return placed(values.view(shape), like)
 
-    def combine(self, shares: Tensor, shapes: Shapes) -> Tensor:
+    def combine(self, shares: Tensor, shapes: Shapes, *, sets_device: bool = False) -> Tensor:
         return shares
 
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from gossamer.runtime.memory import free_host_bytes
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, call, on_ranks
+from gossamer.utils.forks import private
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import return_unused_memory
 from gossamer.utils.profiling import profiled
@@ -108,7 +109,7 @@ def _form(tensor: Tensor) -> tuple[object, ...]:
 def _new_buffer(like: Tensor) -> Tensor:
     if isinstance(like, ShardedTensor):
         return call(like.group, _new_shard, like).view(like.shape)
-    return torch.empty(like.shape, dtype=like.dtype, device="cpu")
+    return private(torch.empty(like.shape, dtype=like.dtype, device="cpu"))
 
 
 def _copy(source: Tensor, target: Tensor) -> None:

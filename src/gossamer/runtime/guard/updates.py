@@ -27,7 +27,7 @@ from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.interfaces import PartsTrainer, Recorder
 from gossamer.runtime.progress import Progress
 from gossamer.sharding import elementwise
-from gossamer.training.layout import blocks_of, gather, has_blocks, pieces_in, temporary
+from gossamer.training.layout import blocks_of, gather, has_blocks, new_like, pieces_in, temporary
 from gossamer.training.replica import TrainReport
 from gossamer.utils.tensors import is_finite
 
@@ -103,7 +103,7 @@ class UpdateGuard:
         if self._base is None:
             parameters = self._replica.parameters
             if self._own_copy is None:
-                self._own_copy = torch.empty_like(parameters)
+                self._own_copy = new_like(parameters)
             self._base = await self._ctx.compute(self._own_copy.copy_, parameters)
 
     def _declared_base(self) -> Tensor | None:
