@@ -312,7 +312,8 @@ class ProgramSession(Session):
                 arguments += ["--set", change]
         if self._resources.certificates is not None:
             arguments += ["--certs", str(self._resources.certificates)]
-        return RecipeProgram("syncer", tuple(arguments), syncer_folder(folder, index) / "log.txt")
+        log = syncer_folder(folder, index) / "log.txt"
+        return RecipeProgram("syncer", tuple(arguments), log, threads=None)
 
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
         self._generation = max(self._generation, fields.get("generation", 0))

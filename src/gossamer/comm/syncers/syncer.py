@@ -13,6 +13,7 @@ from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.coding import Coding
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.state import make_room
+from gossamer.comm.syncers.block_merge import SpanReader, merge_by_blocks
 from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.letters import (
     LOST,
@@ -32,7 +33,6 @@ from gossamer.comm.syncers.shards import (
     ByLearner,
 )
 from gossamer.comm.syncers.token_budget import Tally
-from gossamer.mixing.block_merge import SpanReader, merge_by_blocks
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import merge_fragment
 from gossamer.training.layout import has_blocks, new_like

@@ -14,10 +14,10 @@ from gossamer.codec import decoded, encoded
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers import downlink, syncer
+from gossamer.comm.syncers.block_merge import merge_by_blocks
 from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.migrations.tapes import rules_of
-from gossamer.mixing.block_merge import merge_by_blocks
 from gossamer.mixing.merge import mean_of
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
@@ -41,7 +41,7 @@ def merged(given: Tensor, weights: list[float], *, is_direct: bool = False) -> T
 
 
 @pytest.mark.parametrize("size", [1.0, 1e-21, 1e-30, 1e30])
-@pytest.mark.parametrize("shape", [(1, 1_100_001), (2, 530_000), (601, 1000), (1, 1)], ids=str)
+@pytest.mark.parametrize("shape", [(1, 1_100_001), (2, 530_000), (1101, 1000), (1, 1)], ids=str)
 def test_blocks_follow_the_formula(shape: tuple[int, int], size: float) -> None:
     given = noise(3, *shape) * torch.tensor([3.0, 1.0, 0.1]).view(3, 1, 1) * size
     exact = given.double().numpy()
