@@ -66,11 +66,16 @@ class Accounts:
     """The events of one run; merges with nobody in them are not listed."""
 
     shares: list[MergedShare] = field(default_factory=list)
-    undone: list[MergedShare] = field(default_factory=list)  # see `undo_after`
+    undone: list[MergedShare] = field(default_factory=list)  # see `add`
     lives: list[Life] = field(default_factory=list)
     entries: Counter[int] = field(default_factory=Counter)  # by learner
     answers: dict[Answer, int] = field(default_factory=dict)  # which life gave it: a letter may
     # be merged when its learner has crashed and is back
+    # By fragment and version: the shares that those values contain.
+    contents: dict[tuple[int, int], frozenset[MergedShare]] = field(default_factory=dict)
+    # Fragment, learner, life, version and tokens of each share that an applied update has named.
+    heard: set[tuple[int, ...]] = field(default_factory=set)
+    may_forget: bool = False  # a syncer has restarted without a merge, or stands in for another
     now: Callable[[], float] = lambda: 0.0  # the syncers' clock
 
     def check(self, result: SimulationResult) -> None:
@@ -78,7 +83,7 @@ class Accounts:
 
         For each fragment, the tokens of all training are: merged, discarded on receipt, pending
         where a learner has finished, or lost with a learner. Those of a merge that its learner had
-        not heard of are counted by both sides, and are known from the versions.
+        not heard of are counted by both sides, and are known from the updates that it applied.
         """
         bases = Counter(share.work for share in self.shares)
         twice = [key for key, count in bases.items() if count > 1]
@@ -93,7 +98,7 @@ class Accounts:
             ("lost", self._left(has_finished=False)),
         ):
             check(recorded[name] == own, f"{name} tokens: {recorded[name]} recorded, {own} counted")
-        both = self.unheard_tokens() + sum(s.tokens for s in self.undone)
+        both = self.unheard_tokens()
         num_fragments = len(self.lives[0].tokens)
         trained = int(result.summary["samples"]) * num_fragments
         check(
@@ -101,15 +106,19 @@ class Accounts:
             f"{trained} tokens were trained; {recorded} and {both} of them in two places",
         )
 
-    def undo_after(self, version: int, again: MergedShare) -> None:
-        """Set aside the earlier merges of a share that a copy at `version` has never received.
+    def add(self, share: MergedShare, before: int) -> None:
+        """List a share that was merged into the values of version `before`.
 
-        A site's syncer may die before its merge has reached anybody. The one that takes over then
-        merges that work into its own copy, which has it once.
+        A syncer may die before its merge has reached anybody. Its successor then merges that work
+        into values that lack it, and so have it once. The first merge is undone, although its
+        update may still reach learners.
         """
-        for share in [s for s in self.shares if s.work == again.work and s.version > version]:
-            self.shares.remove(share)
-            self.undone.append(share)
+        contained = self.contents.get((share.fragment, before), frozenset())
+        for earlier in [s for s in self.shares if s.work == share.work and s not in contained]:
+            if self.may_forget:
+                self.shares.remove(earlier)
+                self.undone.append(earlier)
+        self.shares.append(share)
 
     def _left(self, *, has_finished: bool) -> int:
         return sum(sum(life.tokens) for life in self.lives if life.has_finished == has_finished)
@@ -117,11 +126,12 @@ class Accounts:
     def unheard_tokens(self) -> int:
         """Return the tokens of merges whose learner had not received the result when it ended."""
         ends = {(life.learner, life.life): life.versions for life in self.lives}
-        return sum(
-            share.tokens
-            for share in self.shares
-            if share.version > ends[share.learner, share.life][share.fragment]
-        )
+        if not self.may_forget:  # then any later update names the learner's last merge
+            return sum(
+                s.tokens for s in self.shares if s.version > ends[s.learner, s.life][s.fragment]
+            )
+        merged = Counter((*s.work[:3], s.version, s.tokens) for s in self.shares + self.undone)
+        return sum(tokens for *_, tokens in (merged - Counter(self.heard)).elements())
 
 
 def _total(result: SimulationResult, name: str) -> int:
@@ -141,6 +151,29 @@ def _note_answers(ctx: LetterContext, accounts: Accounts, life: int) -> None:
     ctx.dispatch_letter = noting  # type: ignore[method-assign]
 
 
+def _note_updates(
+    ctx: LetterContext, state: LearnerState, accounts: Accounts, life: int
+) -> Callable[[], None]:
+    """Let a learner's context note the updates that it applies; call the result at its end."""
+    poll = ctx.poll
+    taken: dict[int, tuple[int, ...]] = {}  # by fragment: the note of the last update with news
+
+    def note_applied() -> None:
+        for p, (version, *share) in taken.items():
+            if int(state.versions[p]) == version:
+                accounts.heard.add((p, ctx.worker, life, *share))
+
+    def noting(src: int, kind: str, part: int = 0) -> Letter | None:
+        letter = poll(src, kind, part)
+        if letter and kind in ("update", "exact") and letter.note[1] > state.versions[part]:
+            note_applied()
+            taken[part] = letter.note[:3]
+        return letter
+
+    ctx.poll = noting  # type: ignore[method-assign]
+    return note_applied
+
+
 class AccountedDiLoCo(DecoupledDiLoCo):
     """Decoupled DiLoCo that keeps accounts; for one run."""
 
@@ -158,16 +191,23 @@ class AccountedDiLoCo(DecoupledDiLoCo):
         accounts.entries[learner] += 1
         has_finished = False
         _note_answers(with_letters(ctx), accounts, life)
+        note_applied = _note_updates(with_letters(ctx), own, accounts, life)
         try:
             await super().run(ctx, state)
             has_finished = True
         finally:
+            note_applied()
             versions, tokens = tuple(own.versions.tolist()), tuple(own.tokens.tolist())
             accounts.lives.append(Life(learner, life, has_finished, versions, tokens))
 
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
         """Run the method's syncer, with its clock at hand."""
-        self._accounts.now = ctx.now
+        accounts, versions = self._accounts, state_of(SyncerState, state).versions
+        accounts.now = ctx.now
+        index = ctx.worker - ctx.num_workers
+        accounts.may_forget |= self.syncers_divide == "learners" or any(
+            version > versions[p] for p, version in accounts.contents if p % self.syncers == index
+        )
         await super().run_syncer(ctx, state)
 
     def _commit(
@@ -184,13 +224,14 @@ class AccountedDiLoCo(DecoupledDiLoCo):
         check(
             bool(torch.isfinite(state.point).all()), "a merge has made values that are not finite"
         )
+        contained = self._accounts.contents.get((p, before), frozenset())
         for answer in answers:
             learner, (base, _, tokens) = answer.src, answer.note
             if int(state.merged_in[p, learner]) != int(merged[learner]):
                 check(after > before, f"fragment {p}: version {before} became {after}")
                 life = self._accounts.answers[learner, answer.step, answer.note]
                 share = MergedShare(self._accounts.now(), p, learner, life, base, after, tokens)
-                if self.syncers_divide == "learners":
-                    self._accounts.undo_after(before, share)
-                self._accounts.shares.append(share)
+                check(base <= before, f"fragment {p}: version {base} was lost, not recovered")
+                self._accounts.add(share, before)
+                self._accounts.contents[p, after] = contained = contained | {share}
         return found

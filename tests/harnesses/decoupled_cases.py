@@ -62,6 +62,7 @@ class Case:
     timing: Timing
     poisoned: int | None
     quiet_after_s: float
+    checkpoint_every: int | None = None
 
     def run(self) -> SimulationResult | None:
         """Run it and hold it to its accounts; None where no learner was left.
@@ -81,6 +82,7 @@ class Case:
                 timing=self.timing,
                 faults=self.faults,
                 measure=Measure(every=0),
+                checkpoint_every=self.checkpoint_every,
             )
         except RunFailed as error:
             if "all workers are lost" in str(error):
@@ -206,6 +208,21 @@ def with_newcomers(case: Case) -> Case:
     more = {"joins": joins, "leaves": leaves, "crashes": crashes}
     end_s = max([case.quiet_after_s, *(leave.start for leave in leaves), until_s + 10.0])
     return replace(case, faults=case.faults.model_copy(update=more), quiet_after_s=end_s)
+
+
+def with_rare_checkpoints(case: Case) -> Case:
+    """Return the case with syncers that crash, often together, and have not saved each merge."""
+    draw = Draw("rare checkpoints", case.seed)
+    start_s = draw.uniform(0.2, 0.6) * ROUNDS * case.method.inner_steps
+    crashes = [
+        CrashAt(worker=case.workers + index, start=start_s, return_after=draw.uniform(0.1, 8))
+        for index in range(draw.randint(1, case.method.syncers))
+    ]
+    # With all learners lost, their checkpoints would bring tokens back that were counted as lost.
+    every = ROUNDS if case.poisoned or case.faults.crashes else draw.choice([2, 3, ROUNDS])
+    faults = case.faults.model_copy(update={"crashes": (*case.faults.crashes, *crashes)})
+    end_s = max(case.quiet_after_s, start_s + 8 + (case.network.deadline or 0))
+    return replace(case, faults=faults, quiet_after_s=end_s, checkpoint_every=every)
 
 
 def with_default_rule(case: Case) -> Case:

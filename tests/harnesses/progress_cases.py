@@ -66,6 +66,7 @@ class ProgressCase:
     network: Network
     faults: Faults
     quiet_s: float
+    checkpoint_every: int = 1
 
     def run(self) -> SimulationResult:
         """Run it, for some rounds beyond its faults."""
@@ -86,7 +87,7 @@ class ProgressCase:
                 listener=NullListener(),
                 faults=self.faults,
                 measure=Measure(every=0),
-                checkpoint_every=1,
+                checkpoint_every=self.checkpoint_every,
             )
 
     def verify(self) -> str:
@@ -161,7 +162,9 @@ def random_progress_case(seed: int) -> ProgressCase:
         deadline_s = SHORT_DEADLINE_S
         quiet_s += deadline_s
     network = Network(latency=0.02, pairs=pairs, deadline=deadline_s)
-    return ProgressCase(seed, method, workers, network, Faults(crashes=crashes, **silent), quiet_s)
+    every = draw.choice([1, 2, 3]) if name == "decoupled_diloco" and not silent else 1
+    faults = Faults(crashes=crashes, **silent)
+    return ProgressCase(seed, method, workers, network, faults, quiet_s, every)
 
 
 def _crashes(draw: Draw, workers: int, peers: range, latency_s: float) -> list[CrashAt]:

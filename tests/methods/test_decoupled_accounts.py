@@ -27,8 +27,9 @@ def test_under_any_plan_every_token_is_accounted_for(seed: int) -> None:
     random_case(seed).run()
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, 5, 79])  # 79: a merge is lost with its syncer
+@pytest.mark.parametrize("seed", [1, 2, 3, 5, 79, 281])
 def test_the_default_rule_accounts_for_every_token_too(seed: int) -> None:
+    """In 79 a merge is lost with its syncer; in 281 its update reaches learners all the same."""
     with_default_rule(random_case(seed)).run()
 
 

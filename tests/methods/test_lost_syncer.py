@@ -109,6 +109,41 @@ def test_a_syncer_without_its_disk_merges_each_fragment_in_each_round_again(
     ProgressCase(0, method, WORKERS, network, Faults(crashes=[crash]), quiet_s=13.5).verify()
 
 
+@pytest.mark.parametrize("down", ["none", "int8"])
+@pytest.mark.parametrize("given", [{}, {"due_steps": 1}, {"quorum": 2}, COPIES], ids=str)
+def test_syncers_recover_the_merges_since_their_checkpoints(
+    given: dict[str, Any], down: str
+) -> None:
+    """The accounts refuse a merge into older values than a learner has, and tokens merged twice."""
+    method = AccountedDiLoCo(inner_steps=4, codec_down=down, **given)
+    crashes = [
+        CrashAt(worker=WORKERS + index, start=17.5, return_after=2.0)
+        for index in range(method.syncers)
+    ]
+    heard = Warnings()
+    result = simulate(
+        method=method,
+        task=TinyMLP(num_hidden=4),
+        workers=WORKERS,
+        rounds=9,
+        network=Network(latency="10ms", deadline="100s"),
+        timing=Timing(step_time=1.0),
+        faults=Faults(crashes=crashes),
+        measure=Measure(every=0),
+        checkpoint_every=3,
+        listener=heard,
+    )
+    accounts = method.accounts
+    accounts.check(result)
+    assert sum("from the values of worker" in line for line in heard.said) == method.syncers
+    last = {p: shares for (p, _), shares in sorted(accounts.contents.items())}
+    assert set().union(*last.values()) == set(accounts.shares) and not accounts.undone
+    late = {(share.learner, share.fragment) for share in accounts.shares if share.at_s > 28}
+    assert len(late) == WORKERS * len(last) and result.summary["time_s"] < 50
+    if given in ({}, COPIES):  # the paper's rule overwrites steps in any case
+        assert result.summary["records"]["discarded_tokens"]["mean"] == 0
+
+
 def test_where_syncers_hold_copies_another_one_gives_the_momentum_too() -> None:
     given = {"inner_steps": 4, **COPIES}
     kept, _ = run(DecoupledDiLoCo(**given), crashing=(0,))

@@ -36,7 +36,7 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training
-from harnesses.decoupled_cases import Poisoned, random_case, with_default_rule
+from harnesses.decoupled_cases import Poisoned, random_case, with_default_rule, with_rare_checkpoints
 
 LEARNERS, INNER_STEPS = 4, 24
 
@@ -48,6 +48,7 @@ def plans(first: int, count: int) -> dict[str, Any]:
     began = time.process_time()
     for seed in range(first, first + count):
         case = with_default_rule(random_case(seed)) if seed % 4 < 2 else random_case(seed)
+        case = with_rare_checkpoints(case) if seed % 3 == 0 else case
         try:
             result = case.run()
         except (GossamerError, AssertionError) as error:

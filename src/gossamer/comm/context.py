@@ -78,6 +78,8 @@ class MethodState:
         by_learner: names of a syncer's tensors that have a column for each learner, and grow where
             more come; see `comm.state.make_room`.
         in_parts: names of a syncer's vectors that `Method.syncer_parts` divides.
+        recovers_merges: a syncer that starts from an older state gets the later merges back from
+            its learners, so that it need not save each one.
     """
 
     equals_parameters: ClassVar[tuple[str, ...]] = ()
@@ -85,6 +87,7 @@ class MethodState:
     passes_base: ClassVar[bool] = False
     by_learner: ClassVar[tuple[str, ...]] = ()
     in_parts: ClassVar[tuple[str, ...]] = ()
+    recovers_merges: ClassVar[bool] = False
 
     rounds_completed: int = field(default=0)
     residuals: dict[str, Tensor] = field(default_factory=dict)

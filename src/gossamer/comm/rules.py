@@ -31,6 +31,7 @@ class Rules:
         merges_by_blocks: a syncer merges long fragments by `merge_by_blocks`.
         syncers_catch_up: each request for a lost fragment has a step of its own; and where
             learners wait for merges, they repeat their reports and a new syncer skips no merge.
+        restores_any_merge: a syncer that lacks even one merge of a fragment restores it.
     """
 
     estimates_tokens: bool = True
@@ -47,3 +48,4 @@ class Rules:
     keeps_survivors_together: bool = True
     merges_by_blocks: bool = True
     syncers_catch_up: bool = True
+    restores_any_merge: bool = True

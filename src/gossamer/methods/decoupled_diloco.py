@@ -59,8 +59,8 @@ Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a rep
 Fails       a lost, late or stopped learner is absent from a merge; all others are merged as before.
             A lost update is repaired by the fragment's next one, and the learner is left out until
             it has it, so that no token is merged twice. When the syncer dies learners train on; it
-            returns with its last checkpoint, made before each broadcast, and repeats that. One
-            that has lost its checkpoints takes what a learner has last received, with v = 0. A
+            returns with its last checkpoint, and repeats its broadcasts. Where it lacks later
+            merges of a fragment it takes what a learner has last received, with v = 0. A
             learner that ends after rounds without any merge spoils the run's result. Where
             syncers divide the learners, the next one does the work of one that is away. A
             learner that diverges sends nothing more. One that returns has a donor's state, and
@@ -357,7 +357,7 @@ class DecoupledDiLoCo(OuterMethod):
             merged = await ctx.compute(self._commit, state, part, deltas, merge)
             del deltas  # before the next answers take up memory
             if syncer.conclude(pulled, merged):
-                await syncer.save(part)  # before the broadcast, so that no merge is undone
+                await syncer.save(part)  # on disk before the broadcast, if each merge is saved
                 await syncer.broadcast(part)
 
     def _commit(

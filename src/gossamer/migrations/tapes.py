@@ -34,6 +34,7 @@ _UNTIL_0_4_0: dict[str, Any] = {
     "keeps_survivors_together": False,
     "merges_by_blocks": False,
     "syncers_catch_up": False,
+    "restores_any_merge": False,
 }
 
 

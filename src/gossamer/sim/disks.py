@@ -1,10 +1,11 @@
-"""Simulated disks, on which the checkpoints of workers survive a crash.
+"""Simulated disks, on which the checkpoints of workers and syncers survive a crash.
 
 Where all workers are lost, the run continues from them, as in the cluster runtime.
 """
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -59,7 +60,7 @@ class MemoryCheckpoint:
 
 
 class Disk:
-    """The newest checkpoints of one worker, by completed rounds.
+    """The newest checkpoints of one worker or syncer, by completed rounds.
 
     Args:
         every: rounds between them; 0: none.
@@ -82,6 +83,19 @@ class Disk:
         )
         for old in sorted(self._saved)[:-CHECKPOINTS_KEPT]:
             del self._saved[old]
+
+    def save_merge(self, replica: Replica, state: MethodState, completed: int) -> None:
+        """Save a syncer's state if one is due, as its first learner has completed these rounds."""
+        if self._every > 1 and state.recovers_merges:
+            due = completed - completed % self._every
+            if due not in self._saved:
+                self._saved = {due: MemoryCheckpoint.of(replica, state, 0)}
+
+    def load_merge(self, replica: Replica, last: MethodState) -> MethodState:
+        """Return a syncer's state after a crash; `last`, of its last merge, if it saves each."""
+        if not self._saved:
+            return last
+        return copy.deepcopy(self._saved[max(self._saved)]).restore(replica, type(last))
 
     def content(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
         """Return the checkpoints as JSON by round, and their tensors by round and name."""

@@ -189,7 +189,7 @@ class RunState:
         self.finished: set[int] = set()  # workers that have done the last round
         self.finishing: set[int] = set()  # those of them whose result has no verdict yet
         self.absences: dict[int, Absence] = {}  # of workers without a process
-        self.syncer_states: dict[int, MethodState] = {}  # as at the last checkpoint of each
+        self.syncer_states: dict[int, MethodState] = {}  # as at the last merge of each
         self.syncer_absences: dict[int, Absence] = {}
         self.num_joins = 0
         self.new_norms = asyncio.Event()  # a worker has published the norms of its updates

@@ -1,7 +1,8 @@
 """The processes of simulated syncers, which merge what workers send and train nothing.
 
-They are members of no round and pass no boundary. One that crashes returns with the state of its
-last merge, unless it loses its disk, and an empty mailbox. They end when the workers have ended.
+They are members of no round and pass no boundary. One that crashes returns with an empty mailbox
+and, unless it loses its disk, its newest checkpoint: of its last merge, or with `checkpoint_every`
+above 1 of such a round. They end when the workers have ended.
 """
 
 from __future__ import annotations
@@ -10,8 +11,10 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
 from gossamer.errors import RunFailed
+from gossamer.runtime.context import WorkerContext
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import SavedProcess
 from gossamer.sim.clock import end_of_instant, sleep_until_ns
@@ -49,9 +52,9 @@ class Syncers:
 
     async def _run_processes(self, peer_id: int) -> None:
         run = self._run
+        disk, replica = run.disks[peer_id], run.replicas[peer_id]
         if peer_id not in run.syncer_states:
-            state = run.method.init_syncer(run.replicas[peer_id], run.num_workers)
-            run.syncer_states[peer_id] = state
+            self._start_anew(peer_id, is_lost=False)
         while True:
             absence = run.syncer_absences.get(peer_id)
             if absence is not None:
@@ -68,13 +71,26 @@ class Syncers:
             self._boundaries.abandon_checkpoints()
             run.syncer_absences[peer_id] = Absence(crash.return_ns, "crashed")
             if crash.loses_disk:
-                state = run.method.init_syncer(run.replicas[peer_id], run.num_workers)
-                state.note_lost()
-                run.syncer_states[peer_id] = state
+                self._start_anew(peer_id, is_lost=True)
+            else:
+                run.syncer_states[peer_id] = disk.load_merge(replica, run.syncer_states[peer_id])
             run.messages.kill(peer_id)
             run.letters.gone(peer_id)
             reason = {"cause": "crash", "reason": "the syncer crashed"}
             run.report_loss({"worker": peer_id, "time_s": run.loop.time(), **reason})
+
+    def _start_anew(self, peer_id: int, *, is_lost: bool) -> None:
+        run, replica = self._run, self._run.replicas[peer_id]
+        state = run.syncer_states[peer_id] = run.method.init_syncer(replica, run.num_workers)
+        if is_lost:
+            state.note_lost()
+        run.disks[peer_id].drop_after(-1)
+        run.disks[peer_id].save_merge(replica, state, 0)
+
+    async def _after_merge(self, ctx: WorkerContext, state: MethodState) -> None:
+        completed = max(self._run.stats[worker].rounds_completed for worker in self._run.workers)
+        self._run.disks[ctx.worker].save_merge(ctx.replica, state, completed)
+        await self._boundaries.keep(ctx, state)
 
     async def _run_process(self, peer_id: int) -> Crash:
         """Run a syncer's process until it crashes, and return that crash."""
@@ -84,7 +100,7 @@ class Syncers:
             self._boundaries,
             peer_id,
             members=lambda: run.membership.log,
-            boundary=self._boundaries.keep,
+            boundary=self._after_merge,
         )
         if peer_id in self._resume_at_ns:
             await sleep_until_ns(self._resume_at_ns.pop(peer_id))

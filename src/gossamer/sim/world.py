@@ -120,7 +120,7 @@ class Simulation:
             return
         if membership.phase != "gathering" or not membership.history:
             return
-        is_saved = any(disk.offer(membership.run_id).numbers for disk in run.disks)
+        is_saved = any(run.disks[w].offer(membership.run_id).numbers for w in run.workers)
         if not (run.in_method or run.finished or is_saved):
             raise RunFailed(
                 f"all workers are lost by {run.loop.time():.1f} s, and none has a checkpoint to "
@@ -257,7 +257,7 @@ class Simulation:
                 put_back(run.replicas[peer_id], own.tensors, own.progress)
                 if own.absence is not None:
                     run.absences[peer_id] = own.absence
-                run.disks[peer_id].refill(own.disk, below("disk.", own.tensors))
+            run.disks[peer_id].refill(own.disk, below("disk.", own.tensors))
         run.finished = set(saved.finished)
         run.in_method = saved.resuming.difference(run.syncers)
         run.lost = list(saved.lost)

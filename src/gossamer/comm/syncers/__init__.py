@@ -8,7 +8,7 @@
 - `token_budget`: runs that end after a number of tokens.
 
 A syncer's peer id follows those of the planned workers. No worker waits for a syncer at a boundary.
-It saves its state after each merge and before it sends the result, and restarts from that state.
+It restarts from its newest checkpoint, and takes the merges since then back from the learners.
 After a stop each learner continues from its own newest checkpoint, and each syncer from its newest
 merge; a learner that is behind catches up as after a crash.
 

@@ -16,8 +16,8 @@ values that it is a step from, by a checksum: a syncer that holds others asks fo
 fragment, and takes part with weight zero until it has it. Of two copies the one with the later
 merge stays.
 
-A syncer that has lost a fragment, and gets no copy from another, takes the values that a learner
-has last received (`restore`).
+A syncer that has lost a fragment or its latest merges, and gets no copy from another, takes the
+values that a learner has last received (`restore`).
 """
 
 from __future__ import annotations
@@ -132,6 +132,16 @@ async def answer_restore(
     ctx.post(request.src, "received", payload, step=request.step, part=part.index, note=note)
 
 
+def _latest_received(answers: Sequence[Letter]) -> int:
+    """Return the version of the latest merge that the learners of these answers have."""
+    return max((AnswerNote.of(answer).version for answer in answers), default=0)
+
+
+def _shares(answers: Sequence[Letter]) -> dict[int, ShareNote]:
+    """Return the notes of the answers that other syncers have relayed, by learner."""
+    return {a.src: ShareNote(*a.note) for a in answers if a.note != AnswerNote.of(a)}
+
+
 class ByFragment:
     """A syncer that has fragments of its own, and all learners."""
 
@@ -182,17 +192,17 @@ class ByFragment:
         return await self._ctx.compute(subtract_from_, self._state.point, part.slices, given)
 
     def is_outdated(self, part: Fragment, answers: Sequence[Letter], cycle: int) -> bool:
-        """Return whether a fragment is lost, or is from an old copy of the syncer's disk.
+        """Return whether a fragment is lost, or a learner has a later merge of it.
 
         Args:
-            cycle: steps between two merges of it. One merge may be lost with a damaged checkpoint,
-                and is made again.
+            cycle: steps between two merges of it. Up to 0.4.0 a single lost merge was made again.
         """
         version = int(self._state.versions[part.index])
-        return version == LOST or any(AnswerNote.of(a).version > version + cycle for a in answers)
+        tolerated = 0 if self._ctx.rules.restores_any_merge else cycle
+        return version == LOST or _latest_received(answers) > version + tolerated
 
     def awaits_copy(self, part: Fragment) -> bool:
-        """Return whether to leave another syncer one more cycle to send an outdated fragment."""
+        """Return whether to leave another syncer one more cycle to send a lost fragment."""
         return False
 
     async def received(self, learner: int, part: Fragment) -> Letter | None:
@@ -211,13 +221,17 @@ class ByFragment:
             scatter(state.point, part.slices, received.payload)
             scatter(state.momentum, part.slices, torch.zeros_like(received.payload))
             state.versions[part.index] = version
+            if self._ctx.rules.restores_any_merge:
+                # Any learner may be in that merge, so none is merged until it has received it.
+                state.merged_in[part.index] = version
+                state.merged_tokens[part.index] = 0
 
     def agree(self, part: Fragment, delta: Tensor) -> Tensor:
         """Return a merged outer gradient as all syncers will have it."""
         return delta
 
     async def hand_on(self, part: Fragment, step: int) -> None:
-        """Send the result of a global step to the other syncers, once it is saved."""
+        """Send the result of a global step to the other syncers."""
 
     async def serve(self) -> None:
         """Handle the letters that other syncers wait on; called before each wait of this one."""
@@ -252,6 +266,7 @@ class ByLearner(ByFragment):
         self._marks: dict[int, int] = {}  # by fragment, where known: see `_mark`
         self._sought: dict[int, int] = {}  # by fragment: a version that may be lost
         self._awaited: set[int] = set()  # see `awaits_copy`
+        self._restored: set[int] = set()  # fragments that the other copies have yet to hear of
         self._result: tuple[int, Tensor] | None = None  # mark before the merge, and the payload
         self._handlers = {
             "relayed": self._relay,
@@ -325,15 +340,20 @@ class ByLearner(ByFragment):
         """Return outer gradients from this copy's values; those from others have no weight.
 
         None are returned where a learner or syncer has a later merge than this copy. This syncer
-        then asks for that merge, once: it may be lost with the syncer that made it.
+        then asks for that merge; see `is_outdated` if no syncer has it.
         """
-        shares = {a.src: ShareNote(*a.note) for a in answers if a.note != AnswerNote.of(a)}
-        versions = [AnswerNote.of(answer).version for answer in answers]
-        latest = max([0, *versions, *(share.copy_version for share in shares.values())])
-        if latest > max(self.version(part), self._sought.get(part.index, 0)):
-            self._sought[part.index] = latest
-            self._ask(part, self._others())
+        p, restores = part.index, self._ctx.rules.restores_any_merge
+        shares = _shares(answers)
+        latest = max([_latest_received(answers), *(s.copy_version for s in shares.values())])
+        if latest > self.version(part) and (restores or latest > self._sought.get(p, 0)):
+            self._sought[p] = latest
+            if not (restores and self._is_copy_coming(part)):
+                self._ask(part, self._others())
             return []
+        if restores and p in self._restored:
+            self._restored.remove(p)
+            if shares:  # of older copies: a merge now would discard the other sites' work
+                return []
         given: list[Letter] = []
         for answer in answers:
             if (share := shares.get(answer.src)) is None:
@@ -345,15 +365,27 @@ class ByLearner(ByFragment):
         return given
 
     def is_outdated(self, part: Fragment, answers: Sequence[Letter], cycle: int) -> bool:
-        return super().is_outdated(part, (), cycle)  # later merges come from the other syncers
+        """Count a learner's later merge only if no syncer has it: a copy has the momentum too."""
+        latest = _latest_received(answers)
+        copies = [share.copy_version for share in _shares(answers).values()]
+        if self._ctx.rules.restores_any_merge and latest > max([self.version(part), *copies]):
+            has_asked = copies or latest <= self._sought.get(part.index, 0) or not self._others()
+            if has_asked and not self._is_copy_coming(part):
+                return True
+        return super().is_outdated(part, (), cycle)
+
+    def _is_copy_coming(self, part: Fragment) -> bool:
+        letters = (*self._ctx.arriving(), *self._ctx.arrived())
+        return any(kind in ("whole", "merged") and p == part.index for _, kind, p in letters)
 
     def awaits_copy(self, part: Fragment) -> bool:
-        is_first = part.index not in self._awaited
+        is_first = part.index not in self._awaited and int(self._state.versions[part.index]) == LOST
         self._awaited.add(part.index)
         return is_first and bool(self._others())
 
     def restore(self, part: Fragment, received: Letter) -> None:
         super().restore(part, received)
+        self._restored.add(part.index)
         self._marks.pop(part.index, None)
 
     def agree(self, part: Fragment, delta: Tensor) -> Tensor:

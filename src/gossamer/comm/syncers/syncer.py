@@ -51,6 +51,7 @@ class SyncerState(MethodState):
 
     by_learner: ClassVar[tuple[str, ...]] = ("merged_in", "merged_tokens")
     in_parts: ClassVar[tuple[str, ...]] = ("point", "momentum")
+    recovers_merges: ClassVar[bool] = True
 
     point: Tensor
     momentum: Tensor
@@ -181,11 +182,15 @@ class SyncerFragments:
         if not came:
             return False
         received = max(came, key=lambda letter: RestoreNote(*letter.note).version)
+        if self._ctx.rules.restores_any_merge:
+            make_room(self._state, self.shards.learners())
         await self._ctx.compute(self.shards.restore, part, received)
         warn_of_restoring(self._ctx, received.src)
         if self._tally is not None:
             self._tally.raise_to(RestoreNote(*received.note).trained)
-        return True
+        # In place of a learner that has gone, one with older values may have answered.
+        is_newest = self.shards.version(part) >= AnswerNote.of(ahead).version
+        return is_newest or not self._ctx.rules.restores_any_merge
 
     async def outer_gradients(self, pulled: Pulled) -> list[Letter]:
         """Return the answers that may be merged, with pseudo-gradients that may be encoded."""

@@ -110,6 +110,8 @@ class Tally:
         self._trained = trained
         self._told = sum(trained.values()) if ctx.continues else 0
         self._at_least = 0
+        # Counts from a checkpoint, which may be old, until their learners report.
+        self._stale = set(trained if ctx.rules.restores_any_merge and not ctx.continues else ())
 
     def raise_to(self, total: int) -> None:
         """Count at least `total`, which a learner received before this syncer lost its state."""
@@ -130,10 +132,11 @@ class Tally:
             if letter.note[0] < trained.get(name, 0):  # it has left, and is back already
                 self._close(name)
             trained[name] = letter.note[0]
+            self._stale.discard(name)
             reporters.append(learner)
         total = sum(trained.values())
         # When all that are here have reported theirs, the rest is of learners that are gone.
-        if total < self._at_least and connected.keys() <= trained.keys():
+        if total < self._at_least and connected.keys() <= trained.keys() - self._stale:
             trained[_LEFT] = trained.get(_LEFT, 0) + self._at_least - total
             total = self._at_least
         if total > self._told:
