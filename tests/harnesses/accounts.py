@@ -165,9 +165,11 @@ def _note_updates(
 
     def noting(src: int, kind: str, part: int = 0) -> Letter | None:
         letter = poll(src, kind, part)
-        if letter and kind in ("update", "exact") and letter.note[1] > state.versions[part]:
+        if letter and kind in ("update", "exact"):
             note_applied()
-            taken[part] = letter.note[:3]
+            taken.pop(part, None)
+            if letter.note[1] > state.versions[part]:
+                taken[part] = letter.note[:3]
         return letter
 
     ctx.poll = noting  # type: ignore[method-assign]

@@ -14,7 +14,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.accounts import AccountedDiLoCo, Life, MergedShare
-from harnesses.decoupled_cases import random_case, with_default_rule
+from harnesses.decoupled_cases import random_case, with_default_rule, with_rare_checkpoints
 
 
 @settings(max_examples=5)
@@ -31,6 +31,11 @@ def test_under_any_plan_every_token_is_accounted_for(seed: int) -> None:
 def test_the_default_rule_accounts_for_every_token_too(seed: int) -> None:
     """In 79 a merge is lost with its syncer; in 281 its update reaches learners all the same."""
     with_default_rule(random_case(seed)).run()
+
+
+@pytest.mark.parametrize("seed", [18, 159])  # 159: a syncer's steps go back behind a first pull
+def test_so_do_syncers_that_return_from_old_checkpoints(seed: int) -> None:
+    with_rare_checkpoints(random_case(seed)).run()
 
 
 def run(method: AccountedDiLoCo, faults: Faults) -> SimulationResult:

@@ -117,7 +117,7 @@ def test_syncers_recover_the_merges_since_their_checkpoints(
     """The accounts refuse a merge into older values than a learner has, and tokens merged twice."""
     method = AccountedDiLoCo(inner_steps=4, codec_down=down, **given)
     crashes = [
-        CrashAt(worker=WORKERS + index, start=17.5, return_after=2.0)
+        CrashAt(worker=WORKERS + index, start=21.5, return_after=2.0)
         for index in range(method.syncers)
     ]
     heard = Warnings()
@@ -125,7 +125,7 @@ def test_syncers_recover_the_merges_since_their_checkpoints(
         method=method,
         task=TinyMLP(num_hidden=4),
         workers=WORKERS,
-        rounds=9,
+        rounds=10,
         network=Network(latency="10ms", deadline="100s"),
         timing=Timing(step_time=1.0),
         faults=Faults(crashes=crashes),
@@ -138,7 +138,7 @@ def test_syncers_recover_the_merges_since_their_checkpoints(
     assert sum("from the values of worker" in line for line in heard.said) == method.syncers
     last = {p: shares for (p, _), shares in sorted(accounts.contents.items())}
     assert set().union(*last.values()) == set(accounts.shares) and not accounts.undone
-    late = {(share.learner, share.fragment) for share in accounts.shares if share.at_s > 28}
+    late = {(share.learner, share.fragment) for share in accounts.shares if share.at_s > 32}
     assert len(late) == WORKERS * len(last) and result.summary["time_s"] < 50
     if given in ({}, COPIES):  # the paper's rule overwrites steps in any case
         assert result.summary["records"]["discarded_tokens"]["mean"] == 0

@@ -36,7 +36,12 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training
-from harnesses.decoupled_cases import Poisoned, random_case, with_default_rule, with_rare_checkpoints
+from harnesses.decoupled_cases import (
+    Poisoned,
+    random_case,
+    with_default_rule,
+    with_rare_checkpoints,
+)
 
 LEARNERS, INNER_STEPS = 4, 24
 

@@ -25,8 +25,8 @@ from gossamer.commands.options import (
 )
 from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.experiments.pool import usable_cores
 from gossamer.notices import notify
+from gossamer.utils.cgroups import usable_cores
 from gossamer.utils.limits import JOBS_MAX, RUNS_MAX, check_limit, shortened
 from gossamer.utils.shell import gossamer_command, print_note
 

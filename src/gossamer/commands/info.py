@@ -25,7 +25,7 @@ from gossamer.commands.options import (
     shipped_names,
 )
 from gossamer.errors import ConfigError, GossamerError, nearest
-from gossamer.experiments.pool import usable_cores
+from gossamer.utils.cgroups import usable_cores
 from gossamer.utils.shell import gossamer_command
 
 SHAKESPEARE_SHA256 = "78a72a12249abd2727f764acfa223b759135f8143c58692e80180d719114d5b8"

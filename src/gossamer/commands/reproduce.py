@@ -13,8 +13,9 @@ import typer
 from gossamer.commands import plan_bandwidth, plan_goodput
 from gossamer.commands.options import JsonOption, SetOption, print_json
 from gossamer.errors import ConfigError
-from gossamer.experiments.pool import print_findings, usable_cores
+from gossamer.experiments.pool import print_findings
 from gossamer.notices import notify
+from gossamer.utils.cgroups import usable_cores
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 
 from gossamer.errors import RunFailed
-from gossamer.utils.cgroups import cores_within_quota
+from gossamer.utils.cgroups import usable_cores, visible_cores
 from gossamer.utils.signals import leave_signals_to_parent, signals_held_back
 
 if TYPE_CHECKING:
@@ -96,15 +96,6 @@ def cores_to_fork_on() -> int:
     return min(usable_cores(), _JOBS_MAX)
 
 
-def usable_cores() -> int:
-    """Return the number of cores that this process may use, in a container those of its quota."""
-    return cores_within_quota(_visible_cores())
-
-
-def _visible_cores() -> int:
-    return len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
-
-
 def share_cores() -> None:
     """Keep torch's threads from delaying each other. Call this before its import.
 
@@ -112,7 +103,7 @@ def share_cores() -> None:
     they wait: with one busy program on two cores, a small model then trains fifteen times slower.
     """
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
-    if usable_cores() < _visible_cores():
+    if usable_cores() < visible_cores():
         os.environ.setdefault("OMP_NUM_THREADS", str(usable_cores()))
 
 

@@ -313,7 +313,7 @@ class ProgramSession(Session):
         if self._resources.certificates is not None:
             arguments += ["--certs", str(self._resources.certificates)]
         log = syncer_folder(folder, index) / "log.txt"
-        return RecipeProgram("syncer", tuple(arguments), log, threads=None)
+        return RecipeProgram("syncer", tuple(arguments), log, self._resources.syncer_threads)
 
     def _record(self, kind: str, fields: Mapping[str, Any]) -> None:
         self._generation = max(self._generation, fields.get("generation", 0))

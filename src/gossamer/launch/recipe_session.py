@@ -118,11 +118,12 @@ class RecipeSession(Session):
         arguments = [str(folder / "config.toml"), "--join", coordinator, "--index", str(index)]
         if self._resources.certificates is not None:
             arguments += ["--certs", str(self._resources.certificates)]
+        threads = self._plan.recipe.run.threads or 1
         return RecipeProgram(
             role,
             (*arguments, "--out", str(folder)),
             own / "log.txt",
-            threads=self._plan.recipe.run.threads or 1,
+            threads=threads if role == "worker" else max(threads, self._resources.syncer_threads),
             devices=self._resources.devices(peer_id) if role == "worker" else None,
             is_awaited=True,
         )

@@ -14,6 +14,7 @@ from gossamer.cluster.net.addresses import is_loopback, join_address, split_addr
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.errors import ConfigError
 from gossamer.launch.supervisor import Programs, Starter, start_here
+from gossamer.utils.cgroups import usable_cores
 
 On = Literal["local", "ray"]
 Devices = Callable[[int], str | None]
@@ -52,12 +53,14 @@ class Resources:
         certificates: folder with the certificates; None: plain text, on loopback only.
         starter: returns a `Starter`, given the run's programs and the coordinator's address.
         devices: returns a worker's CUDA_VISIBLE_DEVICES; None: unchanged.
+        syncer_threads: a syncer's share of its machine's cores.
     """
 
     listen: str
     certificates: Path | None
     starter: Callable[[Programs, str], Starter]
     devices: Devices
+    syncer_threads: int = 1
 
 
 @contextmanager
@@ -73,6 +76,7 @@ def resources_of(
             certificates,
             lambda programs, _: partial(start_here, programs),
             devices,
+            max(1, usable_cores() // (needs.workers + needs.syncers)),
         )
         return
     from gossamer.launch.ray_backend import RayStarter, address_among, gpus_for, ray_cluster
@@ -100,7 +104,7 @@ def resources_of(
                 address="127.0.0.1" if is_loopback(split_address(coordinator)[0]) else None,
             ).start
 
-        yield Resources(listen, certificates, starter, lambda peer_id: None)
+        yield Resources(listen, certificates, starter, lambda peer_id: None, needs.cpus)
 
 
 def _issue_certificates(folder: Path, needs: Needs) -> Path:

@@ -378,3 +378,5 @@ class Player:
         await asyncio.wait([self.task])
         if not self.task.cancelled() and (error := self.task.exception()) is not None:
             raise error
+        if not self.is_worker and self.state is not None:  # a syncer saves when it ends
+            self._keep(self.state, self._merge + 1)

@@ -6,6 +6,7 @@ ancestors. The tightest limit on the way up counts.
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 _PROCESS = Path("/proc/self")
@@ -30,6 +31,16 @@ def memory_left_bytes() -> int | None:
                 cached = sum(read_number(group / "memory.stat", key) or 0 for key in reclaimable)
                 left.append(max(0, limit - used + cached))
     return min(left, default=None)
+
+
+def usable_cores() -> int:
+    """Return the number of cores that this process may use, in a container those of its quota."""
+    return cores_within_quota(visible_cores())
+
+
+def visible_cores() -> int:
+    """Return the number of cores that this process may run on, whatever its quota."""
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def cores_within_quota(cores: int) -> int:

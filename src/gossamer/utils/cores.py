@@ -11,7 +11,7 @@ import threading
 
 import torch
 
-from gossamer.utils.cgroups import cores_within_quota
+from gossamer.utils.cgroups import usable_cores
 
 THREADS_MAX = 8  # memory is no faster with more
 
@@ -25,14 +25,19 @@ def share_of_cores() -> int:
     is_limited = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get("OMP_NUM_THREADS") == "1"
     if not is_limited or not processes.isdecimal() or int(processes) < 2:
         return 1
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return max(1, min(THREADS_MAX, cores_within_quota(cores or 1) // 2 // int(processes)))
+    return max(1, min(THREADS_MAX, usable_cores() // 2 // int(processes)))
 
 
-def use_share_of_cores() -> None:
-    """Let PyTorch's operations in this thread, and in no other, use `share_of_cores`."""
+def granted_cores() -> int:
+    """Return the threads for a process that trains nothing: `OMP_NUM_THREADS`, or all cores."""
+    given = os.environ.get("OMP_NUM_THREADS", "")
+    return int(given) if given.isdecimal() else usable_cores()
+
+
+def use_share_of_cores(count: int | None = None) -> None:
+    """Let PyTorch's operations in this thread, and in no other, use `count` or `share_of_cores`."""
     usual = torch.get_num_threads()
-    if (wanted := share_of_cores()) <= usual:
+    if (wanted := count or share_of_cores()) <= usual:
         return
     torch.set_num_threads(wanted)
     # That has set the number for threads that start later too. This sets only theirs back.

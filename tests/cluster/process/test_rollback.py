@@ -22,6 +22,7 @@ from gossamer.utils.checkpoint_folders import complete, read_sealed
 from harnesses.command_line import Outcome, gossamer
 from harnesses.joining import coordinator
 from harnesses.processes import Cluster
+from harnesses.scavenging_runs import has_merged, newest
 from harnesses.tiers import scheduled
 
 __all__ = ["gossamer"]
@@ -124,6 +125,49 @@ def test_a_running_run_goes_back_with_its_syncer(
     run.workers[0].wait("boundary", round=7)
     assert read_label(own / "round-000006")["generation"] > 0
     assert not any("momentum of zero" in e["message"] for e in run.syncers[0].find("warning"))
+
+
+@pytest.mark.parametrize("hidden", [16, *scheduled(800)])
+def test_a_syncer_that_saves_by_rounds_survives_a_kill_a_stop_and_a_rollback(
+    cluster: Callable[..., Cluster], gossamer: Command, hidden: int
+) -> None:
+    run = cluster(
+        method="decoupled_diloco", hyperparameters={"inner_steps": 4, "quorum": 2}, rounds=10**4,
+        step_time_s=0.02, hidden=hidden, checkpoint_every=3, **KEEPS,
+    )  # fmt: skip
+    own = run.folder / "syncer-000"
+
+    def stop() -> None:
+        assert gossamer("stop", run.address).code == 0
+        for process in (run.coordinator, run.syncers[0], *run.workers.values()):
+            process.wait_until("end", lambda it: it.ended)
+
+    run.start(0)
+    run.start(1)
+    syncer = run.start_syncer(hold=[("saving", merge) for merge in range(1, 30)])
+    syncer.wait("held")
+    has_merged(syncer, 0, 16)  # in the round after the next, while the disk hangs
+    syncer.kill()
+    syncer = run.start_syncer()
+    assert syncer.wait("back")["merge"] == 0
+    syncer.wait("warning", code="restored")
+    has_merged(syncer, 1, 10 * 4)
+    stop()
+    run.start_coordinator()
+    run.start_all()
+    assert run.syncers[0].wait("entered")["versions"] >= newest(syncer, "durable")["versions"]
+    has_merged(run.syncers[0], 0, max(newest(syncer, "durable")["versions"]))
+    stop()
+    assert not run.syncers[0].find("warning", code="restored")
+    Replay(read_tapes(run.folder), run.job).run()  # raises where a checksum differs
+    kept = read_sealed(own / "round-000009")
+    assert kept["learners"] == [0, 1] and 8 * 4 <= kept["state"]["step"] <= 10 * 4
+    assert gossamer("rollback", str(run.folder), "--to", "9").code == 0
+    run.start_coordinator()
+    run.start_all()
+    assert run.syncers[0].wait("back")["merge"] == kept["merge"]
+    has_merged(run.syncers[0], 0, 10 * 4)
+    assert not run.syncers[0].find("warning", code="restored")
 
 
 def test_a_running_run_goes_back_from_the_round_that_it_stops_at(

@@ -132,7 +132,7 @@ def test_a_syncer_that_is_killed_loses_nothing_merged_and_comes_back(
     cluster: Start, point: str, hidden: int
 ) -> None:
     """In the middle of its writing, or when what it wrote is about to be told."""
-    run = cluster(**LOOSE, hidden=hidden)  # the larger model is saved by fragments
+    run = cluster(**LOOSE | {"checkpoint_every": 1}, hidden=hidden)  # the larger: by fragments
     number = 4 if point == "saving" else 0
     for worker in range(3):
         run.start(worker)
@@ -226,7 +226,7 @@ def test_a_process_that_freezes_while_it_saves_is_missed_after_the_keepalive(
     cluster: Start,
 ) -> None:
     """Not after the ten minutes that saving may take: its machine answers, and it does not."""
-    run = cluster(**{**LOOSE, "deadline_s": 1.5})
+    run = cluster(**{**LOOSE, "deadline_s": 1.5, "checkpoint_every": 1})
     for worker in range(3):
         run.start(worker)
     syncer = run.start_syncer(hold=[("saving", 5)])

@@ -48,11 +48,25 @@ def syncer_in(root: Path, generation: int = 0) -> tuple[SyncerCheckpoints, Synce
     return merges, SyncerRounds(merges)
 
 
+def keep(rounds: SyncerRounds, learner: int, done: int) -> None:
+    rounds.note({learner: (done, 0)}, lambda _: True)
+    rounds.keep(rounds.take_due())
+
+
+def test_a_saved_round_waits_for_learners_until_one_has_completed_the_next(tmp_path: Path) -> None:
+    _, rounds = syncer_in(tmp_path)
+    taken = []
+    for fast, slow in [(2, 2), (3, 2), (3, 3), (7, 6), (8, 6), (8, 7), (11, 8)]:
+        rounds.note({0: (fast, 0), 1: (slow, 0)}, lambda number: number % 4 == 3)
+        taken.append(rounds.take_due((0, 1)))
+    assert taken == [{}, {}, {3: [0, 1]}, {}, {7: [0]}, {}, {11: [0]}]
+
+
 def test_a_learner_that_lags_is_not_part_of_a_kept_round(tmp_path: Path) -> None:
     merges, rounds = syncer_in(tmp_path)
     for learner, done in [(0, 1), (1, 1), (0, 2), (2, 1)]:
         merges.save(trained(0)[1])
-        rounds.note({learner: (done, 1)})
+        keep(rounds, learner, done)
     kept = {n: (label["merge"], label["learners"]) for n, label in rounds.labels().items()}
     assert kept == {1: (1, [0, 1]), 2: (2, [0])}
 
@@ -63,7 +77,7 @@ def test_a_round_that_gains_a_learner_after_its_copy_is_copied_again(tmp_path: P
     for passes in ([(0, 1)], [(1, 1), (0, 2)]):
         for learner, done in passes:
             merges.save(trained(0)[1])
-            rounds.note({learner: (done, 1)})
+            keep(rounds, learner, done)
         copy.push()
         copy.bring_back(is_needed=True)  # waits for the copy
     assert read_sealed(tmp_path / "there/round-000001")["learners"] == [0, 1]
@@ -89,7 +103,7 @@ def test_a_syncer_that_is_killed_at_any_rename_still_goes_back(tmp_path: Path) -
         merges, rounds = syncer_in(root)
         for done in (1, 2, 3):
             merges.save(trained(done)[1])
-            rounds.note({0: (done, 1)})
+            keep(rounds, 0, done)
         try:
             with mock.patch.object(Path, "rename", dies):
                 syncer_in(root, 10)[1].abandon([BACK])

@@ -355,6 +355,8 @@ class Process(Participant):
             if not main.done():  # it would learn of its eviction, and join again
                 self.stop()
                 main.cancel()
+                if self.role == "syncer":  # it saves first: the run may end once it has left
+                    await asyncio.wait([main])
             with suppress(OutOfSync):
                 cause, reason = self.cause_of(error), str(error) or type(error).__name__
                 await self._client.leave(cause, reason, effort=self.progress.effort())

@@ -1,7 +1,7 @@
 """A syncer process: it merges the workers' results until the workers have ended.
 
-It is not a member of rounds and passes no boundaries. It saves each merge to its disk before it
-sends the result to the workers, and continues from there when it is started again. A syncer that
+It is not a member of rounds and passes no boundaries. It saves for the rounds that its learners
+save, and when it ends; started again, it continues from there (`syncer_saving`). A syncer that
 has lost its files starts again from a learner's values (`MethodState.note_lost`). One that was
 killed before it had saved anything starts from the seed.
 
@@ -30,6 +30,7 @@ from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_room, copy_share
+from gossamer.cluster.process.syncer_saving import MergeSaver
 from gossamer.cluster.process.user_learners import (
     ASK,
     LAYOUT,
@@ -48,11 +49,13 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.comm.syncers.share import SyncerShare
+from gossamer.comm.tasks import uninterrupted
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, RunFailed
 from gossamer.events import Back, Merged, ProcessTotals
 from gossamer.membership.protocol import ProgressReport, Status
 from gossamer.membership.records import Offer
+from gossamer.membership.settings import AUTO
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import (
@@ -65,9 +68,11 @@ from gossamer.runtime.memory import free_host_bytes
 from gossamer.runtime.state_transfer import digest
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
+from gossamer.utils.cores import granted_cores, use_share_of_cores
 from gossamer.utils.run_files import syncer_folder
 
 EVENT_EVERY_S = 1.0  # the shortest time between two events with its totals
+_POLL_S = 0.01
 
 
 class SyncerProcess(Process):
@@ -88,6 +93,9 @@ class SyncerProcess(Process):
     _checkpoints: SyncerCheckpoints
     _at_url: SyncerCopies | None = None
     _has_entered = False
+    _merges = 0  # the number of its last merge
+    _is_unsaved = False  # its last merge was sent without being saved
+    _is_ending = False  # its method is to end after the merge under way
     _share: SyncerShare | None = None  # what its state holds of the model; None: it has a replica
     _model: nn.Module | None = None  # a recipe's, until its first values are taken
 
@@ -111,6 +119,8 @@ class SyncerProcess(Process):
         job = job.on_host()
         self._build_evaluator = job.build_evaluator
         super().__init__(job, link, events)
+        self._arithmetic.submit(use_share_of_cores, granted_cores())
+        self._intervals: dict[int, int] = {}  # by learner: its own `checkpoint_every`, or 0
         self._home = Home.of(folder)
         self.peer_id = job.training.workers + index
         self._last_event_s = -math.inf
@@ -149,6 +159,9 @@ class SyncerProcess(Process):
         self._checkpoints = SyncerCheckpoints(root, self.run_id)
         fetch = None if self._copies is None else self._copies.fetch
         self._rounds = SyncerRounds(self._checkpoints, fetch)
+        self._saver = MergeSaver(
+            self._rounds, self._write, in_thread=self._in_thread, on_kept=self._on_kept
+        )
         self._others_train = status.phase == "running"
         if self._copies is not None:
             own = self._home.below(name, run_id=self.run_id)
@@ -190,6 +203,7 @@ class SyncerProcess(Process):
                 bytes_sent=progress.ledger.total(),
                 ages=progress.ages(),
                 effort=self.progress.effort(),
+                saves_at_signal=self._is_unsaved or self._is_large,
                 platform=self._platform,
                 **self._rates.for_report(),
             )
@@ -347,10 +361,13 @@ class SyncerProcess(Process):
                     f"values that the others have",
                 )
             self._checkpoints.forget()
-            await self._save(state)  # so that there is one to come back with
+            await self._saver.save(state, 0)  # so that there is one to come back with
+        self._merges = max(self._checkpoints.labels())
+        self._is_unsaved = self._is_ending = False
         self._has_entered = True
         self.progress.expect("exchange")
-        self._expect_checkpoints()
+        if self._newest_view().checkpoints.every:
+            self._expect_checkpoints()
         self.progress.rounds_completed = 1  # see `gossamer.membership.records.MemberRecord`
         return state
 
@@ -360,10 +377,10 @@ class SyncerProcess(Process):
         ctx = self._new_context()
         ctx.encoding = self.job.method.encoding(state)
         work = self.job.method.run_syncer(ctx, state)
-        with self._taped(ctx, merge=max(self._checkpoints.numbers())):
-            await self._follow(asyncio.create_task(work, name="method"))
+        with self._taped(ctx, merge=self._merges):
+            await self._follow(asyncio.create_task(work, name="method"), state)
 
-    async def _follow(self, method: asyncio.Task[None]) -> None:
+    async def _follow(self, method: asyncio.Task[None], state: MethodState) -> None:
         try:
             while not method.done():
                 self._changed.clear()
@@ -375,43 +392,74 @@ class SyncerProcess(Process):
             method.result()
             raise RunFailed(f"the syncer of {self.job.method.name} has ended by itself")
         finally:
-            method.cancel()
-            await asyncio.wait([method])
+            await uninterrupted(asyncio.create_task(self._end(method, state), name="ending"))
 
-    async def _save(self, state: MethodState) -> int:
+    async def _end(self, method: asyncio.Task[None], state: MethodState) -> None:
+        """End the method, and save its state unless it has failed or is saved."""
+        self._is_ending = True
+        # The state is whole where the method waits for letters, and at `_boundary`.
+        while self._is_unsaved and not (method.done() or self.progress.is_waiting):
+            await asyncio.wait([method], timeout=_POLL_S)
+        method.cancel()
+        await asyncio.wait([method])
+        await self._saver.finish()
+        if self._is_unsaved and method.cancelled():
+            self._note_rounds()
+            await self._saver.try_to_save(state, self._merges + 1, self._rounds.take_due())
+
+    def _write(self, state: MethodState, number: int) -> None:
         # For a small model one file is faster than a link for each part.
         parts = self.job.method.syncer_parts(state, self._replica.layout) if self._is_large else {}
-        save = partial(self._checkpoints.save, state, parts, self._share)
-        return await self._in_thread("saving a merge", save)
+        self._checkpoints.save(state, parts, self._share, number)
+        self.progress.mark("checkpoint")
+
+    def _saves_each_merge(self, state: MethodState) -> bool:
+        """Return whether a merge is saved before it is sent: by default only if that is cheap."""
+        own = filter(None, (self.job.checkpoint_every, *self._intervals.values()))
+        given = {self._newest_view().checkpoints.given, *own} - {None, AUTO}
+        return not state.recovers_merges or (1 in given if given else not self._is_large)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
-        """Save a merge before its result is sent."""
-        await self._keep_rounds()
-        number = await self._save(state)
+        """Count a merge before its result is sent, and save it if that is due."""
+        if self._is_ending:
+            raise asyncio.CancelledError
+        self._note_rounds()
+        self._merges = number = self._merges + 1
+        if self._saves_each_merge(state):
+            if not self._is_unsaved:  # the previous merge has less of the next round
+                await self._saver.keep(self._rounds.take_due())
+            await self._saver.save(state, number)
+            self._is_unsaved = False
+        else:
+            self._is_unsaved = True
+            await self._saver.save_if_due(state, number, self._newest_view().running_workers())
         self.progress.mark("exchange", number)
-        self.progress.mark("checkpoint")
         self.progress.counter += 1
         if time.monotonic() - self._last_event_s >= EVENT_EVERY_S:
             self._last_event_s = time.monotonic()
             self._events("merged", dict(Merged(merge=number, **self.totals())))
 
-    async def _keep_rounds(self) -> None:
-        """Keep the last saved merge for the rounds that learners have completed since."""
-        letters = (self._transport.poll(m, PASSED) for m in self._newest_view().running_workers())
-        last = self.job.training.rounds
+    def _note_rounds(self) -> None:
+        """Note the rounds that learners have completed since the last call."""
+        view, last = self._newest_view(), self.job.training.rounds
+        letters = (self._transport.poll(m, PASSED) for m in view.running_workers())
         passed = {
             letter.src: (letter.step, letter.note[0])
             for letter in letters
             if letter is not None and letter.note and letter.step <= last
         }
-        if passed and self._keeper is not None:
+        self._intervals |= {learner: every for learner, (_, every) in passed.items()}
+        if passed or self._is_ending:
             # The last letter of a learner that has finished is not read above.
-            peers = self._newest_view().peers
-            passed |= {peer.worker: (last, 0) for peer in peers if peer.phase == "finished"}
-            is_news = await self._in_thread("keeping a merge", self._rounds.note, passed)
-            if is_news and self._copies is not None:
-                self._copies.push()
-            self._keeper.tell_need(last, beside=self._checkpoints.kept)
+            done = (p.worker for p in view.peers if (p.role, p.phase) == ("worker", "finished"))
+            passed |= dict.fromkeys(done, (last, 0))
+            self._rounds.note(passed, lambda n: n == last or view.checkpoints.is_due(n))
+
+    def _on_kept(self) -> None:
+        if self._copies is not None:
+            self._copies.push()
+        if self._keeper is not None:
+            self._keeper.tell_need(self.job.training.rounds, beside=self._checkpoints.kept)
 
     def totals(self) -> ProcessTotals:
         """Return the sums for the summary. Times are 0, as a syncer does not train."""
@@ -430,7 +478,7 @@ class SyncerProcess(Process):
             "run_id": self.run_id,
             "method": self.job.method.name,
             "generation": self._entered.generation,
-            "merges": max(self._checkpoints.numbers(), default=0),
+            "merges": self._merges,
             "digest": _digest(state),
             "rates": self._rates.newest,
             **self.totals(),

@@ -46,7 +46,7 @@ class UserSyncerJob:
     recipe = None
     starts_differ = True
     step_time_s = 0.0
-    checkpoint_every = 1
+    checkpoint_every = None  # the coordinator and the learners say it
     tape = False  # a replay would have to build the model
 
     @property

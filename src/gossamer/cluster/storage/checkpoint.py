@@ -541,6 +541,7 @@ class SyncerCheckpoints(Checkpoints):
         state: MethodState,
         parts: Mapping[str, Sequence[slice]] | None = None,
         share: SyncerShare | None = None,
+        number: int | None = None,
     ) -> int:
         """Write a checkpoint of the state, wait until it is on disk, and return its number.
 
@@ -549,10 +550,11 @@ class SyncerCheckpoints(Checkpoints):
                 written only if it is new. Its tensors are named "vector@offset", by their offsets
                 in the whole model.
             share: what the state's vectors hold of the model; None: all of it.
+            number: the merges so far, which replays count; None: one more than was saved.
 
         Raises `OSError` where the disk is full or may not be written to; what was there stays.
         """
-        number = max(self.numbers(), default=-1) + 1  # replays count merges
+        number = max(self.numbers(), default=-1) + 1 if number is None else number
         tensors = state_tensors(state)
         vectors = {name: tensors.pop(name) for name in state.in_parts} if parts else {}
         files = {

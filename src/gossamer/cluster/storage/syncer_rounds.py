@@ -3,11 +3,12 @@
 A syncer has no rounds, and each learner its own. A merge is kept for a round when a learner has
 completed that round and none the next. So it is at least as new as the checkpoints of the learners
 that it names. Those of slower learners would have later merges in them, and are not used.
+A syncer that does not save each merge saves one for such a round, when it can name most learners.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from gossamer.cluster.storage.checkpoint import Checkpoints, SyncerCheckpoints
 from gossamer.membership.lineage import last_generation
@@ -40,30 +41,47 @@ class SyncerRounds(Checkpoints):
         self.merges = merges
         self._fetch = fetch
         self._passed: dict[int, int] = {}  # rounds by learner
+        self._due: set[int] = set()
 
-    def note(self, passed: Mapping[int, tuple[int, int]]) -> bool:
-        """Keep the newest merge for the rounds that learners have completed since it was saved.
-
-        Returns whether a round is new, or now has all learners: the two times to copy it to a URL.
+    def note(self, passed: Mapping[int, tuple[int, int]], is_due: Callable[[int], bool]) -> None:
+        """Note the rounds that learners have completed, without using the disk.
 
         Args:
-            passed: by learner, its completed rounds and the rounds between its checkpoints.
+            passed: by learner, its completed rounds and its own rounds between checkpoints.
+            is_due: says whether the run saves a round.
         """
-        leading = max([1, *self._passed.values(), *self.numbers()])
-        due = {
+        leading = max([1, *self._passed.values(), *self.labels()])
+        self._due |= {
             number
             for learner, (done, every) in passed.items()
             for number in range(max(leading, self._passed.get(learner, done - 1) + 1), done + 1)
-            if self.retention.is_milestone(number) or (every and number % every == 0)
+            if self.retention.is_milestone(number)
+            or (number % every == 0 if every else is_due(number))
         }
         self._passed |= {learner: done for learner, (done, _) in passed.items()}
+
+    def take_due(self, awaited: Collection[int] = ()) -> dict[int, list[int]]:
+        """Return the noted rounds that need a merge, each with the learners that have completed it.
+
+        The newest round is held back while one of the `awaited` learners is in it.
+        """
+        leading = max(self._passed.values(), default=0)
+        is_open = any(self._passed.get(learner) == leading - 1 for learner in awaited)
+        due = self._due - ({leading} if is_open else set())
+        self._due -= due
+        return {n: sorted(m for m, done in self._passed.items() if done >= n) for n in due}
+
+    def keep(self, due: Mapping[int, list[int]]) -> bool:
+        """Keep the newest saved merge for the rounds of `take_due`.
+
+        Returns whether a round is new, or now has all learners: the two times to copy it to a URL.
+        """
         merge = max(self.merges.numbers())
         marks = {number: {"milestone": self.retention.is_milestone(number)} for number in due}
         is_news = False
         for number in sorted(self.retention.kept(marks)):
-            learners = sorted(learner for learner, done in self._passed.items() if done >= number)
-            is_news |= number not in self.labels() or len(learners) == len(self._passed)
-            self.link(number, self.merges, merge, {"merge": merge, "learners": learners})
+            is_news |= number not in self.labels() or len(due[number]) == len(self._passed)
+            self.link(number, self.merges, merge, {"merge": merge, "learners": due[number]})
         self._prune()
         return is_news
 
@@ -86,6 +104,7 @@ class SyncerRounds(Checkpoints):
         to = rollbacks[-1].to_round
         if merges.offer().generation < last_generation(rollbacks):
             self._passed.clear()
+            self._due.clear()
             if self._fetch is not None and not self.verify(to):
                 self._fetch(self._folder(to).name)
                 self.damaged()  # it may have replaced one

@@ -194,7 +194,8 @@ class LearnerFragments:
         note = AnswerNote(int(state.versions[p]), int(state.steps[p]), int(state.tokens[p]))
         await self._send(syncer, step, part, note)
         state.pulled[p] = state.step
-        if state.asked[p] < 0:
+        # The steps of a syncer that is back from an old checkpoint begin there.
+        if state.asked[p] < 0 or (step < state.asked[p] and self.ctx.rules.restores_any_merge):
             state.asked[p] = step
 
     async def _send(self, syncer: int, step: int, part: Fragment, note: AnswerNote) -> None:
@@ -267,7 +268,9 @@ class LearnerFragments:
     async def _apply(self, part: Fragment, update: Letter) -> None:
         """Note an update, and adopt its values if they are newer."""
         ctx, state, p = self.ctx, self.state, part.index
-        state.heard[p] = update.step
+        # A syncer that is back from an old checkpoint repeats steps that nobody waits for.
+        is_monotonic = self.rule.in_step and ctx.rules.restores_any_merge
+        state.heard[p] = max(update.step, int(state.heard[p]) if is_monotonic else 0)
         state.pulled[p] = -1
         note = UpdateNote(*update.note)
         if note.version <= int(state.versions[p]):

@@ -1,0 +1,93 @@
+"""Saves a syncer's state: after each merge, or beside its merges for the rounds that are saved."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+
+from gossamer.cluster.process.saving import NOTICEABLE_S, InThread
+from gossamer.cluster.storage.host_copies import HostCopies
+from gossamer.cluster.storage.syncer_rounds import SyncerRounds
+from gossamer.comm.context import MethodState
+from gossamer.comm.state import state_scalars, state_tensors, with_tensors
+from gossamer.notices import notify
+from gossamer.utils.units import format_bytes
+
+Rounds = Mapping[int, list[int]]  # see `SyncerRounds.take_due`
+
+
+class MergeSaver:
+    """Writes the checkpoints of one syncer, one at a time.
+
+    Args:
+        write: writes a state as the merge of a number.
+        on_kept: called when a round is ready to be copied to a URL.
+    """
+
+    def __init__(
+        self,
+        rounds: SyncerRounds,
+        write: Callable[[MethodState, int], None],
+        *,
+        in_thread: InThread,
+        on_kept: Callable[[], None],
+    ) -> None:
+        self._rounds = rounds
+        self._write = write
+        self._in_thread = in_thread
+        self._on_kept = on_kept
+        self._copies = HostCopies()
+        self._writing: asyncio.Task[None] | None = None
+
+    async def save(self, state: MethodState, number: int) -> None:
+        """Write the state itself, and return when it is on disk. Raises `OSError`."""
+        await self.finish()
+        await self._in_thread("saving a merge", self._write, state, number)
+
+    async def keep(self, due: Rounds) -> None:
+        """Keep the newest saved merge for these rounds."""
+        if due and await self._in_thread("keeping a merge", self._rounds.keep, due):
+            self._on_kept()
+
+    async def save_if_due(self, state: MethodState, number: int, running: Collection[int]) -> None:
+        """Start writing a copy of the state, if the `running` learners have completed a round."""
+        if not (due := self._rounds.take_due(running)):
+            return
+        is_milestone = any(map(self._rounds.retention.is_milestone, due))
+        if not await self.finish(None if is_milestone else NOTICEABLE_S):
+            notify(
+                "slow_disk",
+                f"this syncer skips a checkpoint, so no rollback can go to its round: the last one "
+                f"is still being written to {self._rounds.root}. Raise `checkpoint_every`",
+            )
+            return
+        tensors = state_tensors(state)
+        if shortage := self._copies.shortage(tensors, 1):
+            notify(
+                "saving_lacks_memory",
+                f"merges wait while this syncer writes a checkpoint: a copy of its state would "
+                f"take {format_bytes(shortage.needed)}, more than half of the free memory",
+            )
+            await self.try_to_save(state, number, due)
+            return
+        tensors = await self._in_thread("copying its state", self._copies.of, tensors)
+        copy = with_tensors(type(state), tensors, state_scalars(state))
+        self._writing = asyncio.create_task(self.try_to_save(copy, number, due), name="saving")
+
+    async def try_to_save(self, state: MethodState, number: int, due: Rounds) -> None:
+        """Write a state, and keep it for these rounds; a failure of the disk is only reported."""
+        try:
+            await self._in_thread("saving a merge", self._write, state, number)
+            await self.keep(due)
+        except OSError as error:
+            text = f"{error}; after a restart this syncer takes the weights from its learners"
+            notify("checkpoint_failed", text, severity="error")
+
+    async def finish(self, timeout_s: float | None = None) -> bool:
+        """Wait for the checkpoint that is being written; return whether none is left."""
+        if self._writing is not None:
+            done, _ = await asyncio.wait([self._writing], timeout=timeout_s)
+            if done:
+                self._writing = None
+                done.pop().result()
+        return self._writing is None
