@@ -32,7 +32,7 @@ class RecipeProgram:
     Args:
         arguments: the arguments of the command, after the role.
         log: the file for its stderr; its stdout carries events.
-        threads: number of PyTorch's threads; None: `OMP_NUM_THREADS`, or one for each core.
+        threads: number of PyTorch's threads.
         is_awaited: after SIGTERM, for as long as it takes to save its round.
     """
 
@@ -41,7 +41,7 @@ class RecipeProgram:
     role: Role
     arguments: tuple[str, ...]
     log: Path
-    threads: int | None = 1
+    threads: int = 1
     devices: str | None = None
     is_awaited: bool = False
 
@@ -53,8 +53,7 @@ class RecipeProgram:
 
     def variables(self, host: str | None) -> dict[str, str]:
         """Return the variables to add to this machine's environment."""
-        threads = {} if self.threads is None else {"OMP_NUM_THREADS": str(self.threads)}
-        return {**threads, **_visible(self.devices), **_grace(self)}
+        return {"OMP_NUM_THREADS": str(self.threads), **_visible(self.devices), **_grace(self)}
 
 
 @dataclass(frozen=True)
