@@ -211,6 +211,7 @@ class UserParameters:
             is_same_memory(own, flat.view(own.shape)) for own, _, flat, _ in self._parameters()
         )
 
+    @as_one_call
     def frozen(self) -> list[int]:
         """Return the slots whose parameters have been frozen since `gm.join`."""
         return [index for index, own in self._owns.items() if not own.requires_grad]
@@ -220,11 +221,13 @@ class UserParameters:
         chosen = (self.layout.slots[index] for index in slots)
         return merge(slice(slot.offset, slot.end) for slot in chosen)
 
+    @as_one_call
     def rounded(self) -> set[int]:
         """Return the slots whose parameters have fewer bits in the model than in the vector."""
         sizes = [own.dtype.itemsize for own, *_ in self._parameters()]
         return {index for index, size in enumerate(sizes) if size < self.layout.dtype.itemsize}
 
+    @as_one_call
     def sample(self, slots: Slots = None) -> Tensor:
         """Return some values of this process's part of each of these parameters."""
         owns = [own for own, *_ in self._parameters(slots)]

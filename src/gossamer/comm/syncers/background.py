@@ -51,6 +51,7 @@ class BackgroundFragments(LearnerFragments):
     ) -> None:
         super().__init__(ctx, state, rule, fragments, copy)
         self._seen = 0
+        self._next = 0  # the fragment after the last that was pulled
         self._unsent: list[_CopiedAnswer] = []
         self._sends_at_once = False
         self._rooms: dict[int, Tensor] = {}  # by fragment: memory for its next copy
@@ -119,10 +120,10 @@ class BackgroundFragments(LearnerFragments):
         return values.sub_(sent).mul_(1 - blend) if blend else values.sub_(sent)
 
     async def _make_rooms(self) -> None:
-        """Get memory for the fragments that are pulled: new pages cost more than the copy."""
-        if self.rule.due_steps is not None:  # such pulls name their fragment only when taken
-            return
-        pulled = {p for _, kind, p in self.ctx.arrived() if kind == "pull"}
+        """Get memory for fragments that are pulled or next: new pages cost more than a copy."""
+        pulled = {self._next}
+        if self.rule.due_steps is None:  # other pulls name their fragment only when taken
+            pulled |= {p for _, kind, p in self.ctx.arrived() if kind == "pull"}
         for p, like in enumerate(self.likes):
             if p not in pulled and str(p) not in self.state.owed:
                 self._rooms.pop(p, None)
@@ -157,6 +158,7 @@ class BackgroundFragments(LearnerFragments):
             return
         values = await self.ctx.copy_parameters(part.slices, self._rooms.pop(part.index, None))
         self._unsent.append(_CopiedAnswer(syncer, step, part, note, values))
+        self._next = (part.index + 1) % len(self.fragments)
 
     async def _answered_values(self, part: Fragment) -> Tensor:
         return self._unsent[-1].values if self._unsent else await super()._answered_values(part)

@@ -243,9 +243,11 @@ class LearnerFragments:
         if sends_steps(ctx):
             await self._read_steps(syncers, step, take)
             return
+        # One look is cheaper than a poll for each fragment, but is not on older tapes.
+        came = {p for *_, p in ctx.arrived()} if ctx.rules.works_beside_steps else None
         for part, pulled in zip(self.fragments, self.state.pulled.tolist(), strict=True):
             p = part.index
-            if self._is_early(p, pulled, step):
+            if (came is not None and p not in came) or self._is_early(p, pulled, step):
                 continue
             update = await newest_vector(
                 ctx, syncers[p], "update", numbers=3, like=self.likes[p], part=p
