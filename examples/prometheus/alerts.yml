@@ -79,7 +79,11 @@ groups:
           and gossamer_run_active == 1
         labels: {severity: critical}
         annotations:
-          summary: The training loss has risen. Consider `gossamer rollback`.
+          summary: >-
+            The training loss has risen.
+            {{ with printf "gossamer_rollback_round{job=%q,instance=%q}" $labels.job $labels.instance | query -}}
+            Consider `gossamer rollback --to {{ . | first | value | printf "%.0f" }}`.
+            {{- else }}No checkpoint from before is kept.{{ end }}
 
       - alert: GossamerLowGoodput
         expr: |

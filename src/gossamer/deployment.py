@@ -40,7 +40,6 @@ def settings_of(recipe: Recipe) -> SharedSettings:
 
 def job_of(recipe: Recipe) -> Job:
     """Return the job that all processes must agree on. Raises `ConfigError` for unusable data."""
-    saved = recipe.run.checkpoint_every
     tables = recipe_tables(recipe)
     return Job(
         method=recipe.method,
@@ -48,7 +47,7 @@ def job_of(recipe: Recipe) -> Job:
         training=recipe.train,
         settings=settings_of(recipe),
         step_time_s=recipe.timing.step_time if recipe.run.play else 0.0,
-        checkpoint_every=1 if saved is None else saved,
+        checkpoint_every=recipe.run.checkpoint_every,
         about_task=_about_task(recipe),
         tape=recipe.run.tape,
         recipe={name: tables[name] for name in ("seed", "task", "train")},

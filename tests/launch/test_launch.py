@@ -170,14 +170,10 @@ def test_what_another_setting_makes_void_is_refused(sections: dict[str, Any], me
         prepare(recipe_of(**sections))
 
 
-@pytest.mark.parametrize(
-    ("saved", "measured", "every"), [(None, 4, 1), (0, 4, 4), (3, 4, 1), (10, 5, 5), (0, 0, 0)]
-)
-def test_each_measured_round_leaves_a_checkpoint(
-    saved: int | None, measured: int, every: int
-) -> None:
-    recipe = _as_launched(recipe_of(run={"checkpoint_every": saved}, measure={"every": measured}))
-    assert job_of(recipe).checkpoint_every == every
+@pytest.mark.parametrize("saved", [None, 0, 3, "10min"])
+def test_evaluations_leave_the_given_interval_alone(saved: int | str | None) -> None:
+    recipe = _as_launched(recipe_of(run={"checkpoint_every": saved}, measure={"every": 4}))
+    assert job_of(recipe).checkpoint_every == saved
 
 
 @pytest.mark.parametrize("kind", KINDS)

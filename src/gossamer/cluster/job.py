@@ -12,6 +12,7 @@ from torch import Tensor
 
 from gossamer.cluster.settings import USER_TASK
 from gossamer.cluster.storage.results import write_final
+from gossamer.membership.settings import Interval
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.methods.base import Method, training_of
 from gossamer.runtime.memory import free_bytes, plan_memory
@@ -150,8 +151,8 @@ class Work(Protocol):
         """Return whose optimizer state a joiner takes."""
 
     @property
-    def checkpoint_every(self) -> int:
-        """Return the rounds between checkpoints."""
+    def checkpoint_every(self) -> Interval | None:
+        """Return the rounds or time between checkpoints; None: the run's."""
 
     @property
     def tape(self) -> bool:
@@ -216,7 +217,7 @@ class Job:
 
     Args:
         step_time_s: the least time of an inner step, to emulate a larger model; 0: no pacing.
-        checkpoint_every: rounds between a worker's checkpoints; 0: none.
+        checkpoint_every: rounds or time between a worker's checkpoints; 0: none; None: the run's.
         about_task: the task's settings that must be equal on all hosts, as JSON.
         tape: each process writes an event tape, for a replay.
         recipe: the tables from which an export builds the model, with this machine's paths.
@@ -229,7 +230,7 @@ class Job:
     _: KW_ONLY
     settings: SharedSettings = field(default_factory=SharedSettings)
     step_time_s: float = 0.0
-    checkpoint_every: int = 1
+    checkpoint_every: Interval | None = None
     about_task: Mapping[str, Any] = field(default_factory=dict)
     tape: bool = True
     recipe: Mapping[str, Any] = field(default_factory=dict, compare=False)

@@ -145,6 +145,9 @@ class CoordinatorSettings(FoundingSettings):
         description="that method as its user wrote it, for processes that name none",
     )
     measure_every: int = Field(default=Measure().every, ge=0, description="see `measure.every`")
+    evaluated_every: int = Field(
+        default=0, ge=0, description="rounds between the checkpoints that a launcher evaluates"
+    )
     begin_again: bool = Field(
         default=False,
         description="begin a new run from round 0, even if the store or the workers have another",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -316,22 +315,8 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
 
 
 def _as_launched(recipe: Recipe) -> Recipe:
-    """Return the recipe as a launch runs it.
-
-    Each process has one thread unless the recipe says otherwise, and each round that is to be
-    evaluated has a checkpoint.
-    """
-    threads = recipe.run.threads or 1
-    saved = recipe.run.checkpoint_every
-    every = math.gcd(1 if saved is None else saved, recipe.measure.every)
-    if saved not in (None, every):
-        notify(
-            "setting_replaced",
-            f"run.checkpoint_every is {every} in place of {saved}: evaluations read checkpoints, "
-            f"and measure.every is {recipe.measure.every}",
-            severity="info",
-        )
-    run = recipe.run.model_copy(update={"threads": threads, "checkpoint_every": every})
+    """Return the recipe as a launch runs it: by default each process has one thread."""
+    run = recipe.run.model_copy(update={"threads": recipe.run.threads or 1})
     return recipe.model_copy(update={"run": run})
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import math
 import os
 import socket
 import threading
@@ -530,10 +531,7 @@ async def take_part(process: Process, *, tied: bool) -> dict[str, Any]:
             process.stop()
             main.cancel()
 
-    def stop_saved() -> None:
-        if not process.end_after_round():
-            stop()
-
+    stop_saved = partial(process.end_within, math.inf, stop)
     terminate = partial(process.end_within, grace_period_s(), stop)
     if tied:
         orphaned = partial(stop, "its launcher has ended")

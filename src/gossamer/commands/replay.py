@@ -317,7 +317,7 @@ def _simulate(
         step_s = taped.round_s / kept.method.inner_steps
         timing = timing.model_copy(update={"step_time": step_s})
     saved = job_of(kept).checkpoint_every  # if all are lost, they resume from these
-    every = saved if faults.has_crashes else None
+    every = (saved if isinstance(saved, int) else 1) if faults.has_crashes else None
     run = {"world": "sim", "play": False, "checkpoint_every": every}
     recipe = asked.model_copy(
         update={

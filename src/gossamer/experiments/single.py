@@ -152,7 +152,7 @@ def simulate_prepared(
         return simulate(
             **prepared.arguments(),
             listener=listener,
-            checkpoint_every=recipe.run.checkpoint_every,
+            checkpoint_every=recipe.run.checkpoint_rounds,
             checkpoint_dir=checkpoint_dir,
             resume=resume,
             stop=stop,

@@ -81,6 +81,7 @@ class RecipeSession(Session):
             listen=resources.listen,
             run_id=plan.run_id,
         ).model_copy(update={"track": ()})  # the folder feeds them, with the launcher's evaluations
+        settings = settings.model_copy(update={"evaluated_every": recipe.measure.every})
         super().__init__(
             settings, resources, view, restarts=recipe.cluster.restarts, earlier=plan.earlier
         )
@@ -88,7 +89,7 @@ class RecipeSession(Session):
         self._measurer = Measurer(plan)
         self._measuring: list[asyncio.Task[None]] = []
         plan.folder.track(recipe)
-        self._saves_at_stop = plan.job.checkpoint_every != 1 and not recipe.method.num_syncers
+        self._saves_at_stop = plan.job.checkpoint_every not in (None, 1)
         if self._saves_at_stop:
             self.stopping = "stopping, after this round if there are unsaved ones (again: at once)"
 

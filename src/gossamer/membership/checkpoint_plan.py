@@ -20,6 +20,7 @@ SMALL_MODEL_BYTES = 64 * 2**20  # of trained parameters; a smaller model is save
 UNMEASURED_ROUNDS = 50  # between a large model's checkpoints, until the first one is timed
 FIRST_KEPT_S, HOUR_S, DAY_S = 300.0, 3600.0, 86400.0
 OLDER_KEPT = 2  # one is replaced each hour, and one each day
+_ROUND_MIN_S = 1e-6
 _PERIODS_KEPT = 32  # for learners that are behind
 
 
@@ -27,7 +28,7 @@ def rounds_between(given: Interval | None, *, save_s: float, round_s: float, is_
     """Return the rounds between checkpoints that cost `save_s` each; 0: none are saved."""
     if isinstance(given, int):
         return given
-    round_s = max(round_s, 1e-6)
+    round_s = max(round_s, _ROUND_MIN_S)
     if given not in (None, AUTO):
         return max(1, round(parse_duration(given) / round_s))
     return max(1, math.ceil(save_s / SAVING_SHARE / round_s)) if is_large else 1
@@ -57,7 +58,7 @@ def revised(
     Args:
         lead: the rounds that may begin before all workers know of a change.
     """
-    sites = [record.saving for record in workers if record.saving.round_s]
+    sites = [record.saving for record in workers if record.saving.round_s >= _ROUND_MIN_S]
     if not sites:
         return plan
     started = [record.round_started for record in workers]
@@ -84,9 +85,12 @@ def revised(
 
 
 def _interval(given: Interval | None, sites: Sequence[Saving]) -> Interval:
-    """Return the run's interval, or else one that a site has set for itself."""
-    own = (s.given for s in sites if s.given and (s.is_large or isinstance(s.given, str)))
-    return next(own, AUTO) if given is None else given
+    """Return the run's interval, or else that of all sites, or else any site's time."""
+    if given is not None:
+        return given
+    if len(own := {site.given for site in sites}) == 1 and sites[0].given is not None:
+        return sites[0].given
+    return min((time for time in own if isinstance(time, str)), default=AUTO)
 
 
 def _rounds_by_cost(site: Saving) -> int:
@@ -123,13 +127,12 @@ def newest_kept(plan: CheckpointPlan, keep_checkpoints: int) -> int:
     return keep_checkpoints - (keep_checkpoints == CHECKPOINTS_KEPT and are_apart and has_older)
 
 
-def interval_line(every: int, round_s: float, *, is_by_cost: bool) -> str:
+def interval_line(plan: CheckpointPlan) -> str:
     """Return the interval, and what a total outage would lose, for the user."""
-    if not every:
+    if not (every := plan.every):
         return "checkpoints are saved only at a stop: an outage of all sites loses all rounds since"
     rounds = "round" if every == 1 else f"{every} rounds"
-    why = f", to spend about {SAVING_SHARE:.0%} of the time on them" * (is_by_cost and every > 1)
     return (
-        f"checkpoints are saved every {rounds}{why}: an outage of all sites loses up to "
-        f"{format_duration(every * round_s)} of training (see cluster.checkpoint_every)"
+        f"checkpoints are saved every {rounds}: an outage of all sites loses up to "
+        f"{format_duration(every * plan.round_s)} of training (cluster.checkpoint_every sets this)"
     )

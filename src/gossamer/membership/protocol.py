@@ -119,7 +119,7 @@ class Saving(Message):
     is_large: bool = False
     stored_interval: Interval | None = None  # `CheckpointPlan.given` in its newest checkpoint
     stored_kept: Annotated[tuple[Counter, ...], Field(max_length=16)] = ()  # likewise
-    round_s: Annotated[float, Field(ge=1e-6, lt=1e9)] | Literal[0] = 0
+    round_s: Annotated[float, Field(ge=0, lt=1e9)] = 0.0
     save_s: Annotated[float, Field(ge=0, lt=1e7)] = 0.0  # to copy and write one
     upload_s: Annotated[float, Field(ge=0, lt=1e7)] = 0.0
 
@@ -630,6 +630,7 @@ class StateCopy(StateContent, FromProcess):
     """A copy for the coordinator to keep; if it is empty, a request for the one of that round."""
 
     round: Counter
+    after: RoundOrNone = -1  # of a request: the site has its state of this round
 
 
 class DataClaim(FromProcess):

@@ -21,6 +21,7 @@ from pydantic import BaseModel, BeforeValidator, Field, SerializeAsAny, Validati
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.errors import ConfigError, nearest
 from gossamer.measure.settings import Measure
+from gossamer.membership.settings import Interval
 from gossamer.methods import METHODS, PRESETS, Method, find_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import training_of
@@ -77,11 +78,11 @@ class RunSettings(Settings):
         description="between real processes, emulate network.bandwidth, network.latency and "
         "timing.step_time; false: run as fast as the machines and links allow",
     )
-    checkpoint_every: Annotated[int | None, Scope.REAL] = Field(
+    checkpoint_every: Annotated[Interval | None, Scope.PROGRAMS | Scope.REAL] = Field(
         None,
-        ge=0,
-        description="rounds between checkpoints; if unset: 1 between real processes, while a "
-        "simulation saves when it is stopped and at its end; 0: only when a run is stopped",
+        description="rounds between checkpoints; 0: only when a run is stopped; if unset, a "
+        "simulation saves then and at its end; for real processes see cluster.checkpoint_every",
+        examples=[10],
     )
     threads: Annotated[int | None, Scope.REAL] = Field(
         None,
@@ -95,6 +96,11 @@ class RunSettings(Settings):
         description="real processes record the order of events, so that `gossamer replay` can "
         "repeat the run",
     )
+
+    @property
+    def checkpoint_rounds(self) -> int | None:
+        """Return `checkpoint_every` if it is a number of rounds, which a simulation needs."""
+        return self.checkpoint_every if isinstance(self.checkpoint_every, int) else None
 
 
 def parse_method(values: object) -> Method:

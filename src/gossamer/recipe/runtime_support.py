@@ -87,6 +87,7 @@ def unlaunched(recipe: Recipe) -> str | None:
 def of_the_coordinator(changes: Sequence[str]) -> str | None:
     """Return a note if a worker's or syncer's KEY=VALUE set what the coordinator decides."""
     decided = [f"cluster.{key}" for key in FoundingSettings.model_fields] + ["measure.every"]
+    decided.remove("cluster.checkpoint_every")  # a worker may have its own
     named = [key for change in changes if (key := change.partition("=")[0].strip()) in decided]
     if not named:
         return None
@@ -99,6 +100,8 @@ def unsimulated(recipe: Recipe) -> str | None:
     given = [key for name in sections for key in _given(getattr(recipe, name), name)]
     real = _without(Scope.SIMULATED, recipe, _given(recipe.cluster, "cluster"))
     real += [key for key in given if key in ("run.play", "run.tape")]
+    if isinstance(interval := recipe.run.checkpoint_every, str):
+        real.append(f'checkpoint_every = "{interval}"')
     parts = [f"{_listed(real)} (for real processes)"] if real else []
     parts += [
         f"{key} (without {needed})"

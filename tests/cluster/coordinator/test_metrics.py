@@ -18,6 +18,7 @@ from gossamer.cli import run
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net import certs
+from gossamer.membership.lineage import series_of
 from gossamer.membership.sent_events import SENT
 from harnesses.coordinators import ManualClock, Worker, running
 from harnesses.ports import reserve_address
@@ -59,7 +60,9 @@ async def test_metrics_follow_a_lost_site_a_rollback_and_the_end(
         await fleet[0].sees(lambda view: view.phase == "running")
         await fleet[1].client.leave("error", "a full disk")
         add_rounds(it, [2.0] * 10 + [5.0] * 5, 1)
+        it.membership.seats[1].kept = series_of({n: {} for n in (2, 6, 10, 14)})
         seen = await scrape(target)
+        assert seen["rollback_round"] == 6
         assert [seen[f'site_lost{{site="worker-{i}"}}'] for i in range(2)] == [0, 1]
         assert (seen["loss_recent"], seen["loss_baseline"], seen["run_active"]) == (5, 2, 1)
         it.history.add("rollback", {"from_round": 15, "to_round": 10}, 1)

@@ -86,15 +86,15 @@ def test_training_continues_until_the_next_checkpoint_is_due(
     worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(saving, "NOTICEABLE_S", 1e-9)
-    with worker.joined(rounds=7, every=2) as run:
+    with worker.joined(rounds=5, every=2) as run:
         parameters = worker.train(run, 2)[2]
         momentum = next(iter(worker.optimizer.state.values()))["momentum_buffer"].clone()
         worker.train(run, 3)
         assert not worker.warnings and set(worker.rounds) <= {0, 1}
-        worker.train(run, 7)  # the disk stands still until the worker says that it waits
-    assert worker.rounds == list(range(8))
+        worker.train(run, 5)  # the disk stands still until the worker says that it waits
+    assert worker.rounds == list(range(6))
     assert len(worker.warnings) == 1 and "checkpoint of round 2" in worker.warnings[0]
-    assert WorkerCheckpoints(worker.checkpoints).numbers() == (2, 4, 6)
+    assert WorkerCheckpoints(worker.checkpoints).numbers() == (2, 4, 5)
     saved = load_file(worker.checkpoints / "round-000002" / "worker.safetensors")
     for name in ("parameters", "state.anchor"):  # in the order of the flat vector
         assert torch.equal(saved[name].sort().values, parameters.sort().values)

@@ -194,7 +194,7 @@ async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path:
         process = WorkerProcess(job, ProcessLink("127.0.0.1:1"))
         process._saver = saver_in(tmp_path)
         process._replica, process._in_method = replica, True
-        state.rounds_completed = process.progress.rounds_completed = job.checkpoint_every
+        state.rounds_completed = process.progress.rounds_completed = 1
         with no_room_beyond(100) if is_full else nullcontext():
             await process._save(state, may_overlap=False)
         assert process.end_after_round() == is_full

@@ -389,10 +389,10 @@ class Client:
             _log.debug("the claim on data is not delivered: %s", error)
             return None
 
-    async def copy_state(self, round_index: int, content: bytes = b"") -> bytes:
+    async def copy_state(self, round_index: int, content: bytes = b"", *, after: int = -1) -> bytes:
         """Send a `StateCopy`, without retries, and return the answer; empty if it fails."""
         request = StateCopy(
-            **self._identity(), round=round_index, content=b64encode(content).decode()
+            **self._identity(), round=round_index, after=after, content=b64encode(content).decode()
         )
         try:
             return b64decode((await self._call("CopyState", request, StateContent)).content)

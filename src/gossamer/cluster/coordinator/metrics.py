@@ -14,6 +14,7 @@ from gossamer.cluster.coordinator.history import INCIDENTS, History, Row
 from gossamer.cluster.net.certs import peer_name
 from gossamer.measure.loss_trend import loss_trend
 from gossamer.membership.eviction import cut_from
+from gossamer.membership.lineage import possible_rounds
 from gossamer.membership.state_machine import Membership
 from gossamer.metrics import AGES, METRICS
 
@@ -38,12 +39,12 @@ def run_metrics(
         _gauge("useful_seconds", "Time of all sites whose work reaches the model.", total.useful_s),
         _gauge("spent_seconds", "Time of all sites.", total.time_s),
         _gauges("certificate_expiry_timestamp_seconds", "End of validity.", expiry, "holder"),
-        *_of_rounds(history, started_s),
+        *_of_rounds(membership, history, started_s),
         *_of_sites(membership, history),
     ]
 
 
-def _of_rounds(history: History, started_s: float) -> Iterator[Metric]:
+def _of_rounds(membership: Membership, history: History, started_s: float) -> Iterator[Metric]:
     rounds = history.last_rounds(_ROUNDS_READ)
     newest = rounds[-1] if rounds else {}
     yield _gauge("rounds_completed", "Rounds that all sites have done.", newest.get("round", 0))
@@ -56,10 +57,17 @@ def _of_rounds(history: History, started_s: float) -> Iterator[Metric]:
     yield _gauge("loss", "Mean training loss of the newest round.", newest.get("train_loss"))
     held_out = history.latest_held_out() or {}
     yield _gauge("held_out_loss", "Newest held-out loss.", held_out.get("loss"))
-    if trend := loss_trend([row["train_loss"] for row in rounds if row["train_loss"] is not None]):
+    losses = {row["round"]: row["train_loss"] for row in rounds if row["train_loss"] is not None}
+    if trend := loss_trend(list(losses.values())):
         yield _gauge("loss_recent", "Lowest loss of the last three rounds.", trend.recent)
         yield _gauge("loss_baseline", "Lowest median loss of ten earlier rounds.", trend.baseline)
         yield _gauge("loss_noise", "Usual change between rounds at the baseline.", trend.noise)
+        good = max(n for n, loss in losses.items() if loss <= trend.baseline + 3 * trend.noise)
+        # A round's loss precedes its outer step, and a syncer's kept merge may be a round newer.
+        limit = good - 1 - bool(membership.plan.num_syncers)
+        kept = (n for n in possible_rounds(membership.seats, membership.rollbacks) if n <= limit)
+        text = "Newest kept round before the loss left its baseline."
+        yield _gauge("rollback_round", text, max(kept, default=None))
 
 
 def _of_sites(membership: Membership, history: History) -> Iterator[Metric]:

@@ -73,6 +73,7 @@ from gossamer.errors import CheckpointError, ConfigError
 from gossamer.events import Leaving, Restored
 from gossamer.membership import early_end
 from gossamer.membership import persistence as stored
+from gossamer.membership.checkpoint_plan import interval_line
 from gossamer.membership.drain import drain
 from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
@@ -156,6 +157,8 @@ class Coordinator:
 
     Raises `ConfigError`, or `CheckpointError` if the store is damaged.
     """
+
+    _told_interval = -1  # rounds between checkpoints, as last printed
 
     def __init__(
         self,
@@ -512,6 +515,7 @@ class Coordinator:
         starts = {self._start_digests.get(peer.worker) for peer in view.peers}
         has_one_start = len(starts) == 1 and all(starts)
         view = view.model_copy(update={"agreement": self._declarations.agreed})
+        view = view.model_copy(update={"evaluated_every": self.settings.evaluated_every})
         return view.model_copy(update={"editions": editions, "has_one_start": has_one_start})
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
@@ -816,6 +820,7 @@ class Coordinator:
         if request.round_started >= 0:  # others join again
             self._request_restore(request.run_id)
         self.membership.report(request, self._clock.now())
+        self._tell_interval()
         self._adviser.note(request, self.membership.generation)
         if request.platform:
             self._platforms[request.worker] = request.platform
@@ -830,6 +835,13 @@ class Coordinator:
             advice=self.advice,
             expiry=self._expiry,
         )
+
+    def _tell_interval(self) -> None:
+        """Print the interval of checkpoints once it is known, and when it has changed by half."""
+        plan, told = self.membership.checkpoints, self._told_interval
+        if plan.round_s and not told / 1.5 <= plan.every <= 1.5 * told:
+            self._told_interval = plan.every
+            notify("checkpoint_interval", interval_line(plan), severity="info")
 
     async def _sketch(self, request: Sketch, context: Any) -> Accepted:
         self._certified(context, request.worker)
@@ -873,7 +885,8 @@ class Coordinator:
             return StateContent()
         # A learner's donor may be rounds behind it.
         until = None if self.settings.syncers else request.round
-        return StateContent(content=b64encode(await asyncio.to_thread(copies.find, until)).decode())
+        found = await asyncio.to_thread(copies.find, until, request.after)
+        return StateContent(content=b64encode(found).decode())
 
     async def _record(self, request: EventBatch, context: Any) -> Accepted:
         """Store a process's events, even if it was evicted: they may say why."""

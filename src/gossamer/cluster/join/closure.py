@@ -15,8 +15,8 @@ from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEn
 from gossamer.cluster.join.evaluation import leaving_no_trace
 from gossamer.cluster.join.parameters import MasterWeights, Slots, UserParameters
 from gossamer.cluster.join.site import Site, is_same_memory, named_parameters
-from gossamer.cluster.join.state_device import StateOn
 from gossamer.errors import ConfigError, NonFiniteError
+from gossamer.membership.settings import StateOn
 from gossamer.methods.base import Method
 from gossamer.training.devices import Generators
 from gossamer.training.layout import new_like

@@ -38,13 +38,13 @@ from gossamer.cluster.join.optimizer import (
 from gossamer.cluster.join.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.run_length import RunLength, TokenCheck
 from gossamer.cluster.join.site import ALONE, Site, described, notify_of_site, raisable
-from gossamer.cluster.join.state_device import StateOn
 from gossamer.cluster.join.step_check import StepCheck
 from gossamer.cluster.join.tensor_parallel import ranks_per_batch
 from gossamer.cluster.join.user_state import UserState
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.storage.user_state import RankStates, StateSource
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
+from gossamer.membership.settings import StateOn
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.layout import new_like

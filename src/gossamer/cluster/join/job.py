@@ -15,6 +15,7 @@ from gossamer.cluster.job import StepEngine, user_configuration
 from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.parameters import plain_parts
 from gossamer.cluster.storage.results import write_final
+from gossamer.membership.settings import Interval
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.notices import notify
@@ -68,7 +69,7 @@ class UserJob:
     method: Method
     training: Training
     settings: SharedSettings
-    checkpoint_every: int
+    checkpoint_every: Interval | None
     own: UserEngine
     tokenizer: object = None
 

@@ -7,7 +7,7 @@ import os
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from gossamer.cluster.join.site import Site
 from gossamer.cluster.net.certs import own_credentials
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import LONGEST_BUSY_S, M, RunSettings
+from gossamer.membership.settings import Interval, StateOn, parse_interval
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
 from gossamer.notices import notify
@@ -48,11 +49,16 @@ class Options:
     certificates: Path | None
     folder: Path | str | None
     rate: float | None
-    checkpoint_every: int
+    checkpoint_every: Interval | None
     rejoin_moments: Moments | None
     batch_sizes: tuple[int, ...] | None
     events: ListenerThread
     evaluate: Evaluate | None
+    state_on: StateOn = "auto"
+
+    def within(self, run: RunSettings) -> Options:
+        """Return these options with the run's `state_on`, unless the program has chosen."""
+        return replace(self, state_on=run.state_on) if self.state_on == "auto" else self
 
     def training(self, run: RunSettings) -> Training:
         """Return the run's size, with the program's batch sizes if it has given any."""
@@ -132,11 +138,19 @@ def default_group(environment: WorkerEnvironment) -> dist.ProcessGroup | None:
     return None
 
 
-def method_of_run(options: Options, site: Site) -> Method:
-    """Return the coordinator's method on all ranks. Raises `ConfigError` or `RunFailed`."""
+def method_of_run(options: Options, site: Site) -> tuple[Method, Options]:
+    """Return the run's method, and options with `state_on`. Raises `ConfigError`, `RunFailed`."""
     settings = ask_coordinator(options, site, Client.settings, RunSettings)
     check_takes_programs(settings, options.address)
-    return method_of(settings, option="gm.join(method=...)")
+    return method_of(settings, option="gm.join(method=...)"), options.within(settings)
+
+
+def checked_interval(given: Interval | None) -> Interval | None:
+    """Return `checkpoint_every` as the run's settings have it. Raises `ConfigError`."""
+    try:
+        return None if given is None else parse_interval(given)
+    except ValueError as error:
+        raise ConfigError(f"checkpoint_every: {error}") from None
 
 
 def ask_coordinator(

@@ -22,8 +22,9 @@ from gossamer.cluster.join.site import (
     share_of,
     whole_of,
 )
-from gossamer.cluster.join.state_device import StateOn, choose_state_device
+from gossamer.cluster.join.state_device import choose_state_device
 from gossamer.errors import ConfigError
+from gossamer.membership.settings import StateOn
 from gossamer.runtime.identity.description import describe, frozen_checksum
 from gossamer.runtime.identity.weights import totals_of
 from gossamer.training.buffers import BufferLayout

@@ -44,6 +44,7 @@ from gossamer.cluster.join.options import (
     allowance_s,
     check_given_address,
     check_method,
+    checked_interval,
     default_group,
     environment_of,
     method_of_run,
@@ -59,7 +60,7 @@ from gossamer.cluster.join.schedules import (
     steps_left_in,
 )
 from gossamer.cluster.join.site import Site
-from gossamer.cluster.join.state_device import StateOn, checked_state_on
+from gossamer.cluster.join.state_device import checked_state_on
 from gossamer.cluster.join.user_state import Stateful, UserState
 from gossamer.cluster.join.watchdog import RankWatchdog
 from gossamer.cluster.net.addresses import checked_data_port, join_address
@@ -74,6 +75,7 @@ from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
 from gossamer.errors import ConfigError
+from gossamer.membership.settings import Interval, StateOn
 from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
 from gossamer.notices import notify
@@ -111,7 +113,7 @@ def join(
     certificates: Path | str | None = None,
     folder: Path | str | None = None,
     rate: float | str | None = None,
-    checkpoint_every: int = 1,
+    checkpoint_every: Interval | None = None,
     rejoin_moments: Moments | None = None,
     batch_sizes: Sequence[int] | None = None,
     events: Events = silent,
@@ -182,7 +184,7 @@ def join(
             that `from_pretrained` loads.
         rate: bandwidth of this worker's link, such as "100Mbit/s" or bytes per second. The worker
             sends no faster, and divides it evenly between its peers; None: no limit.
-        checkpoint_every: rounds between checkpoints; 0: none. SIGTERM also saves in between.
+        checkpoint_every: rounds or time between checkpoints; 0: only at a stop; None: the run's.
         rejoin_moments: optimizer state of a worker that joins or returns: a copy from its "donor",
             "reset", or "keep" that of its own checkpoint.
         batch_sizes: size of each worker's batches, if slower workers get smaller ones; averages
@@ -223,7 +225,8 @@ def join(
         certificates=environment.certificates if certificates is None else Path(certificates),
         folder=environment.folder if folder is None else folder,
         rate=known_rate(environment.rate if rate is None else rate),
-        checkpoint_every=checkpoint_every,
+        checkpoint_every=checked_interval(checkpoint_every),
+        state_on=state_on,
         rejoin_moments=rejoin_moments,
         batch_sizes=None if batch_sizes is None else tuple(batch_sizes),
         events=listener,
@@ -232,9 +235,9 @@ def join(
     _leave_abandoned(options.address)
     together = site_of(default_group(environment) if site is None and worker is None else site)
     if method is None:
-        method = method_of_run(options, together)
+        method, options = method_of_run(options, together)
         check_method(method, master_weights, rejoin_moments)
-    state_on = checked_state_on(state_on, method)
+    state_on = checked_state_on(options.state_on, method)
     engine = _engine_for(method, master_weights, site=together, predict=predict, state_on=state_on)
     run = Run(engine, method, options, together)
     run.use(model, optimizer=optimizer, scheduler=scheduler, state=state)
@@ -427,6 +430,13 @@ class Run(Registration):
         engine.user_state = self._state
         return engine
 
+    def _follow_state_on(self) -> None:
+        """Move the state where the run says; with its own method, `join` had not asked the run."""
+        options = self._options.within(self._run_settings())
+        if options.state_on != self._options.state_on:
+            self._options, self._engine = options, None
+            self._make_engine = partial(self._make_engine, state_on=options.state_on)
+
     def _check_new(self) -> None:
         if self._is_inside or self._has_left:
             raise ConfigError(
@@ -445,6 +455,7 @@ class Run(Registration):
         self._awaits_loop = self._wanted is None and not self._has_given_rounds
         if self._awaits_loop:
             return self
+        self._follow_state_on()
         if self._wanted is not None or self._loader is not None:
             self._declare_length()
             if self._loader is not None and self._options.folder is not None:

@@ -7,18 +7,17 @@ known before it trains, and may fill the device, so by default the state takes o
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, NamedTuple, get_args
+from typing import NamedTuple, get_args
 
 import torch
 from torch import Tensor
 
 from gossamer.cluster.join.site import Site, local_part
 from gossamer.errors import ConfigError
+from gossamer.membership.settings import StateOn
 from gossamer.methods.base import Method
 from gossamer.runtime.memory import free_bytes
 from gossamer.utils.units import format_bytes
-
-StateOn = Literal["auto", "device", "host"]
 
 STATE_VECTORS = 5  # the flat vector, anchor, momentum, scratch, and payloads
 TRAINING_VECTORS = 3  # that training has yet to allocate: a gradient and two moments
@@ -83,7 +82,7 @@ def choose_state_device(
     return StateDevice(
         device,
         f"{state} is on {device}, so that only payloads are copied to the host; "
-        f'`gm.join(..., state_on="host")` leaves that memory to training',
+        f'`state_on="host"` (`gm.join`, [cluster]) leaves that memory to training',
     )
 
 
@@ -97,5 +96,5 @@ def _lack_of_room(device: torch.device, state_bytes: int, training_bytes: int) -
         return None
     return (
         f"it would take more than {ROOM_SHARE:.0%} of the {format_bytes(room)} that {device} has "
-        f'left for activations; `gm.join(..., state_on="device")` is faster if it fits'
+        f'left for activations; `state_on="device"` (`gm.join`, [cluster]) is faster if it fits'
     )

@@ -13,6 +13,7 @@ from gossamer.cluster.storage.checkpoint import Checkpoints
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.user_state import has_objects
+from gossamer.membership.checkpoint_plan import OLDER_KEPT
 from gossamer.membership.lineage import Retention, last_generation, series_of
 from gossamer.membership.protocol import Rollback, Series, View
 from gossamer.membership.settings import CHECKPOINTS_KEPT
@@ -33,7 +34,7 @@ class Keeper:
         self._checkpoints = checkpoints
         self._copies = copies
         self._emit = emit
-        self._has_told_need = False
+        self._told_older = -1  # the number of older checkpoints when the need was last told
         self._recorded: Sequence[Rollback] = ()
 
     def kept(self) -> tuple[Series, ...]:
@@ -93,29 +94,32 @@ class Keeper:
         return newest
 
     def tell_need(self, num_rounds: int, every: int = 1, *, beside: int = 0) -> None:
-        """Say once what disk the checkpoints need, if more than usual or more than is free.
+        """Say what disk the checkpoints need, if more than usual or more than is free.
 
         Args:
             every: rounds between checkpoints.
             beside: the number of others of that size, such as a syncer's newest merges.
         """
         checkpoints = self._checkpoints
-        newest, milestone_every, _ = checkpoints.retention
-        if self._has_told_need or newest is None or not (labels := checkpoints.labels()):
+        newest, milestone_every, older = checkpoints.retention
+        is_told = self._told_older >= min(len(older), OLDER_KEPT)
+        if is_told or newest is None or not (labels := checkpoints.labels()):
             return
         last = max(labels)
         milestones = sum(bool(label.get("milestone")) for label in labels.values())
         if milestone_every:
             milestones += num_rounds // milestone_every - last // milestone_every
         newest_given, newest = newest, min(newest, num_rounds // every if every else 1)
-        count = newest + milestones + 1  # one is being written
+        count = newest + len(older) + milestones + 1  # one is being written
         with suppress(OSError):  # the next checkpoint says what is wrong with the disk
             size, free = checkpoints.size_of(last), shutil.disk_usage(checkpoints.root).free
-            self._has_told_need = True
+            self._told_older = len(older)
+            also = f", {len(older)} older" if older else ""
             message = (
                 f"checkpoints in {checkpoints.root} need up to "
-                f"{format_bytes((count + beside) * size)} (the newest {newest} and {milestones} "
-                f"milestones, of {format_bytes(size)} each); {format_bytes(free)} are free"
+                f"{format_bytes((count + beside) * size)} (the newest {newest}{also} and "
+                f"{milestones} milestones, of {format_bytes(size)} each); "
+                f"{format_bytes(free)} are free"
             )
             if (count - len(labels)) * size > free:
                 advice = "make room, or change cluster.keep_checkpoints or cluster.milestone_every"

@@ -3,7 +3,8 @@
 One checkpoint is written at a time. If the next one is due before that has ended, the worker waits,
 and none is skipped: all workers save the same rounds, and so can resume from a common one. The
 copy's memory is kept from one checkpoint to the next, as filling new pages takes longer than the
-copy itself.
+copy itself. Where a round outlasts the grace period, that memory also holds a recent boundary
+between two checkpoints, which SIGTERM has written.
 """
 
 from __future__ import annotations
@@ -11,8 +12,10 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from statistics import median_low
 from typing import Any, Protocol, TypeVar
 
 from gossamer.cluster.process.trainer import ProcessProgress
@@ -25,6 +28,8 @@ R = TypeVar("R")
 
 UNSAVED_AT_MOST_S = 600.0  # long enough to make room on a disk
 NOTICEABLE_S = 1.0  # shorter waits for the disk, in all, are not worth a warning
+HOLDING_SHARE = 0.01  # of the time, at most, for copies that only SIGTERM needs
+_COPYING = "copying its state for a checkpoint"
 _SAVING = "saving a checkpoint"
 
 
@@ -60,10 +65,19 @@ class Saver:
         self._unsaved_since_s = math.inf  # the first of the consecutive failed checkpoints
         self._waited_s = 0.0  # for the disk, when the next checkpoint was due
         self._has_warned_of_memory = False
+        self._costs_s: deque[float] = deque(maxlen=3)
+        self._began_s = 0.0  # the newest checkpoint
+        self._held: Snapshot | None = None  # a copy that is not written
+        self._next_hold_s = 0.0
         self.saved_round = 0
         """The round of the checkpoint that the worker has last written or loaded."""
         self.writing_round: int | None = None
         """The round of the checkpoint that is being written from a copy."""
+
+    @property
+    def cost_s(self) -> float:
+        """Return the usual time for copying and writing a checkpoint; 0 before the first."""
+        return median_low(self._costs_s or [0.0])
 
     async def save(self, take: Callable[[], Snapshot], *, is_last: bool = False) -> None:
         """Write a checkpoint straight from the state, and return when it is on disk.
@@ -72,8 +86,8 @@ class Saver:
             take: returns the state, uncopied.
             is_last: no later checkpoint makes up for this one, so a failure raises `OSError`.
         """
-        await self.finish()
-        self._copies.release()
+        await self.close()
+        self._began_s = time.monotonic()
         snapshot = await self._in_thread(_SAVING, take)
         writing = self._in_thread(_SAVING, self._checkpoints.write, snapshot)
         await self._written(writing, snapshot.number, is_last=is_last)
@@ -85,12 +99,28 @@ class Saver:
             workers_here: workers on this machine, each of which makes such a copy.
         """
         await self._wait_for_disk()
-        copy = await self._in_thread(
-            "copying its state for a checkpoint", self._copy, take, workers_here
-        )
+        self._began_s, self._held = time.monotonic(), None
+        copy = await self._in_thread(_COPYING, self._copy, take, workers_here)
         if copy is None:
             await self.save(take)
-            return
+        else:
+            self._start_writing(copy)
+
+    async def hold(self, take: Callable[[], Snapshot], workers_here: int) -> None:
+        """Copy the state for `write_held`, if there is room and time for that."""
+        began_s = time.monotonic()
+        if self.writing_round is None and began_s >= self._next_hold_s:
+            self._held = None
+            self._held = await self._in_thread(_COPYING, self._copy, take, workers_here)
+            self._next_hold_s = began_s + (time.monotonic() - began_s) / HOLDING_SHARE
+
+    def write_held(self) -> None:
+        """Start writing the copy that `hold` has made since the last checkpoint, if any."""
+        if self._held is not None:
+            self._start_writing(self._held)
+            self._began_s, self._held = time.monotonic(), None
+
+    def _start_writing(self, copy: Snapshot) -> None:
         self.writing_round = copy.number
         self._writing = asyncio.create_task(self._write(copy), name="saving")
 
@@ -160,6 +190,7 @@ class Saver:
 
     async def close(self) -> None:
         """Do as `finish` does, and free the copy's memory. Saving may continue afterwards."""
+        self._held = None
         await self.finish()
         self._copies.release()
 
@@ -186,6 +217,7 @@ class Saver:
             )
             return
         self.saved_round = number
+        self._costs_s.append(time.monotonic() - self._began_s)
         self._progress.mark("checkpoint")
         self._unsaved_since_s = math.inf
         self._on_saved()

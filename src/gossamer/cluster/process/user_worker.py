@@ -22,7 +22,7 @@ from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners
 from gossamer.cluster.process.worker import CLOSE_GRACE_S, REPORT_PAUSE_S, WorkerProcess
 from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.results import read_final, read_summary
-from gossamer.cluster.storage.user_state import small_copy
+from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.errors import Interrupted, OutOfSync
@@ -38,6 +38,7 @@ class UserWorkerProcess(WorkerProcess):
     _second_signal_note = ""
     _unsent_copy: tuple[int, bytes] | None = None  # the newest `small_copy`, with its round
     _sending_copies: asyncio.Task[None] | None = None
+    _has_small_state = True  # as far as is known: objects in `state=` that are cheap to take
     others_train_on = False  # after this worker's loop has ended
     position: Position | None = None  # of a program that has given its length or its loader
 
@@ -115,24 +116,40 @@ class UserWorkerProcess(WorkerProcess):
             reason, own = "reading its own checkpoints", None
             if self._checkpoints is not None:
                 own = await self._in_thread(reason, self._data_of, None)
-            copy = b"" if own else await self._client.copy_state(entry.round)
+            saved = -1 if own is None else int(own.name.rpartition("-")[2])
+            copy = await self._client.copy_state(entry.round, after=saved)
             load = partial(self._engine.load_user_state, own, copy, has_donor=True)
             await self._in_thread(reason, load)
         await super()._joined(entry, state, seconds)
 
     def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
         snapshot = super()._snapshot(state, left_out)
+        return snapshot.with_user_state(self._take_user_state(snapshot.number))
+
+    def _take_user_state(self, completed: int) -> RankStates:
         states = self._engine.take_user_state() if isinstance(self._engine, StatefulEngine) else {}
         if copy := small_copy(states):
-            self._unsent_copy = snapshot.number, copy
-        return snapshot.with_user_state(states)
+            self._unsent_copy = completed, copy
+        self._has_small_state = bool(copy) and is_small(states)
+        return states
+
+    async def _pass_unsaved(self, state: MethodState) -> None:
+        """Also send the coordinator `state=`, so that a site that returns repeats no data."""
+        await super()._pass_unsaved(state)
+        if self._saver is not None and self._has_small_state:
+            await self._in_thread("copying `state=`", self._take_user_state, state.rounds_completed)
+            self._start_sending_copies()
+
+    def _start_sending_copies(self) -> asyncio.Task[None]:
+        if self._sending_copies is None or self._sending_copies.done():
+            self._sending_copies = asyncio.create_task(self._send_copies())
+        return self._sending_copies
 
     async def _save(self, state: MethodState, *, may_overlap: bool, is_last: bool = False) -> None:
         await super()._save(state, may_overlap=may_overlap, is_last=is_last)
-        if self._sending_copies is None or self._sending_copies.done():
-            self._sending_copies = asyncio.create_task(self._send_copies())
+        sending = self._start_sending_copies()
         if is_last or state.rounds_completed >= self._last_round:
-            await asyncio.wait([self._sending_copies], timeout=CLOSE_GRACE_S)
+            await asyncio.wait([sending], timeout=CLOSE_GRACE_S)
 
     async def _send_copies(self) -> None:
         while self._unsent_copy is not None and self._client.connected:
@@ -180,13 +197,14 @@ class UserWorkerProcess(WorkerProcess):
             self._next_boundary += 1
             return False
         assert self._ctx is not None
+        is_saved = not index or self._is_due(index)
         self._ctx.num_rounds = index
         notify(
             "ends_early",
             f"the run ends early, as worker {end.worker} has asked: {end.reason}",
             severity="info",
         )
-        if self.job.checkpoint_every and index % self.job.checkpoint_every:
+        if not is_saved and self._is_due(index):
             await self._save(state, may_overlap=False)
         return True
 

@@ -2,7 +2,8 @@
 
 A worker with a large model writes its checkpoints while it trains (`cluster.process.saving`). On a
 signal it ends when the newest one is written. If it has rounds that no checkpoint has, it completes
-its round and saves it, which needs no coordinator, unless that takes longer than SIGTERM allows.
+its round and saves it, which needs no coordinator, unless that takes longer than SIGTERM allows:
+then it writes the copy that it holds of a recent boundary.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.norm_board import StatusNormBoard
+from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.user_learners import answer_syncers
 from gossamer.cluster.progress_lines import Position, print_progress
@@ -47,12 +49,12 @@ from gossamer.events import Boundary, Joined, SettingsChanged
 from gossamer.membership.protocol import (
     PEERS_SHOWN,
     Busy,
+    CheckpointPlan,
     Entry,
     LeaveCause,
     ModelSize,
     ProgressReport,
     Rollback,
-    Saving,
     SiteTime,
     Status,
     UsedRate,
@@ -71,10 +73,11 @@ from gossamer.training.layout import gather
 from gossamer.training.trial_export import check_export
 from gossamer.utils.fingerprint import changes_line
 from gossamer.utils.run_files import FINAL, round_name, worker_name
-from gossamer.utils.signals import GRACE_VARIABLE
+from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
+LEARNER_GRACE_S = 10.0  # beyond two rounds, where a signal sets no limit
 GRACE_SHARE = 0.8  # of the grace period that a round may take; the rest is for saving and leaving
 
 
@@ -130,6 +133,7 @@ class WorkerProcess(Process, Worker):
         self._keeps_journal = journal
         self._method = job.method
         self._moments = job.moments
+        self._schedule = SaveSchedule(job.checkpoint_every, self._model_bytes)
         self._changes: Changes = {}  # since the checkpoint that it resumes from; to be announced
         self._step_offset: int | None = None
         self.on_step_offset: Callable[[int], None] = lambda _: None
@@ -149,13 +153,20 @@ class WorkerProcess(Process, Worker):
         """Return this worker's index."""
         return self.peer_id
 
+    @property
+    def _model_bytes(self) -> int:
+        return self._replica.layout.numel * self._replica.layout.dtype.itemsize
+
+    @property
+    def _checkpoint_plan(self) -> CheckpointPlan:
+        return CheckpointPlan() if self._view is None else self._view.checkpoints
+
     # -------------------------------------------------------------------------------- start and end
 
     @property
     def _is_unsaved(self) -> bool:
         """Return whether ending now would lose completed rounds that it can save."""
-        # A learner may wait for good for syncers that have ended, which have saved the model.
-        if self._saver is None or (self._method.num_syncers and math.isinf(self._grace_s)):
+        if self._saver is None:
             return False
         is_new = self.progress.rounds_completed not in (0, self._saver.saved_round)
         return is_new and self._in_method
@@ -193,13 +204,19 @@ class WorkerProcess(Process, Worker):
         def cut_short() -> None:
             if self.is_saving:
                 loop.call_later(REPORT_PAUSE_S, cut_short)
-            elif self._is_unsaved:
-                self._is_cut_short = True
-                stop()
+            elif self._saver is not None and self._is_unsaved:
+                self._saver.write_held()
+                self._saver.when_written(end)
+
+        def end() -> None:
+            self._is_cut_short = self._is_unsaved
+            stop()
 
         if self.stopped or math.isfinite(self._grace_s):  # a repeated signal
             return
         loop = asyncio.get_running_loop()
+        if self._method.num_syncers and math.isinf(grace_s):  # it may wait for an ended syncer
+            grace_s = LEARNER_GRACE_S + 2 * self._round_s
         self._grace_s = grace_s
         allowed_s = GRACE_SHARE * grace_s
         left_s = self._round_s and self._boundary_s + self._round_s - time.monotonic()
@@ -271,8 +288,6 @@ class WorkerProcess(Process, Worker):
             root = self._use_folder(self._home, name, stem=stem)
             self._checkpoints = WorkerCheckpoints(root, self.run_id)
             self._keep(self._checkpoints)
-            has_url = self._copies is not None
-            self._client.saving = Saving(every=self.job.checkpoint_every, has_url=has_url)
             self._saver = Saver(
                 self._checkpoints,
                 self.progress,
@@ -297,6 +312,15 @@ class WorkerProcess(Process, Worker):
         self._method = self.job.method
         if offer.numbers:
             check_fragments(self.job, self._changes_since(max(offer.numbers)), self._replica.layout)
+            assert self._checkpoints is not None
+            self._schedule.resume(self._checkpoints.about(max(offer.numbers)))
+        self._update_saving()
+
+    def _update_saving(self) -> None:
+        """Put the settings and times of checkpoints into the next messages to the coordinator."""
+        if self._saver is not None:
+            times = self._saver.cost_s, None if self._copies is None else self._copies.upload_s
+            self._client.saving = self._schedule.report(self._checkpoint_plan, *times)
 
     def _changes_since(self, round_index: int) -> Changes:
         assert self._checkpoints is not None
@@ -355,6 +379,7 @@ class WorkerProcess(Process, Worker):
             if busy is None:  # else bytes that come in would hide that the work hangs
                 progress.count_bytes(counters.bytes_sent + counters.bytes_received)
                 progress.count_letter_wait()
+            self._update_saving()
             await self._send(self._new_report(busy))
             self._advise(self._client.answer.advice)
 
@@ -367,8 +392,7 @@ class WorkerProcess(Process, Worker):
 
     def _new_report(self, busy: Busy | None = None) -> ProgressReport:
         progress = self.progress
-        layout = self._replica.layout
-        size = ModelSize(numel=layout.numel, num_bytes=layout.numel * layout.dtype.itemsize)
+        size = ModelSize(numel=self._replica.layout.numel, num_bytes=self._model_bytes)
         return ProgressReport(
             round_started=progress.round_started,
             rounds_completed=progress.rounds_completed,
@@ -387,7 +411,7 @@ class WorkerProcess(Process, Worker):
             step=0 if progress.starting else self._replica.steps_completed,
             share_done=self._share_done(),
             ages=progress.ages(),
-            checkpoint_every=self.job.checkpoint_every,
+            checkpoint_every=self._schedule.every(self._checkpoint_plan),
             utilization=progress.utilization(),
             blocked_s=progress.blocked_s(),
             bytes_sent=progress.ledger.total(),
@@ -404,6 +428,7 @@ class WorkerProcess(Process, Worker):
         )
 
     async def _report_finished(self, failure: str) -> None:
+        self._update_saving()
         if self._client.connected:  # the status keeps the step and loss of the last report
             with suppress(OutOfSync, TimeoutError):
                 async with asyncio.timeout(self._report_every_s):
@@ -509,7 +534,8 @@ class WorkerProcess(Process, Worker):
         """Start the ages of the work that is due from now on, and say where training resumes."""
         if self._method.num_syncers or self.job.training.workers > 1:
             self.progress.expect("exchange")
-        if self._saver is not None and self.job.checkpoint_every:
+        self._schedule.warn_of_conflict(self._checkpoint_plan)
+        if self._saver is not None and self._schedule.every(self._checkpoint_plan):
             self._expect_checkpoints()
         if state.rounds_completed:
             source = f"its checkpoint in {self.root}"
@@ -664,6 +690,7 @@ class WorkerProcess(Process, Worker):
         index = state.rounds_completed
         now_s = time.monotonic()
         self._round_s, self._boundary_s = max(0.0, now_s - self._boundary_s), now_s
+        self._schedule.time_round(self._round_s)
         self._boundary_step = self._replica.steps_completed
         self._ends_when_written = False  # there is a newer round to save
         try:
@@ -673,11 +700,11 @@ class WorkerProcess(Process, Worker):
                 # Its donor is lost, and nobody else may have this state.
                 await self._save(state, may_overlap=False)
             raise
-        every = self.job.checkpoint_every
+        own_rounds = self._schedule.own_rounds or 0
         is_last = self._is_last(state)
         for syncer in ctx.syncers if self._saver is not None else ():
             self._transport.post(
-                syncer, PASSED, NOTHING, step=index, note=(every,), traffic=CONTROL
+                syncer, PASSED, NOTHING, step=index, note=(own_rounds,), traffic=CONTROL
             )
         if index and (is_last or self._is_due(index)):
             may_overlap = self._is_large and not is_last and index < ctx.num_rounds
@@ -685,11 +712,13 @@ class WorkerProcess(Process, Worker):
             if not is_last and self._saver is not None and self._is_last(state):  # a signal came
                 await self._saver.finish()
                 is_last = self._saver.saved_round == index
+        elif index != self._entered.round:
+            await self._pass_unsaved(state)
         progress = self.progress
         self._warn_of_equal_work()
         self._evaluator.compare_losses(self._advise)
         if self._keeper is not None:
-            self._keeper.tell_need(ctx.num_rounds, every)
+            self._keeper.tell_need(ctx.num_rounds, self._schedule.every(self._checkpoint_plan))
         fields = Boundary(
             round=index,
             loss=progress.loss,
@@ -743,10 +772,25 @@ class WorkerProcess(Process, Worker):
         return self.job.training.rounds if end is None or end.round is None else end.round
 
     def _is_due(self, index: int) -> bool:
-        """Return whether a round is saved: a regular one, a milestone, or that of a rollback."""
-        periods = (self.job.checkpoint_every, self._newest_view().milestone_every)
+        """Return whether a round is saved: by the schedule, or as that of a rollback."""
+        assert self._ctx is not None
+        is_end = index >= self._ctx.num_rounds
         is_first = bool(self._rollbacks) and index == self._rollbacks[-1].to_round
-        return is_first or any(every and index % every == 0 for every in periods)
+        return is_first or self._schedule.is_due(self._newest_view(), index, is_end=is_end)
+
+    @property
+    def _holds_copies(self) -> bool:
+        """Return whether SIGTERM would leave time to write a checkpoint, but not to end a round."""
+        if self._saver is None or not self._schedule.every(self._checkpoint_plan):
+            return False
+        grace_s = grace_period_s()
+        return self._saver.cost_s < grace_s and self._round_s > GRACE_SHARE * grace_s
+
+    async def _pass_unsaved(self, state: MethodState) -> None:
+        """Hold a copy of a boundary that is not saved, if SIGTERM would need it."""
+        if self._saver is not None and self._holds_copies:
+            take = partial(self._snapshot, state, self.left_out)
+            await self._saver.hold(take, self._workers_here())
 
     def _goodput(self) -> float | None:
         """Return this site's goodput so far, with its earlier processes and the time between."""
@@ -776,7 +820,9 @@ class WorkerProcess(Process, Worker):
             await self._saver.save(take, is_last=is_last)
 
     def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
-        return Snapshot.at_boundary(self._replica, state, left_out)
+        snapshot = Snapshot.at_boundary(self._replica, state, left_out)
+        snapshot.document.update(self._schedule.label(self._checkpoint_plan))
+        return snapshot
 
     def _workers_here(self) -> int:
         """Return the number of workers that take part and listen at this one's host."""

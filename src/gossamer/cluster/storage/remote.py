@@ -97,6 +97,7 @@ class UrlCopy:
         self._store = UrlStore(home.url)
         self.url = self._store.shown
         self.retention = Retention(2)
+        self.upload_s = 0.0  # of the newest checkpoint
         self.on_copied: Callable[[], None] = lambda: None  # called in the thread, per checkpoint
         self.labels: dict[int, dict[str, Any]] = {}  # of the URL's checkpoints, as last seen
         self._milestones: dict[str, bytes] = {}  # their `state.json`, which is read only once
@@ -197,9 +198,10 @@ class UrlCopy:
         self._may_have_uploads = False
 
     def _is_owed(self, number: int, folder: Path) -> bool:
-        """Return whether an older checkpoint is a skipped milestone, or changed after its copy."""
+        """Return whether an older checkpoint is skipped yet to stay, or changed after its copy."""
         if number not in self.labels:
-            return bool(_label((folder / STATE).read_bytes()).get("milestone"))
+            is_milestone = _label((folder / STATE).read_bytes()).get("milestone")
+            return bool(is_milestone) or number in self.retention.older
         return f"{folder.name}/{STATE}" in self._copied and not self._is_copied(folder / STATE)
 
     def _abort_uploads(self) -> None:
@@ -227,9 +229,11 @@ class UrlCopy:
             return  # it was fetched from there
         if remote.pop(folder.name, None) is not None:
             self._remove(folder.name)  # its round was repeated
+        began_s = time.monotonic()
         for path in sorted(held.iterdir(), key=lambda path: path.name == STATE):
             self._put(path, f"{folder.name}/{path.name}")
         self.labels = self.labels | {number: _label((held / STATE).read_bytes())}
+        self.upload_s = time.monotonic() - began_s
         self.on_copied()
 
     def _prune(self, newest: int) -> None:

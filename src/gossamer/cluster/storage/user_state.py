@@ -15,6 +15,7 @@ from gossamer.utils.stored_tensors import StoredTensors
 
 USER_FILE = "user.safetensors"
 GENERATORS, SHARDS = "gossamer.generators", "gossamer.shards"  # states that are no user's object
+_CHEAP_BYTES = 16 << 20
 
 RankStates = dict[str, list[Tensor]]
 """The encoded `state_dict` of each object, by its name and by rank."""
@@ -26,7 +27,7 @@ class StateSource:
 
     Args:
         checkpoint: the folder of one of its own.
-        copy: the coordinator's, a result of `small_copy`, if there is no checkpoint.
+        copy: the coordinator's, a result of `small_copy`, if it is newer than the checkpoint.
         has_donor: the model is another worker's, and may have been trained beyond the checkpoint.
     """
 
@@ -36,15 +37,19 @@ class StateSource:
 
     def read(self) -> tuple[RankStates, str | None]:
         """Return the states, and their origin for messages. Raises `CheckpointError`."""
-        if self.checkpoint is not None:
-            return read_user_state(self.checkpoint), str(self.checkpoint)
+        saved = {} if self.checkpoint is None else read_user_state(self.checkpoint)
         if self.copy:
             try:
                 origin = f"the coordinator's copy (at most {STATE_COPY_BYTES >> 10} KiB)"
-                return _by_rank(safetensors.torch.load(self.copy)), origin
+                return saved | _by_rank(safetensors.torch.load(self.copy)), origin
             except (safetensors.SafetensorError, ValueError) as error:
                 notify("state_not_restored", f"the coordinator's copy is damaged: {error}")
-        return {}, None
+        return saved, None if self.checkpoint is None else str(self.checkpoint)
+
+
+def is_small(states: RankStates) -> bool:
+    """Return whether taking these states in each round costs next to nothing."""
+    return sum(len(own) for ranks in states.values() for own in ranks) <= _CHEAP_BYTES
 
 
 def small_copy(states: RankStates) -> bytes:

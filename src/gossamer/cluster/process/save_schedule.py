@@ -1,0 +1,71 @@
+"""A worker's side of `membership.checkpoint_plan`: the rounds that it saves, and its times."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from statistics import median_low
+from typing import Any
+
+from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES
+from gossamer.membership.protocol import CheckpointPlan, Saving, View
+from gossamer.membership.settings import Interval
+from gossamer.notices import notify_once
+
+_LABEL = "saving"  # in a checkpoint's document
+_ROUNDS_TIMED = 15
+
+
+class SaveSchedule:
+    """The run's plan, unless the worker's own program or recipe has `given` a number of rounds."""
+
+    def __init__(self, given: Interval | None, model_bytes: int) -> None:
+        self.own_rounds = given if isinstance(given, int) else None
+        self._fixed = Saving(given=given, is_large=model_bytes >= SMALL_MODEL_BYTES)
+        self._rounds_s: deque[float] = deque(maxlen=_ROUNDS_TIMED)
+
+    def every(self, plan: CheckpointPlan) -> int:
+        """Return the present rounds between checkpoints; 0: none."""
+        return plan.every if self.own_rounds is None else self.own_rounds
+
+    def is_due(self, view: View, completed: int, *, is_end: bool) -> bool:
+        """Return whether the state after so many rounds is saved."""
+        plan = view.checkpoints
+        if self.every(plan) and (is_end or completed in plan.kept):
+            return True
+        periods = (self.own_rounds, view.milestone_every, view.evaluated_every)
+        is_planned = self.own_rounds is None and plan.is_due(completed)
+        return is_planned or any(every and completed % every == 0 for every in periods)
+
+    def warn_of_conflict(self, plan: CheckpointPlan) -> None:
+        """Say which interval applies, if the worker and the run were given different ones."""
+        own = self._fixed.given
+        if None not in (own, plan.given) and own != plan.given:
+            used = plan.given if self.own_rounds is None else own
+            notify_once(
+                "setting_replaced",
+                f"checkpoint_every is {own} in this worker's program or recipe, and {plan.given} "
+                f"in the run; this worker uses {used}. Set it for the run only",
+            )
+
+    def label(self, plan: CheckpointPlan) -> dict[str, Any]:
+        """Return the part of the plan that a checkpoint keeps, as a coordinator may lose it."""
+        return {_LABEL: {"interval": plan.given, "kept": list(plan.kept)}}
+
+    def resume(self, document: Mapping[str, Any]) -> None:
+        """Take the `label` in the newest checkpoint. Up to 0.4.0 the default was each round."""
+        stored = document.get(_LABEL, {"interval": 1, "kept": ()})
+        interval = stored["interval"] if self._fixed.given is None else None
+        update = {"stored_interval": interval, "stored_kept": tuple(stored["kept"])}
+        self._fixed = self._fixed.model_copy(update=update)
+
+    def time_round(self, seconds: float) -> None:
+        """Note the length of a round; 0: unknown."""
+        if seconds:
+            self._rounds_s.append(seconds)
+
+    def report(self, plan: CheckpointPlan, save_s: float, upload_s: float | None) -> Saving:
+        """Return the coordinator's input for the plan; `upload_s` is None without a URL."""
+        times = {"round_s": median_low(self._rounds_s or [0.0]), "save_s": save_s}
+        url = {"has_url": upload_s is not None, "upload_s": upload_s or 0.0}
+        return self._fixed.model_copy(update={"every": self.every(plan), **times, **url})
