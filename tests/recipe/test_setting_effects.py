@@ -89,6 +89,8 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "cluster.min_workers": (2, EVERYWHERE),
     "cluster.start_timeout": ("5s", EVERYWHERE),
     "cluster.joiners_per_donor": (1, EVERYWHERE),
+    "cluster.checkpoint_every": (2, EVERYWHERE),
+    "cluster.state_on": ("host", (NOTED, REFUSED, REFUSED)),
     "cluster.keep_checkpoints": (5, REAL),
     "cluster.milestone_every": (5, REAL),
     "cluster.coordinator": ("127.0.0.1:7701", REAL),

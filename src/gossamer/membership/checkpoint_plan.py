@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 
-from gossamer.membership.protocol import CheckpointPlan, Period, Saving
+from gossamer.membership.protocol import LEAD_ROUNDS, CheckpointPlan, Period, Saving
 from gossamer.membership.records import MemberRecord
 from gossamer.membership.settings import AUTO, CHECKPOINTS_KEPT, Interval
 from gossamer.utils.units import format_duration, parse_duration
@@ -108,7 +108,9 @@ def _spread(
 ) -> tuple[int, ...]:
     """Return the older rounds to keep. Each is named before it is saved, so no site removes it."""
     saved = [series.rounds for record in workers for series in record.kept]
-    newest = max((rounds[-1] for rounds in saved), default=0)
+    front = max(record.round_started for record in workers) - LEAD_ROUNDS  # learners may lag
+    in_step = (record for record in workers if record.kept and record.round_started >= front)
+    newest = min((record.kept[-1].rounds[-1] for record in in_step), default=0)
     kept = list(plan.kept)
     if kept and kept[-1] >= newest:  # it replaces none until it is about to need room of its own
         return plan.kept
