@@ -47,6 +47,11 @@ def refuse_simulated(recipe: Recipe) -> None:
             f"{_listed(named)} {are} for simulations, and would be ignored between real processes; "
             f'leave it out, or set run.world = "sim"'
         )
+    if recipe.cluster.state_on != "auto":
+        raise ConfigError(
+            "cluster.state_on is for programs with `gm.join`: a recipe's workers keep their state "
+            "on train.device; leave it out"
+        )
     moments = recipe.faults.rejoin_moments
     if recipe.method.moments_are_shared and moments != "donor":
         raise ConfigError(

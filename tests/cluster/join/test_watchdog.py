@@ -73,7 +73,7 @@ def test_a_learner_saves_when_all_its_processes_are_signalled(tmp_path: Path) ->
 def test_who_leaves_within_a_round_says_so_and_what_it_keeps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, step: int
 ) -> None:
-    monkeypatch.setenv(GRACE_VARIABLE, "0.5s")
+    monkeypatch.setenv(GRACE_VARIABLE, "0s")  # too short even to write a copy
     events = []
     with served(tmp_path, listener=lambda _, fields: events.append(fields)) as address:
         site = {"size": size, "step": step, "ranks": [size - 1]}
