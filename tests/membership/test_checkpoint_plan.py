@@ -88,7 +88,7 @@ def test_kept_checkpoints_reach_back_an_hour_to_a_day(every: int, most: int) -> 
         possible = possible_rounds(sites.run.seats, ())
         assert len(possible) <= most and set(possible.values()) == {(0, 1)}
         hours.append((sites.rounds[0] - min(possible)) / 6)
-    assert min(hours) >= 1 and 24 <= max(hours) <= 31
+    assert min(hours) >= 1 and 24 <= max(hours) <= 26 + every  # six intervals
 
 
 @pytest.mark.parametrize("given", [-1, 1.5, "0s", "soon", "inf", [3]])

@@ -33,6 +33,7 @@ from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.user_state import USER_FILE, StateSource, small_copy, user_tensors
 from gossamer.errors import ConfigError
+from gossamer.membership.protocol import CheckpointPlan
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.notices import Notices
 from harnesses.polling import wait_until
@@ -200,7 +201,9 @@ def test_a_loop_that_is_under_way_goes_back_with_the_run(num_workers: int, tmp_p
 def test_the_coordinators_copy_has_the_small_objects_and_goes_back(
     notices: Notices, tmp_path: Path
 ) -> None:
-    run: Any = SimpleNamespace(run_id="run", generation=1, rollbacks=())
+    run: Any = SimpleNamespace(
+        checkpoints=CheckpointPlan(), run_id="run", generation=1, rollbacks=()
+    )
     run.seats = [SimpleNamespace(kept=[SimpleNamespace(rounds=[2])])]  # a milestone
     for number in range(1, 10):
         states = state_of(big=Holder(torch.ones(10**5)), small=Holder(number)).take()

@@ -577,7 +577,7 @@ class WorkerProcess(Process, Worker):
         """Return whether the state at the coming boundary may be saved, donated or the result."""
         index, view = state.rounds_completed, self._newest_view()
         may_end = self._is_last(state) or self.loop_has_ended or self._asks_to_end or view.early_end
-        is_kept = index >= self._last_round or self._is_due(index)
+        is_kept = index >= self._last_round or self._is_due(index) or self._holds_copies
         return bool(may_end or is_kept or view.joining_workers())
 
     def _norm_board(self) -> StatusNormBoard:
