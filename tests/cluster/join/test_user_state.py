@@ -216,6 +216,8 @@ def test_the_coordinators_copy_has_the_small_objects_and_goes_back(
         return small.value
 
     assert [restored(None), restored(7)] == [9, 7]
+    copies = StateCopies(tmp_path / "store", run, 0)
+    assert copies.find(None, after=8) and not copies.find(None, after=9)
     assert "'big'" in notices.problems[0] and "128 KiB" in notices.problems[0]
     for skip_data, expected in ((False, 2), (True, 9)):
         run.rollbacks = [SimpleNamespace(generation=2, to_round=2, skip_data=skip_data)]

@@ -109,7 +109,8 @@ class Keeper:
         milestones = sum(bool(label.get("milestone")) for label in labels.values())
         if milestone_every:
             milestones += num_rounds // milestone_every - last // milestone_every
-        newest_given, newest = newest, min(newest, num_rounds // every if every else 1)
+        to_come = -((last - num_rounds) // every) if every else 0  # with the last round
+        newest_given, newest = newest, min(newest, len(labels) + to_come)
         count = newest + len(older) + milestones + 1  # one is being written
         with suppress(OSError):  # the next checkpoint says what is wrong with the disk
             size, free = checkpoints.size_of(last), shutil.disk_usage(checkpoints.root).free
