@@ -26,6 +26,7 @@ from torch import Tensor
 from gossamer.codec import PLAIN, codec_of, decode_into, encoded
 from gossamer.codec.base import as_bytes, from_bytes
 from gossamer.codec.blocks import BlockCodec
+from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import Digest, checked
 from gossamer.errors import EncodingError, PayloadCorrupt
 from gossamer.mixing.merge import mean_of, weighted_average
@@ -220,10 +221,7 @@ class EncodedVector:
 
     @property
     def _block_codec(self) -> BlockCodec | None:
-        if len(self.pieces) != 1 or self.pieces[0][1] == PLAIN:
-            return None
-        codec = codec_of(self.pieces[0][1])
-        return codec if isinstance(codec, BlockCodec) else None
+        return block_codec_of(self.pieces[0][1]) if len(self.pieces) == 1 else None
 
     def blocks(self, source: Tensor) -> Iterator[Tensor]:
         """Yield the blocks of values [n], or of an accepted payload; only if `goes_by_blocks`.

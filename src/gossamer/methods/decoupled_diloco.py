@@ -347,18 +347,19 @@ class DecoupledDiLoCo(OuterMethod):
         take_step = partial(self._take_step, state)
         syncer = SyncerFragments(ctx, state, self._rule(ctx), fragments, take_step)
         await syncer.repeat_broadcasts()
-        while True:
-            pulled = await syncer.gather_and_pull()
-            part = pulled.part
-            deltas = await syncer.outer_gradients(pulled)
-            is_plain = [self._is_plain(slot) for slot in part.slots]
-            rows = part.rows if self.merge_norm == "row" else None
-            merge = partial(syncer.merge, part, is_direct=is_plain, rows=rows)
-            merged = await ctx.compute(self._commit, state, part, deltas, merge)
-            del deltas  # before the next answers take up memory
-            if syncer.conclude(pulled, merged):
-                await syncer.save(part)  # on disk before the broadcast, if each merge is saved
-                await syncer.broadcast(part)
+        with syncer.reusing_memory():
+            while True:
+                pulled = await syncer.gather_and_pull()
+                part = pulled.part
+                deltas = await syncer.outer_gradients(pulled)
+                is_plain = [self._is_plain(slot) for slot in part.slots]
+                rows = part.rows if self.merge_norm == "row" else None
+                merge = partial(syncer.merge, part, is_direct=is_plain, rows=rows)
+                merged = await ctx.compute(self._commit, state, part, deltas, merge)
+                del deltas  # before the next answers take up memory
+                if syncer.conclude(pulled, merged):
+                    await syncer.save(part)  # on disk before the broadcast, if each merge is saved
+                    await syncer.broadcast(part)
 
     def _commit(
         self,

@@ -3,7 +3,7 @@
 One contributor after the other is added to the result, and only a block of its values is decoded
 at a time. So a merge needs memory for its result and a few blocks, however many contribute.
 
-PyTorch's number of threads share each operation on a block. The bits depend neither on that number
+PyTorch's threads share each operation on a block. The bits depend neither on their number
 nor on the vector instructions that a CPU has.
 """
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -20,9 +20,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from gossamer.codec.payloads import block_codec_of
 from gossamer.mixing.merge import CANCELLED, relative_weights
 from gossamer.outer.fused import fused_add_
-from gossamer.training.layout import new_like
+from gossamer.training.layout import cut_slices, new_like
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
@@ -37,6 +38,29 @@ _THREAD_VALUES = 1 << 17  # fewer are not worth waking a thread for
 _BLOCK = 1 << 20  # values: work for 32 of PyTorch's threads
 _RUN = 512
 _SQUARES_LEAST = 1e-24  # in a smaller sum, squares that have vanished in fp32 may count
+
+
+def payload_readers(payloads: Sequence[Tensor], codec: str, like: Tensor) -> list[SpanReader]:
+    """Return readers of vectors such as `like`, of which those in bytes have a block codec."""
+    found = block_codec_of(codec)
+    decode = None if found is None else found.span_decoder(like)
+    return [
+        partial(decode, given) if decode and given.dtype is torch.uint8 else given.__getitem__
+        for given in payloads
+    ]
+
+
+def difference_readers(
+    point: Tensor, slices: Sequence[slice], vectors: Sequence[Tensor]
+) -> list[SpanReader]:
+    """Return readers of `gather(point, slices) - vector`, for spans within a tensor."""
+    room = new_like(vectors[0][:_BLOCK])
+
+    def read(vector: Tensor, span: slice) -> Tensor:
+        _, (piece,) = cut_slices(slices, [span.start, size := span.stop - span.start])
+        return torch.sub(point[piece], vector[span], out=room[:size])
+
+    return [partial(read, vector) for vector in vectors]
 
 
 @as_one_call

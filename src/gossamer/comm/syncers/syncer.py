@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import accumulate
+from statistics import median_high
 from typing import Any, ClassVar
 
 from torch import Tensor
@@ -13,7 +17,7 @@ from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.coding import Coding
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.state import make_room
-from gossamer.comm.syncers.block_merge import SpanReader, merge_by_blocks
+from gossamer.comm.syncers.block_merge import difference_readers, merge_by_blocks, payload_readers
 from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.letters import (
     LOST,
@@ -36,6 +40,9 @@ from gossamer.comm.syncers.token_budget import Tally
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import merge_fragment
 from gossamer.training.layout import has_blocks, new_like
+from gossamer.utils.host_memory import keeping_blocks
+
+_KEPT_BYTES_MAX = 1 << 29
 
 
 @dataclass(kw_only=True)
@@ -87,6 +94,7 @@ class SyncerFragments:
         self._state = state
         self._rule = rule
         self._fragments = fragments
+        self._codec = ctx.encoding.codec_across if rule.beside else ctx.encoding.codec  # of answers
         self._updates = UpdateSender(ctx, state, fragments, take_step)
         follow = self._updates.take_step
         self.shards = (
@@ -193,8 +201,10 @@ class SyncerFragments:
         return is_newest or not self._ctx.rules.restores_any_merge
 
     async def outer_gradients(self, pulled: Pulled) -> list[Letter]:
-        """Return the answers that may be merged, with pseudo-gradients that may be encoded."""
-        given = await self.shards.outer_gradients(pulled.part, pulled.answers)
+        """Return the answers that may be merged, with the payloads that `merge` takes."""
+        given = list(pulled.answers)
+        if not self._subtracts_in_merge(pulled.part):
+            given = await self.shards.outer_gradients(pulled.part, given)
         if self._rule.due_steps is not None:
             return given
         # Work on an older version would undo the merges since.
@@ -202,6 +212,21 @@ class SyncerFragments:
 
     def _is_behind(self, answer: Letter, part: Fragment) -> bool:
         return AnswerNote.of(answer).version < int(self._state.versions[part.index])
+
+    def _goes_by_blocks(self, part: Fragment) -> bool:
+        return self._ctx.rules.merges_by_blocks and has_blocks(self._state.point[: part.numel])
+
+    def _subtracts_in_merge(self, part: Fragment) -> bool:
+        """Return whether all answers are weights, of which each block is subtracted when read."""
+        return self._ctx.encoding.is_exact and not self._rule.beside and self._goes_by_blocks(part)
+
+    def reusing_memory(self) -> AbstractContextManager[None]:
+        """Keep the memory of a usual merge for the next: fresh pages cost more than a copy."""
+        usual = self._state.point[: median_high(part.numel for part in self._fragments)]
+        codec = block_codec_of(self._codec)
+        answer = usual.nbytes if codec is None else codec.num_bytes(usual.numel())
+        sizes = 2 * [usual.nbytes, *[answer] * (self._ctx.num_workers + 1)]  # merges overlap
+        return keeping_blocks(sizes[: bisect(list(accumulate(sizes)), _KEPT_BYTES_MAX)])
 
     def merge(
         self,
@@ -213,20 +238,17 @@ class SyncerFragments:
         rows: Sequence[int] | None,
     ) -> None:
         """Merge payloads of `outer_gradients` as `merge_fragment` does, and take the outer step."""
-        encoding, like = self._ctx.encoding, self._state.point[: part.numel]
-        name = encoding.codec_across if self._rule.beside else encoding.codec
-        vector = Coding(name).of(like)
-        if has_blocks(like) and self._ctx.rules.merges_by_blocks:
-            codec = block_codec_of(name)
-            decode = None if codec is None else codec.span_decoder(like)
-            readers: list[SpanReader] = [
-                partial(decode, given) if decode and vector.is_encoded(given) else given.__getitem__
-                for given in payloads
-            ]
+        like = self._state.point[: part.numel]
+        if self._goes_by_blocks(part):
+            readers = (
+                difference_readers(self._state.point, part.slices, payloads)
+                if self._subtracts_in_merge(part)
+                else payload_readers(payloads, self._codec, like)
+            )
             delta = new_like(like)
             merge_by_blocks(readers, weights, part.tensors, is_direct, rows, out=delta)
         else:
-            values = [vector.values_of(given) for given in payloads]
+            values = [Coding(self._codec).of(like).values_of(given) for given in payloads]
             delta = merge_fragment(values, weights, part.tensors, is_direct, rows)
         self._updates.take_step(part, self.shards.agree(part, delta))
 
