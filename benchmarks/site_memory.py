@@ -10,6 +10,9 @@ constant there, as the buffers of forward passes would hide what is added.
 
 `--once` really trains, with a single process as the second site, and prints losses and peaks: for
 the largest model that the machine holds.
+
+`--loader METHOD...` launches two sites of one rank that read with a `DataLoader` (`loader_site.py`),
+and prints the peak that the run adds to a site's whole process tree beside `gossamer plan`'s figure.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import argparse
 import importlib
 import json
 import os
+import subprocess
 import sys
 import tempfile
 import time
@@ -25,6 +29,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+import loader_site
 import torch
 import torch.distributed as dist
 from join_costs import INNER_STEPS, coordinate, forget_peak, memory_bytes, started
@@ -34,6 +39,8 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 import gossamer as gm
 from gossamer.methods import build_method
+from gossamer.plan.estimate import estimate
+from gossamer.plan.question import build_question
 from gossamer.utils.host_memory import return_freed_memory, return_unused_memory
 
 WIDTH, VOCABULARY, TOKENS = 768, 2048, 16
@@ -197,6 +204,28 @@ def measure(options: argparse.Namespace, folder: Path) -> Row:
     return result | {"checkpoints_in_p": max(map(added, saving))}
 
 
+def with_loader(options: argparse.Namespace, name: str, folder: Path) -> Row:
+    size, steps = round(options.millions * 1e6), loader_site.INNER_STEPS
+    launch = [sys.executable, "-m", "gossamer", "launch", "--workers", "2", "--out", folder / "run"]
+    launch += ["--method", f"{name}:inner_steps={steps},codec={options.codec}", "--"]
+    has_closure = build_method(name, {}).makes_own_steps
+    program = [sys.executable, loader_site.__file__, str(size), folder, str(has_closure)]
+    done = subprocess.run([*launch, *program], capture_output=True, text=True, check=False)
+    if done.returncode:
+        sys.exit(done.stdout + done.stderr)
+    measured = max(int(path.read_text()) for path in folder.glob("*.bytes"))
+    asked = {"parameters": size, "tokens": "1B", "network": "10Gbit/s", "inner_steps": steps}
+    asked["sites"] = [{"gpus": "1xH100"}] * 2
+    asked["payload_dtype"] = "fp32" if options.codec == "none" else options.codec
+    planned = estimate(build_question(asked), name).rank_host_memory[0]
+    return {
+        "method": name,
+        "measured_in_p": round(measured / 4 / size, 2),
+        "planned_in_p": round(planned / 4 / size, 2),
+        "ratio": round(measured / planned, 2),
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--millions", type=float, default=100.0)
@@ -205,13 +234,16 @@ def main() -> None:
     parser.add_argument("--codec", default="none")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--once", action="store_true")
+    parser.add_argument("--loader", nargs="+", metavar="METHOD", default=[])
     options = parser.parse_args()
     options.workers = 2
     torch.set_num_threads(1)
     for module in ("torch._dynamo", "gossamer.cluster.join.run"):  # code is not counted
         importlib.import_module(module)
-    with tempfile.TemporaryDirectory() as folder:
-        print(json.dumps(measure(options, Path(folder))))
+    for name in options.loader or [None]:
+        with tempfile.TemporaryDirectory() as path:
+            row = with_loader(options, name, Path(path)) if name else measure(options, Path(path))
+        print(json.dumps(row), flush=True)
 
 
 if __name__ == "__main__":
