@@ -11,7 +11,7 @@ constant there, as the buffers of forward passes would hide what is added.
 `--once` really trains, with a single process as the second site, and prints losses and peaks: for
 the largest model that the machine holds.
 
-`--loader METHOD...` launches two sites of one rank that read with a `DataLoader` (`loader_site.py`),
+`--loader METHOD...` launches two sites of one rank with a `DataLoader` (`loader_site.py`),
 and prints the peak that the run adds to a site's whole process tree beside `gossamer plan`'s figure.
 """
 
