@@ -12,7 +12,7 @@ constant there, as the buffers of forward passes would hide what is added.
 the largest model that the machine holds.
 
 `--loader METHOD...` launches two sites of one rank with a `DataLoader` (`loader_site.py`),
-and prints the peak that the run adds to a site's whole process tree beside `gossamer plan`'s figure.
+and prints the peak that the run adds to a site's whole process tree beside the planned one.
 """
 
 from __future__ import annotations
@@ -210,9 +210,7 @@ def with_loader(options: argparse.Namespace, name: str, folder: Path) -> Row:
     launch += ["--method", f"{name}:inner_steps={steps},codec={options.codec}", "--"]
     has_closure = build_method(name, {}).makes_own_steps
     program = [sys.executable, loader_site.__file__, str(size), folder, str(has_closure)]
-    done = subprocess.run([*launch, *program], capture_output=True, text=True, check=False)
-    if done.returncode:
-        sys.exit(done.stdout + done.stderr)
+    subprocess.run([*launch, *program], stdout=sys.stderr, check=True)
     measured = max(int(path.read_text()) for path in folder.glob("*.bytes"))
     asked = {"parameters": size, "tokens": "1B", "network": "10Gbit/s", "inner_steps": steps}
     asked["sites"] = [{"gpus": "1xH100"}] * 2
