@@ -81,10 +81,20 @@ def test_the_written_plan_has_the_written_answer(
 ) -> None:
     page = "docs/how-to/plan.md"
     (tmp_path / "plan.toml").write_text(blocks(page, "toml")[0])
-    method = "--method=GlobalM1LocalM2-subset"
-    assert run(["plan", "--file", str(tmp_path / "plan.toml"), method]) == 0
+    assert run(["plan", "--file", str(tmp_path / "plan.toml"), "--method=recommended"]) == 0
     answer = capsys.readouterr().out.splitlines()[0]
     assert answer.startswith("Recommended") and answer in (ROOT / page).read_text("utf-8")
+
+
+@pytest.mark.parametrize("column", [2, 3])
+def test_the_written_needs_are_the_plans(column: int, capsys: pytest.CaptureFixture[str]) -> None:
+    table = (ROOT / "docs/how-to/plan.md").read_text("utf-8").split("\n\n| |")[1].split("\n\n")[0]
+    cells = [line.split("|")[column].strip() for line in f"| |{table}".splitlines()]
+    size, _, site, link, tokens, *figures = cells
+    asked = ["--parameters", size, "--link", link, "--tokens", tokens, *["--site", site] * 4]
+    assert run(["plan", *asked, "--method=recommended"]) == 0
+    needs = capsys.readouterr().out.split(" needs:")[1].split("\n\n")[0]
+    assert not [figure for figure in figures if f" {figure}" not in needs], needs
 
 
 def test_the_trained_llama_is_loaded_as_written(

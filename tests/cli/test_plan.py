@@ -44,9 +44,11 @@ def test_the_pause_and_host_memory_are_shown(gossamer: Any) -> None:
     first, second, third = row["rank_host_memory"]
     assert first == second == third / 2 and row["pause_s"] > 0
     out = gossamer(*asked).out
-    assert f"Pause with decoupled_diloco: {format_duration(row['pause_s'])} in each round" in out
-    assert f"each rank with decoupled_diloco: 8xH100 {format_bytes(first)}; " in out
-    assert f"for a syncer: decoupled_diloco {format_bytes(row['syncer_host_memory'])}." in out
+    assert f"training pauses for {format_duration(row['pause_s'])} " in out
+    assert f"8xH100 {format_bytes(8 * first)} ({format_bytes(first)} per GPU); " in out
+    assert f"{format_bytes(row['syncer_host_memory'])} of memory" in out
+    lost_s = row["checkpoints"]["every"] * row["round_s"]
+    assert f"an outage of all sites loses up to {format_duration(lost_s)}" in out
 
 
 def test_a_file_asks_and_options_replace(gossamer: Any, tmp_path: Path) -> None:
@@ -94,6 +96,9 @@ def test_a_stopped_plan_goes_on_with_the_large_model(gossamer: Any, folder: Path
             ("plan", "--file", "missing.toml"),
             "--file: no file 'missing.toml'; give a TOML",
         ),
+        ((*ASKED, "--link", "1Gbit/s", "--set", "trainable=8B"), "more than the model's 7B"),
+        ((*ASKED, "--link", "1Gbit/s", "--lora=8", "--set", "trainable=1M"), "give one of them"),
+        ((*ASKED, "--link", "1Gbit/s", "--set", "frozen_dtype=int4"), "nothing is frozen"),
         ((*ASKED, "--link", "100"), "a data rate expected, such as"),
         ((*ASKED, "--link", "1Gbit/s", "--site", "8xH10"), "did you mean 'H100'"),
         ((*ASKED, "--link", "1Gbit/s", "--set", "toknes=3"), "unknown setting 'toknes'"),

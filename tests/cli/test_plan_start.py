@@ -16,19 +16,20 @@ from harnesses.ports import reserve_port
 
 TOY = ("plan", "--parameters", "1M", "--tokens", "600", "--inner-steps", "2", "--link", "1Gbit/s")
 TOY += ("--set", "step_tokens=100", "--set", "step_time=1s", "--method", "diloco")
+TOY += ("--set", "sequence_length=1", "--set", "codec=bf16")
 BEFORE = """
 import torch
 model = torch.nn.Sequential(*(torch.nn.Linear(4, 4) for _ in range(3)))
 optimizer = torch.optim.AdamW(model.parameters())
-"""
-AFTER = """
-while not run.over:
+scheduler = torch.optim.lr_scheduler.LinearLR(optimizer)
+loader = torch.utils.data.DataLoader(torch.arange(256.0).view(64, 4) / 256, batch_size=8)
+def train_step(batch):
     optimizer.zero_grad()
-    loss = model(torch.randn(8, 4)).square().mean()
+    loss = model(batch).square().mean()
     loss.backward()
     optimizer.step()
-    run.step(loss, num_samples=8)
-run.finish()
+    scheduler.step()
+    return loss
 """
 
 
@@ -43,10 +44,12 @@ def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_printed_lines_train_two_closed_sites(gossamer: Any, tmp_path: Path) -> None:
     port = reserve_port()
     sites = ("--site", "1xH100:inbound=false", "--site", "1xH100-PCIe:inbound=false")
-    out = gossamer(*TOY, *sites, "--set", f"port={port}").out
-    assert out.startswith("Recommended: diloco")
+    out = gossamer(
+        *TOY, *sites, "--set", f"port={port}", "--tokens=3000", "--method=recommended"
+    ).out
+    assert out.startswith("Recommended: the preset")
     *_, call, _, commands = map(textwrap.dedent, out.split("\n\n"))
-    (tmp_path / "train.py").write_text(BEFORE + call + AFTER)
+    (tmp_path / "train.py").write_text(BEFORE + call)
     # A site of one process needs no torchrun, which would take most of this test's time.
     script = re.sub("torchrun .* train.py", f"{shlex.quote(sys.executable)} train.py", commands)
     script += "\nwait"
@@ -75,16 +78,17 @@ def test_the_coordinator_stands_at_the_relay_and_the_syncer_beside_it(gossamer: 
     assert "--workers 4" in shared and "--coordinator c:7700" in shared
     assert coordinator == "gossamer start coordinator.json --syncer-port 7705"
     assert "outer=auto" in shared and "method" not in start["call"] and "due_steps" not in shared
-    assert f"train.tokens={start['rounds'] * 24 * 100}" in shared
+    assert "--rounds" not in shared and ".start()" not in start["call"]
     listen = [re.findall(r"--listen (\S+)", line) for line in workers]
     assert listen == [[], ["b:7702"], ["c:7703"], []]
     assert "--nnodes 2" in workers[1] and "--nproc-per-node 8" in workers[1]
 
 
 def test_one_site_is_started_as_one_worker(gossamer: Any) -> None:
-    plan = gossamer(*TOY, "--site=1xT4", "--site=8xH100:host=b", "--json").json
+    plan = gossamer(*TOY, "--site=1xA100", "--site=8xH100:host=b", "--json").json
     assert plan["stays_alone"] and "--method local_sgd" in "".join(plan["start"]["commands"])
-    assert "--workers 1 --rounds 3 --coordinator b:7700" in "".join(plan["start"]["commands"])
+    assert "run.steps(6)" in plan["start"]["call"]
+    assert "--workers 1 --coordinator b:7700" in "".join(plan["start"]["commands"])
 
 
 @pytest.mark.parametrize(

@@ -14,18 +14,9 @@ from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import PAPER_SUBSET, build_method
 from gossamer.plan import rank_costs
-from gossamer.plan.decision import (
-    ALONE,
-    Asked,
-    Result,
-    _with_steps,
-    best_of,
-    choose_sites,
-    decide,
-    faster_without_loss,
-)
+from gossamer.plan.decision import best_for, best_of, choose_sites, decide, faster_without_loss
 from gossamer.plan.estimate import RunEstimate, all_methods, alone, estimate
-from gossamer.plan.evidence import Published, nearest_published
+from gossamer.plan.evidence import nearest_published
 from gossamer.plan.links import network_of, network_of_pairs, scaled
 from gossamer.plan.model import count, planned_model, shape_for
 from gossamer.plan.question import Question, build_question
@@ -103,7 +94,7 @@ def test_files_are_looked_for_where_they_were_named(tmp_path: Path) -> None:
 
 def test_a_plan_has_at_least_one_round() -> None:
     with pytest.raises(ConfigError, match=r"199M are less than one round .* takes 200M; lower"):
-        question(tokens="199M")
+        question(tokens="199M", inner_steps=100, step_tokens="2M")
 
 
 # ---------------------------------------------------------------------------------- the estimates
@@ -144,6 +135,7 @@ def round_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Set round numbers: for 1B parameters 8 s of arithmetic, and 1 s to copy a vector."""
     monkeypatch.setattr(rank_costs, "PAUSE_S_PER_PARAMETER", 8e-9)
     monkeypatch.setattr(rank_costs, "CODEC_PAUSE_FACTOR", 1.5)
+    monkeypatch.setitem(rank_costs.METHOD_PAUSE_FACTORS, "decoupled_diloco", 0.25)
     monkeypatch.setattr(rank_costs, "SHARDED_PAUSE_FACTOR", 1.0)
     monkeypatch.setattr(rank_costs, "DIRECTING_SHARE", 0.0)
     monkeypatch.setattr(rank_costs, "CHECKPOINT_COPY_BYTES_PER_S", 4e9)
@@ -154,6 +146,7 @@ def two_sites(**changes: Any) -> Question:
     """Return a question for 10 rounds of 10 s of training, with links that take no time."""
     sites = [{"gpus": "2xH100"}, {"gpus": "8xH100"}]
     asked = {"parameters": "1B", "tokens": "200M", "inner_steps": 10, "step_time": "1s"}
+    asked |= {"checkpoint_every": 1}
     return question(**{**asked, "sites": sites, "network": "8Tbit/s", **changes})
 
 
@@ -164,7 +157,7 @@ def two_sites(**changes: Any) -> Question:
         ("diloco", "fp32", (8 + 5) / 2),  # all wait for the site of two ranks
         ("diloco", "bf16", (1.5 * 8 + 5) / 2),
         ("data_parallel", "fp32", (10 * 8 + 3) / 2),  # an exchange in each step
-        ("decoupled_diloco", "fp32", (4 / 2 + 4 / 8) / 2),  # each site for itself
+        ("decoupled_diloco", "fp32", ((2 + 4) / 2 + (2 + 4) / 8) / 2),  # each site for itself
     ],
 )
 def test_the_pause_lengthens_each_round(method: str, dtype: str, pause_s: float) -> None:
@@ -190,22 +183,13 @@ def test_only_a_sharded_site_pays_for_directing_its_ranks(
 
 
 @pytest.mark.usefixtures("round_costs")
-def test_more_inner_steps_make_the_pause_rarer() -> None:
-    asked = two_sites()
-    planned = estimate(asked, "diloco")
-    longer = _with_steps(asked, planned, 50, lambda rate: planned.time_s)
-    assert longer.time_s == pytest.approx(
-        estimate(two_sites(inner_steps=50), "diloco").time_s, 0.01
-    )
-
-
-@pytest.mark.usefixtures("round_costs")
 def test_ranks_divide_the_host_memory_of_their_site() -> None:
     diloco, decoupled = (estimate(two_sites(), name) for name in ("diloco", "decoupled_diloco"))
     site = (1.5 * 3 + 5) * 4e9  # parameters, anchor and momentum; a checkpoint with two moments
     assert diloco.rank_host_memory == pytest.approx((site / 2, site / 8), rel=1e-3)
-    assert diloco.syncer_host_memory is None
-    assert decoupled.syncer_host_memory == pytest.approx(1.5 * 2 * 4e9, rel=1e-3)  # no copy
+    assert diloco.syncer is None and decoupled.syncer is not None
+    merging = (2 * 2e9 + 2 * 4e9) / 10  # two answers in bf16 and two copies, of one of 10 fragments
+    assert decoupled.syncer.memory == pytest.approx(1.5 * 2 * 4e9 + merging, rel=1e-3)
 
 
 def test_failures_cost_their_time() -> None:
@@ -241,8 +225,7 @@ def test_a_published_run_speaks_for_easier_ones() -> None:
 
 
 def made(method: str, time_s: float, increase: float | None) -> RunEstimate:
-    published = None if increase is None else Published(method, 1e9, 8, 100, increase, "0")
-    return RunEstimate(method, 100, time_s, 0.5, 1.0, None, 1.0, True, published)
+    return RunEstimate(method, 100, time_s, 0.5, 1.0, None, 1.0, True, None, loss_increase=increase)
 
 
 def test_the_shortest_run_with_its_extra_tokens_wins() -> None:
@@ -253,39 +236,38 @@ def test_the_shortest_run_with_its_extra_tokens_wins() -> None:
     assert best_of(asked, [replace(quick, time_s=15), fine]) == fine
     assert best_of(asked.changed({"extra_loss": 0.03}), [quick, fine]) == fine
     assert best_of(asked, [made("e", 1, 0.5), unknown]) is None  # out of reach
-    as_quick = made("d", 24.5, 0.01)
-    assert best_of(asked, [fine, as_quick]) == as_quick  # equally long: the lower loss
+    preset = made("recommended", 20.4, 0.02)
+    assert best_of(asked, [fine, preset]) == preset  # the other is not clearly better
+    assert best_of(asked, [fine, replace(preset, time_s=21)]) == fine
     assert best_of(asked, [replace(fine, fits=False), unknown]) is None
 
 
 def test_the_answer_changes_with_the_links() -> None:
-    asked = question(sites=[{"gpus": "8xA100"}] * 4, network="100Mbit/s")
-    found = [estimate(asked, method) for method in ("diloco", "GlobalM1")]
-    decision = decide(asked, found)
+    sites, methods = [{"gpus": "8xA100"}] * 4, ("diloco", "GlobalM1")
+    asked = question(sites=sites, network="100Mbit/s", inner_steps=100, codec="bf16", tokens="40B")
+    found = [estimate(asked, method) for method in methods]
+    decision = decide(asked, found, lambda questions: [best_for(methods, q) for q in questions])
     assert decision.best is not None and decision.best.method == "GlobalM1"
-    change = next(c for c in decision.changes if c.what == "network.bandwidth" and c.factor > 1)
-    assert change.method == "diloco"
-    rarer = next(c for c in decision.changes if c.what == "inner_steps" and c.factor > 1)
-    assert rarer.method == ALONE  # the published losses are much higher there
-    faster = with_value(asked, "network.bandwidth", asked.network.bandwidth * change.factor * 1.3)
-    best = best_of(faster, [estimate(faster, method) for method in ("diloco", "GlobalM1")])
-    assert best is not None and best.method == "diloco"
+    slower, faster = decision.changes
+    assert slower.method == "alone" and slower.time_s == decision.sites[0].time_s
+    there = with_value(asked, "network.bandwidth", 400e6 / 8)
+    assert faster.time_s == min(estimate(there, method).equal_loss_time_s for method in methods)
 
 
 def test_sites_with_slow_links_are_left_out() -> None:
     rates = ["1Gbit/s", "1Gbit/s", "20Mbit/s", "10Mbit/s"]
     asked = question(network=rates, inner_steps=30)
 
-    def estimates_of(cells: list[Asked]) -> list[Result]:
-        return [estimate(cell[0], cell[1]) for cell in cells]
+    def bests_of(questions: list[Question]) -> list[RunEstimate | None]:
+        return [estimate(one, "diloco") for one in questions]
 
-    chosen, left_out = choose_sites(asked, ["diloco"], estimates_of)
+    chosen, left_out = choose_sites(asked, bests_of)
     assert [site.gpus for site in chosen.sites] == ["8xH100", "8xH100"]
     assert [found.site.gpus for found in left_out] == ["8xH200", "16xA100"]
     two = question(network=rates[:2], sites=[{"gpus": "8xH100"}] * 2, inner_steps=30)
     assert estimate(chosen, "diloco") == estimate(two, "diloco")
     for other in (asked.changed({"all_sites": True}), question(network="1Gbit/s", inner_steps=30)):
-        assert choose_sites(other, ["diloco"], estimates_of) == (other, [])
+        assert choose_sites(other, bests_of) == (other, [])
 
 
 def test_gpus_stay_as_fast_as_a_measured_step_time_says() -> None:
@@ -302,10 +284,10 @@ def test_gpus_stay_as_fast_as_a_measured_step_time_says() -> None:
 
 def test_a_faster_method_without_a_loss_for_so_many_sites_is_named() -> None:
     asked = question(sites=[{"gpus": "8xH100"}] * 4)
-    found = [replace(made("a", 10, 0.0), method="diloco", inner_steps=1000), made("b", 5, None)]
-    decision = decide(asked, [])
+    found = [made("diloco", 10, None), made("b", 5, None)]
+    decision = decide(asked, [], lambda questions: [None] * len(questions))
     assert decision.stays_alone
-    assert faster_without_loss(asked, decision, found) == found[:1]
+    assert faster_without_loss(decision, found) == found[:1]
 
 
 def test_a_sweep_goes_in_equal_factors() -> None:

@@ -101,7 +101,7 @@ def test_only_paths_that_no_probe_has_judged_are_at_risk() -> None:
     ],
 )
 def test_a_round_through_a_relay(inbound: tuple[bool, ...], changes: Any, seconds: float) -> None:
-    asked = question(*inbound, **changes)
+    asked = question(*inbound, **changes, checkpoint_every=1)
     assert exchange_s(asked) == pytest.approx(seconds, rel=1e-3)
     found = estimate(asked, "diloco")
     saved_s = share_of((asked, found, "relay")) * found.round_s

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from gossamer.commands.plan_network import Shares
-    from gossamer.plan.decision import Asked, Decision, DroppedSite, Result
+    from gossamer.plan.decision import Decision, DroppedSite, Result
     from gossamer.plan.estimate import RunEstimate
     from gossamer.plan.question import Question
     from gossamer.plan.start import Start
@@ -72,16 +73,21 @@ RelayOption = Annotated[
 TokensOption = Annotated[
     str | None, typer.Option(metavar="N", help="Number of training tokens, such as 140B.")
 ]
+LoraOption = Annotated[
+    int | None, typer.Option(metavar="RANK", help="Train only LoRA adapters of this rank.")
+]
 StepsOption = Annotated[
-    int | None, typer.Option(metavar="H", help="Number of inner steps in a round; default: 100.")
+    int | None,
+    typer.Option(
+        metavar="H", help="Number of inner steps in a round; default: the best for each method."
+    ),
 ]
 PlannedOption = Annotated[
     list[str] | None,
     typer.Option(
         "--method",
         metavar="NAME",
-        help="A method or preset, which is planned with its default settings, or "
-        "NAME:codec=int4. Repeatable.",
+        help="A method or preset to choose from, or NAME:codec=int4 to fix its codec. Repeatable.",
         autocompletion=complete_from(method_names),
     ),
 ]
@@ -119,6 +125,7 @@ def plan(
     context: typer.Context,
     *,
     parameters: ParametersOption = None,
+    lora: LoraOption = None,
     sites: SiteOption = None,
     links: LinkOption = None,
     relay: RelayOption = None,
@@ -141,7 +148,7 @@ def plan(
 
     Nothing is trained: a few rounds of each method are simulated, and its published loss is turned
     into extra tokens. The output recommends the method or the single site that reaches the same
-    loss first, says when another is better, and ends with the commands that start the run.
+    loss first, with the best inner steps and codec, the machines it needs, and its commands.
 
     Examples:
 
@@ -151,6 +158,7 @@ def plan(
     """
     given = {
         "parameters": parameters,
+        "lora": lora,
         "sites": [_site(text) for text in sites or []] or None,
         "network": links,
         "relay": relay,
@@ -193,13 +201,12 @@ def _site(text: str) -> dict[str, str]:
 
 def _check_methods(question: Question, names: list[str], start: str | None) -> None:
     """Raise `ConfigError` for a method that does not exist: it would only be left out."""
-    from gossamer.methods import find_method
-    from gossamer.plan.estimate import with_codec
+    from gossamer.plan.estimate import settled
 
     given = [("--method", name) for name in names] + ([("--start", start)] if start else [])
     for option, name in given:
         try:
-            find_method(with_codec(name, question)[0])
+            settled(name, question)
         except ConfigError as error:
             raise ConfigError(f"{option}: {error}") from None
 
@@ -239,52 +246,57 @@ def _answer(
     question: Question, methods: list[str] | None, start: str | None, *, show_all: bool, json: bool
 ) -> None:
     from gossamer.commands import plan_answer
-    from gossamer.plan.decision import choose_sites, decide, factors_to_estimate
-    from gossamer.plan.estimate import RunEstimate, all_methods, bottlenecks, estimate_or_reason
+    from gossamer.methods import RECOMMENDED
+    from gossamer.plan.decision import best_for, choose_sites, decide
+    from gossamer.plan.estimate import RunEstimate, all_methods, bottlenecks
+    from gossamer.plan.search import SEARCHED, preset_estimate, searched
     from gossamer.report.tables import stdout_console
 
-    wanted = methods or reversed(all_methods())  # the slowest first
+    fixed = SEARCHED & question.model_fields_set  # the preset has other values: it is only shown
+    wanted = methods or [name for name in all_methods() if name != RECOMMENDED or not fixed]
     names = list(dict.fromkeys([*wanted, *([start] if start else [])]))
-    known: dict[tuple[int, str, float], Result] = {}
+    jobs = cores_to_fork_on()
 
-    def results_of(cells: list[Asked], label: str = "sites") -> list[Result]:
-        keys = [(cell[0].num_sites, *cell[1:]) for cell in cells]
-        new = {key: cell for key, cell in zip(keys, cells, strict=True) if key not in known}
-        results = run_cells(
-            estimate_or_reason, list(new.values()), jobs=cores_to_fork_on(), label=label
-        )
-        known.update(zip(new, results, strict=True))
-        return [known[key] for key in keys]
+    def bests_of(questions: list[Question]) -> list[RunEstimate | None]:
+        return run_cells(partial(best_for, names), questions, jobs=jobs, label="alternatives")
 
-    question, left_out = choose_sites(question, names, results_of)
-    cells = [
-        (question, name, factor) for name in names for factor in factors_to_estimate(question, name)
-    ]
-    found = dict(zip((cell[1:] for cell in cells), results_of(cells, "methods"), strict=True))
-    present = {name: result for (name, factor), result in found.items() if factor == 1}
+    question, left_out = choose_sites(question, bests_of)
+    results = run_cells(searched, [(question, name) for name in names], jobs=jobs, label="methods")
+    present = dict(zip(names, results, strict=True))
     refused = {name: result for name, result in present.items() if isinstance(result, str)}
     estimates = [result for result in present.values() if isinstance(result, RunEstimate)]
     _report_refused(refused, are_all=not estimates)
     estimates.sort(key=lambda e: e.time_s)
-    decision = decide(question, estimates, lambda asked: found[asked[1:]])
+    decision = decide(question, estimates, bests_of)
     shares = network_shares(question, estimates)
     started = _started(question, decision, present[start] if start else None)
     chosen = {start or (decision.best or estimates[0]).method, *(methods or ())}
-    advice = {e.method: bottlenecks(question, e.method) for e in estimates if e.method in chosen}
+    # A searched H waits only as long as is worth its lower loss, and needs no advice.
+    is_advised = "inner_steps" in fixed or question.batches == "equal"
+    advice = {
+        e.method: bottlenecks(e.applied_to(question), e.method) if is_advised else []
+        for e in estimates
+        if e.method in chosen
+    }
+    preset = preset_estimate(question)
     if json:
-        content = _as_json(question, estimates, refused, decision, left_out, shares=shares)
+        content = _as_json(
+            question, estimates, refused, decision, left_out, shares=shares, preset=preset
+        )
         print_json({**content, "advice": advice, "start": asdict(started[1]) if started else None})
         return
     print_note(plan_answer.assumptions(question, has_distance="distance" in shares))
     console = stdout_console()
     for line in [*plan_answer.recommendation_lines(question, decision), ""]:
         console.print(line, soft_wrap=True)
-    for table in plan_answer.tables(question, decision, estimates, show_all=show_all):
+    for table in plan_answer.tables(question, decision, estimates, preset, show_all=show_all):
         console.print(table)
         console.print()
     lines = plan_answer.detail_lines(question, decision, left_out, estimates)
     lines += [f"With {name}, {line}." for name, own in advice.items() for line in own]
     lines += network_lines(question, (decision.best or estimates[0]).method, shares)
+    shown = next((e for e in estimates if e.method == start), decision.best or estimates[0])
+    lines += ["", *plan_answer.needs_lines(question, shown)]
     for line in [*lines, *(["", *plan_answer.start_lines(*started)] if started else [])]:
         console.print(line, soft_wrap=True)
 
@@ -293,6 +305,7 @@ def _started(
     question: Question, decision: Decision, asked: Result | None
 ) -> tuple[str, Start] | None:
     """Return the title and the commands of the run of `--start`, or else the recommended one."""
+    from gossamer.commands.plan_answer import title_of
     from gossamer.plan.start import start_alone, start_together
 
     if isinstance(asked, str):
@@ -301,7 +314,7 @@ def _started(
         site = next(found.site for found in decision.sites if found.fits)
         return f"{site} alone", start_alone(question, site)
     found = asked or decision.best
-    return None if found is None else (found.method, start_together(question, found))
+    return None if found is None else (title_of(found.method), start_together(question, found))
 
 
 def _report_refused(refused: dict[str, str], *, are_all: bool) -> None:
@@ -320,13 +333,15 @@ def _as_json(
     left_out: list[DroppedSite],
     *,
     shares: Shares,
+    preset: RunEstimate,
 ) -> dict[str, Any]:
     def row(found: RunEstimate) -> dict[str, Any]:
         published = found.published.as_json() if found.published is not None else None
-        factors = found.token_factors(question.num_sites)
+        factors = found.token_factors
         return {
             **asdict(found),
             "published": published,
+            "syncer_host_memory": found.syncer and found.syncer.memory,
             "token_factors": factors,
             "equal_loss_times_s": factors and factors.times(found.time_s),
             "equal_loss_costs": None
@@ -340,7 +355,9 @@ def _as_json(
         "schema_version": 1,
         "parameters": question.model().num_parameters,
         "active_parameters": question.model().num_active,
+        "trained_parameters": question.num_trained,
         "tokens": question.tokens,
+        "step_tokens": question.step_tokens,
         "sites": [str(site) for site in question.sites],
         "shares": question.shares(),
         "step_times_s": question.step_times(),
@@ -351,6 +368,7 @@ def _as_json(
         "sites_left_out": [{**asdict(found), "site": str(found.site)} for found in left_out],
         "alone": [{**asdict(found), "site": str(found.site)} for found in decision.sites],
         "rows": [row(found) for found in estimates],
+        "preset": row(preset),
         "left_out": refused,
     }
 
@@ -391,7 +409,7 @@ def _utilizations(
 
     names = list(dict.fromkeys(methods))
     questions = [with_value(question, key, value) for value in values]
-    cells = [(changed, name, 1.0) for name in names for changed in questions]
+    cells = [(changed, name) for name in names for changed in questions]
     results = run_cells(estimate_or_reason, cells, jobs=cores_to_fork_on(), label="sweep")
     rows = [results[i : i + len(values)] for i in range(0, len(results), len(values))]
     found = dict[str, list[float]]()

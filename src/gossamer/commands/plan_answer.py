@@ -6,9 +6,11 @@ import math
 
 from rich.table import Table
 
-from gossamer.methods import build_method
+from gossamer.commands.plan_network import site_name
+from gossamer.methods import RECOMMENDED
 from gossamer.plan.decision import ALONE, Change, Decision, DroppedSite, faster_without_loss
-from gossamer.plan.estimate import Alone, RunEstimate, with_codec
+from gossamer.plan.estimate import Alone, RunEstimate, evidence_name
+from gossamer.plan.evidence import LIKE_DILOCO
 from gossamer.plan.question import Question
 from gossamer.plan.scaling import Range, token_factors
 from gossamer.plan.start import Start
@@ -16,6 +18,7 @@ from gossamer.report.tables import plain_table
 from gossamer.utils.shell import printable
 from gossamer.utils.units import format_bytes, format_count, format_duration, write_rate
 
+_NOTICEABLE = 1.05  # a factor on a time, or on the inner steps
 _BEST_ROWS = 5
 _NAME_WIDTH = 24  # with which the tables fit 80 columns
 
@@ -28,34 +31,46 @@ def recommendation_lines(question: Question, decision: Decision) -> list[str]:
         why = f"no method for the {question.num_sites} sites qualifies, due to loss or memory."
         if best is not None:
             why = (
-                f"the best method for the {question.num_sites} sites, {best.method}, takes "
-                f"{_equal_loss_costs(question, best)} to the same loss. {_extra(question, best)}"
+                f"the best choice for {question.num_sites} sites, {_with_settings(best)}, takes "
+                f"{_equal_loss_costs(best)} to the same loss. {_extra(best)}"
             )
         return [f"Recommended: train at {single.site} alone: {_costs(single)}.", f"Why: {why}"]
     if best is not None:
-        steps = f" with H = {best.inner_steps}" if best.inner_steps > 1 else ""
         return [
-            f"Recommended: {best.method}{steps}: {_equal_loss_costs(question, best)}, "
+            f"Recommended: {_with_settings(best)}: {_equal_loss_costs(best)}, "
             f"utilisation {best.utilization:.0%}, goodput {best.goodput:.0%}.",
-            f"Why: it is the first to reach the loss that data parallel has after "
-            f"{format_count(question.tokens)} tokens. {_extra(question, best)}".rstrip(),
+            f"Why: no other choice is clearly faster to the same loss, that of data parallel "
+            f"training on "
+            f"{format_count(question.tokens)} tokens. {_extra(best)}".rstrip(),
         ]
     if small := [str(site.site) for site in decision.sites if not site.fits]:
         return [
             f"No method can be recommended: a replica takes "
             f"{format_bytes(decision.sites[0].memory)} without activations, more than the GPUs of "
-            f"{', '.join(small)} have. Plan with more of them."
+            f"{', '.join(small)} have. Plan with more GPUs, or with --lora 16."
         ]
-    return ["No method can be recommended: none has an accepted published loss. Lower inner_steps."]
+    return ["No method can be recommended: none has evidence of an accepted loss for these sites."]
 
 
-def _extra(question: Question, found: RunEstimate) -> str:
-    """Return the sentence on a method's published loss, and the tokens that make up for it."""
-    if found.published is None:
+def title_of(method: str) -> str:
+    """Return a method's name as it stands in a sentence."""
+    return f"the preset `{method}`" if method == RECOMMENDED else method
+
+
+def _with_settings(found: RunEstimate) -> str:
+    """Return "diloco with H = 30 and int8"."""
+    if found.method == "data_parallel":
+        return found.method
+    codec = {None: "", "fp32": " and no codec"}.get(found.codec, f" and {found.codec}")
+    run = f"{evidence_name(found.method)} with H = {found.inner_steps}{codec}"
+    return f"{title_of(found.method)} ({run})" if found.method == RECOMMENDED else run
+
+
+def _extra(found: RunEstimate) -> str:
+    """Return the sentence on the tokens that make up for a method's higher loss."""
+    if not found.loss_increase or found.token_factors is None:
         return ""
-    factors = found.published.token_factors
-    need = "no more tokens" if factors.high == 1 else f"{_factors(factors)} times the tokens"
-    return f"It needs {need}, as its published loss is {found.published}."
+    return f"The time includes training on {_factors(found.token_factors)} times the tokens."
 
 
 def _span(low: str, high: str, between: str = " to ") -> str:
@@ -73,8 +88,8 @@ def _durations(times: Range, between: str = " to ") -> str:
     return _span(low, high, between)
 
 
-def _equal_loss_costs(question: Question, found: RunEstimate) -> str:
-    factors = found.token_factors(question.num_sites)
+def _equal_loss_costs(found: RunEstimate) -> str:
+    factors = found.token_factors
     assert factors is not None
     costs = () if found.cost is None else factors.times(found.cost)
     money = f" for {_span(*(f'{cost:,.0f}' for cost in costs))}" if costs else ""
@@ -82,33 +97,43 @@ def _equal_loss_costs(question: Question, found: RunEstimate) -> str:
 
 
 def tables(
-    question: Question, decision: Decision, estimates: list[RunEstimate], *, show_all: bool
+    question: Question,
+    decision: Decision,
+    estimates: list[RunEstimate],
+    preset: RunEstimate,
+    *,
+    show_all: bool,
 ) -> list[Table]:
     """Return the table of the best choices; with `show_all` of all, and one of their traffic."""
-    sites = question.num_sites
     single = next((site for site in decision.sites if site.fits), None)
     chosen = single if decision.stays_alone else decision.best
 
     def rank(found: RunEstimate | Alone) -> tuple[bool, bool, float, float]:
-        time_s = found.time_s if isinstance(found, Alone) else found.equal_loss_time_s(sites)
+        time_s = found.time_s if isinstance(found, Alone) else found.equal_loss_time_s
         return found is not chosen, not found.fits, time_s, found.time_s
 
     choices: list[RunEstimate | Alone] = [*estimates, *([single] if single is not None else [])]
+    choices += [] if preset in choices else [preset]
     choices.sort(key=rank)
-    shown = choices if show_all else choices[:_BEST_ROWS]
-    headings = ["", f"time for\n{format_count(question.tokens)}", "extra\nloss", "tokens\nneeded"]
+    shown = [c for i, c in enumerate(choices) if show_all or i < _BEST_ROWS or c == preset]
+    headings = ["", "H", "codec", f"time for\n{format_count(question.tokens)}", "tokens\nneeded"]
     headings += ["time to\nequal loss", "cost,\nat most"]
-    rows = [_choice_cells(found, sites) for found in shown]
+    rows = [_choice_cells(found) for found in shown]
     if all(found.cost is None for found in shown):
         headings, rows = headings[:-1], [row[:-1] for row in rows]
-    remarks = [f"{len(choices) - len(shown)} more with --all."] if shown != choices else []
-    if any(row[2] == "?" for row in rows):
-        remarks.append("?: no loss is published for so many sites and inner steps.")
-    found_tables = [_table(headings, rows, remarks, drop=(2, 1, 3))]
+    remarks = ["H: the inner steps in a round, between two exchanges."]
+    remarks += [f"{len(choices) - len(shown)} more with --all."] if shown != choices else []
+    if any(row[4] == "?" for row in rows):
+        remarks.append("?: no published loss supports an estimate for this method and settings.")
+    if preset.effective_steps > _NOTICEABLE * preset.inner_steps:
+        remarks.append(
+            f"The preset's syncer can merge only every {preset.effective_steps:,.0f} steps."
+        )
+    found_tables = [_table(headings, rows, remarks, drop=(3, 4))]
     if show_all:
         headings = ["", "utilisation", "goodput", "sent by\na site", "memory\nof a site"]
         headings.append("loss from\narXiv")
-        rows = [_traffic_cells(e, sites) for e in choices if isinstance(e, RunEstimate)]
+        rows = [_traffic_cells(e) for e in choices if isinstance(e, RunEstimate)]
         found_tables.append(_table(headings, rows, [], drop=(5, 1)))
     return found_tables
 
@@ -123,31 +148,30 @@ def _table(
     return table
 
 
-def _choice_cells(found: RunEstimate | Alone, num_sites: int) -> list[str]:
+def _choice_cells(found: RunEstimate | Alone) -> list[str]:
     factors: Range | None = Range(1.0, 1.0)
-    loss: float | None = 0.0
     if isinstance(found, Alone):
-        name = f"{printable(str(found.site))} alone"
+        cells = [f"{printable(str(found.site))} alone", "", ""]
     else:
-        name = found.method + ("" if found.fits else " (too large)")
-        factors, loss = found.token_factors(num_sites), found.loss_increase(num_sites)
-    time = format_duration(found.time_s)
-    if factors is None or loss is None:
-        return [name, time, "?", "?", "?", "?"]
+        name = found.method + " (preset)" * (found.method == RECOMMENDED)
+        cells = [
+            name + " (too large)" * (not found.fits),
+            str(found.inner_steps),
+            found.codec or "own",
+        ]
+        factors = found.token_factors
+    cells.append(format_duration(found.time_s))
+    if factors is None:
+        return [*cells, "?", "?", "?"]
+    if factors.high == math.inf:
+        return [*cells, "-", "never", "-"]
     money = "-" if found.cost is None else f"{found.cost * factors.high:,.0f}"
     to_loss = _durations(factors.times(found.time_s), "-")
-    return [
-        name,
-        time,
-        f"{loss:+.1%}" if loss else "0",
-        f"{_factors(factors, '-')}x",
-        to_loss,
-        money,
-    ]
+    return [*cells, f"{_factors(factors, '-')}x", to_loss, money]
 
 
-def _traffic_cells(found: RunEstimate, num_sites: int) -> list[str]:
-    known = found.published if found.loss_increase(num_sites) is not None else None
+def _traffic_cells(found: RunEstimate) -> list[str]:
+    known = found.published if found.loss_increase is not None else None
     sizes = (format_bytes(found.num_bytes), format_bytes(found.memory))
     shares = (f"{found.utilization:.1%}", f"{found.goodput:.1%}")
     return [found.method, *shares, *sizes, known.source if known else "-"]
@@ -159,44 +183,57 @@ def detail_lines(
     left_out: list[DroppedSite],
     estimates: list[RunEstimate],
 ) -> list[str]:
-    """Return the doubts about the recommendation, its alternatives, and what it needs."""
+    """Return the doubts about the recommendation, and its alternatives."""
     best = decision.best
     lines = [] if best is None or decision.stays_alone else _doubts(question, decision, best)
-    if faster := faster_without_loss(question, decision, estimates):
+    if faster := faster_without_loss(decision, estimates):
         times = "; ".join(f"{e.method} {format_duration(e.time_s)}" for e in faster)
         lines.append(
-            f"Perhaps faster, but with losses published only for fewer sites or inner steps: "
+            f"Perhaps faster, but with losses published only for milder settings: "
             f"{times}, without extra tokens."
         )
     for found in left_out:
         with_it = "no method can be recommended"
         if found.method is not None:
             time = format_duration(found.equal_loss_time_s)
-            with_it = f"the best method, {found.method}, takes up to {time} to equal loss"
+            with_it = f"the best method, {title_of(found.method)}, takes up to {time} to equal loss"
         lines.append(f"Left out: {found.site}, as its link is the slowest: with it {with_it}.")
     lines.append(_listed("One site alone", [f"{a.site} {_costs(a)}" for a in decision.sites]))
     lines += [_changed(question, change) for change in decision.changes]
-    return lines + _rank_lines(question, best or estimates[0], estimates)
+    return [
+        *lines,
+        "For a convex problem, choose local_mixvr-stable and see `gossamer plan rounds`: its paper "
+        "(arXiv:2606.01128) bounds the rounds, but gives no loss to plan with.",
+    ]
 
 
 def _doubts(question: Question, decision: Decision, best: RunEstimate) -> list[str]:
-    """Return what may make the recommended method need more tokens than its published run."""
+    """Return the evidence for the recommended method, and why it may need more tokens."""
     lines = []
-    increase = best.loss_increase(question.num_sites) or 0.0
+    if scores := LIKE_DILOCO.get(evidence_name(best.method)):
+        lines.append(f"Evidence: {scores}. The plan assumes DiLoCo's loss for this method.")
+    elif best.published is not None:
+        is_covered = best.published.covers(question.num_sites, best.effective_steps)
+        lines.append(
+            f"Evidence: against data parallel, the nearest published run's loss is "
+            f"{best.published}.{'' if is_covered else ' Yours has more sites or inner steps.'}"
+        )
+    increase = best.loss_increase or 0.0
     factors = token_factors(increase, question.model().num_active, question.tokens)
     times = factors.times(best.time_s)
-    if times.high > best.equal_loss_time_s(question.num_sites):
-        need = f"it takes {_durations(times)}"
+    if times.high > _NOTICEABLE * best.equal_loss_time_s:
+        need = f"the run takes {_durations(times)}"
         if times.high == math.inf:
             need = "more tokens may never make up for it"
         is_beaten = any(site.fits and site.time_s < times.high for site in decision.sites)
         lines.append(
-            f"At worst, if its loss is still {increase:.1%} higher at your size and tokens, {need}"
+            f"At worst, if the loss is still {increase:.1%} higher at your size and tokens, {need}"
             f"{'; then one site alone can be faster' if is_beaten else ''}."
         )
-    name, asked = with_codec(best.method, question)
-    if (dtype := asked.payload_dtype) in ("int8", "int4") and build_method(name, {}).sends:
-        lines.append(f"What {dtype} adds to the loss is not counted: test it on a small model.")
+    if question.is_partly_frozen or question.tokens < question.model().num_parameters:
+        lines.append(
+            "The published losses are from pretraining: try a short fine-tuning run first."
+        )
     return lines
 
 
@@ -215,23 +252,48 @@ def start_lines(title: str, start: Start) -> list[str]:
     return [heading, "", *call, "", where, "", *commands]
 
 
-def _rank_lines(question: Question, shown: RunEstimate, estimates: list[RunEstimate]) -> list[str]:
-    """Return the pause and the ranks' host memory with one method, and the syncers' with all."""
+def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
+    """Return the memory, disk and syncer that a run needs, and the risk between its checkpoints."""
     ranks = zip(question.sites, shown.rank_host_memory, strict=True)
+    memory = [
+        f"{site} {format_bytes(size * site.num_gpus)}"
+        + f" ({format_bytes(size)} per GPU)" * (site.num_gpus > 1)
+        for site, size in ranks
+    ]
     lines = [
-        f"Pause with {shown.method}: {format_duration(shown.pause_s)} in each round, "
-        f"{shown.pause_share:.1%} of the time.",
-        _listed(
-            f"Host memory for each rank with {shown.method}",
-            [f"{site} {format_bytes(size)}" for site, size in ranks],
-        ),
+        f"Rounds: each takes {format_duration(shown.round_s)}, of which training pauses for "
+        f"{format_duration(shown.pause_s)} of arithmetic and copies.",
+        _listed("Host memory, beyond your program's own", memory),
     ]
-    syncers = [
-        f"{found.method} {format_bytes(found.syncer_host_memory)}"
-        for found in estimates
-        if found.syncer_host_memory is not None
-    ]
-    return [*lines, _listed("Host memory for a syncer", syncers)] if syncers else lines
+    if (saving := shown.checkpoints) is not None and saving.every:
+        rounds = "round" if saving.every == 1 else f"{saving.every:,} rounds"
+        lines += [
+            f"Disk: {format_bytes(saving.disk)} at each site, for checkpoints of "
+            f"{format_bytes(saving.size)}.",
+            f"Checkpoints: every {rounds}, so an outage of all sites loses up to "
+            f"{format_duration(min(shown.time_s, saving.every * shown.round_s))} of training.",
+        ]
+    else:
+        lines.append("Checkpoints: none, so an outage of all sites loses the run.")
+    if (syncer := shown.syncer) is not None:
+        home = question.syncer_site()
+        place = "on its own machine" if home is None else f"at {site_name(question, home)}"
+        lines.append(
+            f"Syncer, {place}: at least {syncer.cores} CPU core{'s' * (syncer.cores > 1)}, "
+            f"{format_bytes(syncer.memory)} of memory, {format_bytes(syncer.disk)} of disk, and "
+            f"{_rate(syncer.rate)} in each direction."
+        )
+        if shown.effective_steps > _NOTICEABLE * shown.inner_steps:
+            limit = "its cores" if syncer.cores >= question.syncer_cores else "the links"
+            lines.append(
+                f"The syncer merges only every {shown.effective_steps:,.0f} steps, as {limit} "
+                f"allow no more. The extra tokens include that."
+            )
+    return [f"A run with {title_of(shown.method)} needs:", *(f"  {line}" for line in lines)]
+
+
+def _rate(bytes_per_s: float) -> str:
+    return write_rate(float(f"{8 * bytes_per_s:.2g}") / 8)  # read in bits
 
 
 def _listed(title: str, parts: list[str]) -> str:
@@ -246,19 +308,13 @@ def _costs(found: RunEstimate | Alone) -> str:
 
 
 def _changed(question: Question, change: Change) -> str:
-    better = "one site alone" if change.method == ALONE else change.method or "none"
-    if change.what == "inner_steps":
-        side = "more" if change.factor > 1 else "fewer"
-        steps = max(1, round(question.inner_steps * change.factor))
-        why = ""
-        if change.factor > 1 and change.method in (ALONE, "data_parallel"):
-            why = ", as the published losses for that are higher or missing"
-        return f"With {steps} inner steps or {side}: {better}{why}."
-    rate = float(f"{8 * question.network.bandwidth * change.factor:.2g}") / 8  # read in bits
-    side = "more" if change.factor > 1 else "less"
-    if question.network.workers or question.network.pairs:
-        return f"With {change.factor:.2g} times the rate of every link or {side}: {better}."
-    return f"With links of about {write_rate(rate)} or {side}: {better}."
+    links = f"links of {_rate(question.network.bandwidth * change.factor)}"
+    if question.network.workers or question.network.pairs or question.network.upload:
+        links = f"{change.factor:g} times the rate of every link"
+    if change.method is None:
+        return f"With {links}, no method can be recommended."
+    best = "one site alone" if change.method == ALONE else title_of(change.method)
+    return f"With {links}, the best choice is {best}: up to {format_duration(change.time_s)}."
 
 
 def assumptions(question: Question, *, has_distance: bool) -> str:
@@ -275,14 +331,16 @@ def assumptions(question: Question, *, has_distance: bool) -> str:
     active = ""
     if model.num_active < model.num_parameters:
         active = f" ({format_count(model.num_active)} active)"
-    every = question.checkpoint_every
-    saved = {0: "no checkpoints", 1: "a checkpoint in each round"}
+    if question.is_partly_frozen:
+        active += (
+            f", frozen in {question.frozen_dtype} but for {format_count(question.num_trained)}"
+        )
     distance = ""
     if not has_distance:
         distance = "; no distance: add latency=75ms to --link, or measure with `gossamer probe`"
     return (
         f"{format_count(model.num_parameters)} parameters{active}, "
-        f"{format_count(question.step_tokens)} tokens in a step over all sites; {speed}; payloads "
-        f"in {question.payload_dtype}; memory without activations; a rank for each GPU, and "
-        f"{saved.get(every, f'a checkpoint every {every} rounds')}{money}{distance}"
+        f"{format_count(question.step_tokens)} tokens in a step over all sites; {speed}; "
+        f"sequences of {question.sequence_length} tokens; memory without activations; a rank for "
+        f"each GPU{money}{distance}"
     )

@@ -88,7 +88,7 @@ def _relay(question: Question) -> str:
     relay = network.relay
     assert relay is not None
     if relay.worker is not None:
-        return _name(question, relay.worker)
+        return site_name(question, relay.worker)
     upload = relay.upload or relay.bandwidth or network.upload or network.bandwidth
     download = relay.download or relay.bandwidth or network.download or network.bandwidth
     rate = float(f"{8 * min(upload, download):.3g}") / 8  # read in bits
@@ -97,10 +97,12 @@ def _relay(question: Question) -> str:
 
 def _pairs(question: Question, pairs: Iterable[tuple[int, int]]) -> str:
     unordered = sorted({(min(pair), max(pair)) for pair in pairs})
-    return _few([f"{_name(question, i)} and {_name(question, j)}" for i, j in unordered], "; ")
+    return _few(
+        [f"{site_name(question, i)} and {site_name(question, j)}" for i, j in unordered], "; "
+    )
 
 
-def _name(question: Question, index: int) -> str:
+def site_name(question: Question, index: int) -> str:
     """Return a site's name, or its index where others have the same."""
     if index >= question.num_sites:
         return "the syncer"

@@ -81,7 +81,14 @@ METHODS: dict[str, type[Method]] = {
 # Kept for the runs and recipes of earlier releases, and not offered for new ones.
 FORMER_METHODS: dict[str, type[Method]] = {FirstGASLoC.name: FirstGASLoC}
 
+RECOMMENDED = "recommended"
+"""The preset for a user who has no reason to choose another method."""
+
 PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
+    RECOMMENDED: (
+        "decoupled_diloco",
+        {"inner_steps": 30, "codec": "int8", "codec_down": "int8", "outer": "auto"},
+    ),
     "GlobalM1": ("factored_gossip", {"mix1": "global", "mix2": "none"}),
     "GlobalM1S": ("factored_gossip", {"mix1": "global", "mix2": "none", "mix_momentum": True}),
     "GlobalM1LocalM2": ("factored_gossip", {"mix1": "global", "mix2": "pair"}),
@@ -133,6 +140,7 @@ __all__ = [
     "METHODS",
     "PAPER_SUBSET",
     "PRESETS",
+    "RECOMMENDED",
     "SGP",
     "A2CiD2",
     "AcceleratedGASLoC",

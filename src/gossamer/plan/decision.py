@@ -1,4 +1,4 @@
-"""The recommended method, and the settings at which another one is better.
+"""The recommended method, the sites worth using, and the answers for other links.
 
 Choices are compared at equal loss: that of data parallel training on the question's tokens, which
 is also that of one site alone.
@@ -8,45 +8,49 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from itertools import pairwise
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Literal
 
-from gossamer.plan.estimate import Alone, RunEstimate, alone, estimate_or_reason, name_of
-from gossamer.plan.evidence import PUBLISHED, nearest_published
+from gossamer.errors import ConfigError
+from gossamer.methods import RECOMMENDED
+from gossamer.plan.estimate import Alone, RunEstimate, alone, evidence_name
+from gossamer.plan.evidence import LIKE_DILOCO, loss_multiple
+from gossamer.plan.links import scaled
 from gossamer.plan.question import PlannedSite, Question
+from gossamer.plan.search import may_beat, searched
 
-_AS_FAST = 1.05  # runs that differ by less are taken for equally long
-_REACH = 8.0  # the fastest and slowest links that are considered, as a factor
-_POINTS = 24  # in each direction
+_AS_FAST = 1.05  # more sites have to gain more than this
+_TIED = 1.03  # methods that differ by less are taken for equally fast
+_REACH = 4.0  # the faster and slower links that are also planned, as a factor
 _LEFT_OUT_MAX = 4  # sites
 
 ALONE = "alone"
 """The answer that the fastest site trains without the others, in place of a method's name."""
 
 
-Asked = tuple[Question, str, float]
-"""A question, a method, and a factor on all rates of the network."""
-
 Result = RunEstimate | str
 """An estimate, or why there is none."""
 
-Setting = Literal["network.bandwidth", "inner_steps"]
+Bests = Callable[[list[Question]], list[RunEstimate | None]]
+"""Returns `best_for` each question, perhaps from several processes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """The nearest setting at which the answer is another one.
+    """The answer for another value of a setting.
 
     Args:
         what: the setting.
         factor: the multiplier of its present value.
-        method: the best one from there on, or `ALONE`; None: none has a loss that is accepted.
+        method: the best one there, or `ALONE`; None: none has a loss that is accepted.
+        time_s: its time to the loss.
     """
 
-    what: Setting
+    what: Literal["network.bandwidth"]
     factor: float
     method: str | None
+    time_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +61,7 @@ class Decision:
         best: the recommended method; None where no method's published loss is accepted.
         sites: what each site would need alone, the fastest first.
         stays_alone: one site without the others reaches the loss no later.
-        changes: where the answer changes.
+        changes: the answers for other links.
     """
 
     best: RunEstimate | None
@@ -69,45 +73,58 @@ class Decision:
 def best_of(question: Question, estimates: Sequence[RunEstimate]) -> RunEstimate | None:
     """Return the recommended one of several methods.
 
-    Only methods count with an accepted published loss, for about as many workers and inner steps.
-    The shortest run with its extra tokens wins, and of equally long ones that with the lowest loss.
+    The shortest run with its extra tokens wins. Of equally fast ones the preset `recommended` is
+    preferred, and then its method with other settings.
     """
     accepted = [
-        (loss, time_s, e)
+        e
         for e in estimates
-        if (loss := e.loss_increase(question.num_sites)) is not None
-        and _is_accepted(question, loss)
-        and (time_s := e.equal_loss_time_s(question.num_sites)) < math.inf
-        and e.fits
+        if e.equal_loss_time_s < math.inf and e.fits and e.is_accepted(question)
     ]
-    if not accepted:
-        return None
-    shortest = min(time_s for _, time_s, _ in accepted)
-    near = [found for found in accepted if found[1] <= _AS_FAST * shortest]
-    return min(near, key=lambda found: (*found[:2], found[2].method))[2]
+    shortest = min(map(_time_of, accepted), default=math.inf)
+    return min(
+        (e for e in accepted if _time_of(e) <= _TIED * shortest),
+        key=lambda e: (
+            e.method != RECOMMENDED,
+            e.method != evidence_name(RECOMMENDED),
+            _time_of(e),
+        ),
+        default=None,
+    )
 
 
-def _is_accepted(question: Question, increase: float) -> bool:
-    return question.extra_loss is None or increase <= question.extra_loss
+def best_for(methods: Sequence[str], question: Question) -> RunEstimate | None:
+    """Return the recommended method, and search the others only until they are seen to lose."""
+    found: list[RunEstimate] = []
+    # Decoupled DiLoCo comes first, as it needs no simulation.
+    for method in sorted(methods, key=lambda method: evidence_name(method) not in LIKE_DILOCO):
+        best = best_of(question, found)
+        limit_s = _time_of(best)
+        if evidence_name(method) == evidence_name(RECOMMENDED):
+            limit_s = math.inf
+        elif best is not None and evidence_name(best.method) == evidence_name(RECOMMENDED):
+            limit_s /= _TIED
+        if may_beat(question, method, limit_s):
+            result = searched((question, method), limit_s)
+            found += [] if isinstance(result, str) else [result]
+    return best_of(question, found)
 
 
-def _time_of(question: Question, best: RunEstimate | None) -> float:
-    return math.inf if best is None else best.equal_loss_time_s(question.num_sites)
+def _time_of(best: RunEstimate | None) -> float:
+    return math.inf if best is None else best.equal_loss_time_s
 
 
-def faster_without_loss(
-    question: Question, decision: Decision, estimates: Sequence[RunEstimate]
-) -> list[RunEstimate]:
+def faster_without_loss(decision: Decision, estimates: Sequence[RunEstimate]) -> list[RunEstimate]:
     """Return the three fastest methods that are left out only as no loss covers so many sites."""
     times = [found.time_s for found in decision.sites if found.fits]
-    limit = min([*times, _time_of(question, decision.best)]) / _AS_FAST
+    limit = min([*times, _time_of(decision.best)]) / _AS_FAST
     found = [
         e
         for e in estimates
         if e.time_s < limit
         and e.fits
-        and e.published is not None
-        and e.loss_increase(question.num_sites) is None
+        and loss_multiple(evidence_name(e.method))
+        and e.loss_increase is None
     ]
     return sorted(found, key=lambda e: e.time_s)[:3]
 
@@ -130,28 +147,16 @@ class DroppedSite:
     equal_loss_time_s: float = math.inf
 
 
-def choose_sites(
-    question: Question, methods: Sequence[str], estimates_of: Callable[[list[Asked]], list[Result]]
-) -> tuple[Question, list[DroppedSite]]:
-    """Return the question for the sites that are worth using, and the sites that are left out.
-
-    Args:
-        methods: the methods to choose from.
-        estimates_of: returns an estimate, or why there is none, for each question.
-    """
-    known = [method for method in methods if _has_known_loss(question, method)]
-
-    def best_for(question: Question) -> RunEstimate | None:
-        found = estimates_of([(question, method, 1.0) for method in known])
-        return best_of(question, [result for result in found if isinstance(result, RunEstimate)])
+def choose_sites(question: Question, bests_of: Bests) -> tuple[Question, list[DroppedSite]]:
+    """Return the question for the sites that are worth using, and the sites that are left out."""
 
     def time_s(question: Question, best: RunEstimate | None) -> float:
         singles = (alone(question, site) for site in question.sites)
-        return min([*(found.time_s for found in singles if found.fits), _time_of(question, best)])
+        return min([*(found.time_s for found in singles if found.fits), _time_of(best)])
 
     sites: list[PlannedSite] = []
     questions = [question]
-    while known and len(sites) < _LEFT_OUT_MAX:
+    while len(sites) < _LEFT_OUT_MAX:
         fewer = questions[-1].without_slowest_link()
         if fewer is None:
             break
@@ -159,134 +164,39 @@ def choose_sites(
         questions.append(fewer[1])
     if not sites:
         return question, []
-    bests = [best_for(question) for question in questions]
+    bests = bests_of(questions)
     times = [time_s(*pair) for pair in zip(questions, bests, strict=True)]
     chosen = min(range(len(times)), key=lambda i: (times[i] > _AS_FAST * min(times), i))
     return questions[chosen], [
         DroppedSite(site, math.inf)
         if best is None
-        else DroppedSite(site, best.time_s, best.method, _time_of(with_it, best))
+        else DroppedSite(site, best.time_s, best.method, _time_of(best))
         for site, with_it, best in zip(sites[:chosen], questions, bests, strict=False)
     ]
 
 
-def factors_to_estimate(question: Question, method: str) -> tuple[float, ...]:
-    """Return the factors on the rates of the network at which `decide` asks for a method."""
-    return (1.0, 1 / _REACH, _REACH) if _has_known_loss(question, method) else (1.0,)
-
-
-def decide(
-    question: Question,
-    estimates: Sequence[RunEstimate],
-    estimate_at: Callable[[Asked], Result] = estimate_or_reason,
-) -> Decision:
-    """Return the recommendation, and where another of the estimated methods is better.
-
-    Args:
-        estimate_at: gives the estimate for a method and one of `factors_to_estimate`.
-    """
+def decide(question: Question, estimates: Sequence[RunEstimate], bests_of: Bests) -> Decision:
+    """Return the recommendation, and the answers for slower and faster links."""
     best = best_of(question, estimates)
     sites = sorted((alone(question, site) for site in question.sites), key=lambda a: a.time_s)
     alone_s = min((a.time_s for a in sites if a.fits), default=math.inf)
-    answer = _answer(question, best, alone_s)
+    others = {}
+    for factor in (1 / _REACH, _REACH):
+        with suppress(ConfigError):  # beyond the rates that can be simulated
+            others[factor] = question.changed({"network": scaled(question.network, factor)})
     return Decision(
         best=best,
         sites=tuple(sites),
-        stays_alone=answer == ALONE,
-        changes=tuple(_changes(question, estimates, answer, alone_s, estimate_at)),
+        stays_alone=_answer(best, alone_s)[0] == ALONE,
+        changes=tuple(
+            Change("network.bandwidth", factor, *_answer(other, alone_s))
+            for factor, other in zip(others, bests_of(list(others.values())), strict=True)
+        ),
     )
 
 
-def _answer(question: Question, best: RunEstimate | None, alone_s: float) -> str | None:
-    """Return the best method's name, or `ALONE` where a site that takes `alone_s` is as fast."""
-    if alone_s < math.inf and alone_s <= _AS_FAST * _time_of(question, best):
-        return ALONE
-    return best.method if best is not None else None
-
-
-def _has_known_loss(question: Question, method: str) -> bool:
-    accepted = {p.method for p in PUBLISHED if _is_accepted(question, p.increase)}
-    return name_of(method) in accepted | {"data_parallel"}
-
-
-def _changes(
-    question: Question,
-    estimates: Sequence[RunEstimate],
-    present: str | None,
-    alone_s: float,
-    estimate_at: Callable[[Asked], Result],
-) -> list[Change]:
-    """Return the nearest rates and numbers of inner steps, up and down, with another answer."""
-    known = [e for e in estimates if _has_known_loss(question, e.method)]
-    times = {
-        e.method: _time_by_rate(
-            {f: estimate_at((question, e.method, f)) for f in (1 / _REACH, _REACH)}, e
-        )
-        for e in known
-    }
-
-    def with_rates(factor: float) -> str | None:
-        found = best_of(question, [replace(e, time_s=times[e.method](factor)) for e in known])
-        return _answer(question, found, alone_s)
-
-    def with_steps(factor: float) -> str | None:
-        """Return the answer for other steps: doubling them saves as much as doubling the rate."""
-        steps = max(1, round(question.inner_steps * factor))
-        found = best_of(question, [_with_steps(question, e, steps, times[e.method]) for e in known])
-        return _answer(question, found, alone_s)
-
-    changes = []
-    searches: tuple[tuple[Setting, Callable[[float], str | None]], ...] = (
-        ("network.bandwidth", with_rates),
-        ("inner_steps", with_steps),
-    )
-    for what, best_at in searches:
-        for direction in (-1, 1):
-            for point in range(1, _POINTS + 1):
-                factor = _REACH ** (direction * point / _POINTS)
-                if (method := best_at(factor)) != present:
-                    changes.append(Change(what, factor, method))
-                    break
-    return changes
-
-
-def _with_steps(
-    question: Question, found: RunEstimate, steps: int, time_of: Callable[[float], float]
-) -> RunEstimate:
-    if found.inner_steps != question.inner_steps:  # it communicates in every step anyway
-        return found
-    size = question.model().num_parameters
-    sites = question.num_sites
-    factor = steps / question.inner_steps
-    # Unlike a higher rate, more steps also make the pauses rarer.
-    saved_s = found.pause_share * found.time_s * (1 - 1 / factor)
-    return replace(
-        found,
-        inner_steps=steps,
-        time_s=time_of(factor) - saved_s,
-        published=nearest_published(name_of(found.method), size, sites, steps),
-    )
-
-
-def _time_by_rate(
-    others: dict[float, RunEstimate | str], found: RunEstimate
-) -> Callable[[float], float]:
-    """Return a function that gives a run's time for rates that are so many times the present ones.
-
-    What is sent takes a time that is proportional to 1 / rate, and may be hidden behind training:
-    between the simulated points the time is taken to be linear in that. At rates beyond what can be
-    simulated it is taken to be as at the present ones.
-    """
-    points = [(1.0, found.time_s)]
-    for factor, other in others.items():
-        points.append((1 / factor, (found if isinstance(other, str) else other).time_s))
-    points.sort()
-
-    def time_s(factor: float) -> float:
-        slower = min(max(1 / factor, points[0][0]), points[-1][0])
-        for (left, early), (right, late) in pairwise(points):
-            if slower <= right:
-                return early + (late - early) * (slower - left) / (right - left)
-        return points[-1][1]
-
-    return time_s
+def _answer(best: RunEstimate | None, alone_s: float) -> tuple[str | None, float]:
+    """Return the best method's name and time, or `ALONE` where one site is as fast."""
+    if alone_s < math.inf and alone_s <= _AS_FAST * _time_of(best):
+        return ALONE, alone_s
+    return best.method if best is not None else None, _time_of(best)

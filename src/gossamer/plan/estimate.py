@@ -10,25 +10,37 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from statistics import harmonic_mean
+from statistics import fmean, harmonic_mean
 from typing import Any
 
-import torch
-
+from gossamer.codec import PLAIN
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
-from gossamer.membership.goodput import DISCARDED
-from gossamer.methods import METHODS, PRESETS, build_method, find_method
+from gossamer.methods import METHODS, PRESETS, RECOMMENDED, build_method, find_method
 from gossamer.methods.base import Method
-from gossamer.plan.evidence import Published, nearest_published
-from gossamer.plan.links import scaled
-from gossamer.plan.question import FLOPS_PER_PARAMETER_AND_TOKEN, PlannedSite, Question
-from gossamer.plan.rank_costs import StateBytes, exchange_s
+from gossamer.plan.evidence import (
+    INT4_INCREASE,
+    Published,
+    extra_token_factors,
+    loss_increase,
+    nearest_published,
+)
+from gossamer.plan.needs import (
+    Checkpoints,
+    SyncerNeeds,
+    checkpoints,
+    gpu_bytes,
+    replica_bytes,
+    site_state,
+    syncer_needs,
+)
+from gossamer.plan.question import PlannedSite, Question
+from gossamer.plan.rank_costs import METHOD_PAUSE_FACTORS, StateBytes, exchange_s
 from gossamer.plan.scaling import Range
+from gossamer.plan.syncer import merge_cycle
 from gossamer.runtime.bottlenecks import PERIODS
-from gossamer.runtime.memory import plan_memory, syncer_state_bytes
 from gossamer.runtime.remedies import EACH_STEP, merges_fragments
-from gossamer.sim.compute import Timing
+from gossamer.sim.compute import PayloadDtype, Timing
 from gossamer.sim.listener import Listener
 from gossamer.sim.network.settings import Network
 from gossamer.sim.simulate import SimulationResult, simulate
@@ -37,7 +49,6 @@ from gossamer.training.settings import Training
 _ROUNDS = 2  # the second one is like all later ones
 _MORE_ROUNDS = 12  # where the steps of a round adapt to the links, or partners change
 _FEW_STEPS = 2  # show what many take, where a method communicates in each
-_KEPT_LEAST = 1e-3  # so that a hopeless run has a finite time
 _CODEC = ":codec="
 
 # Settings for sites of unequal speed, where a method has them.
@@ -48,8 +59,6 @@ _ALONE = {"mu2_sgd", "anytime_sgd", "storm"}
 _ONLY_PRESETS = {"factored_gossip"}
 # Methods that make their own steps: a few long ones take as long as many short ones.
 _OWN_STEPS = {"local_mixvr", "local_momentum", "slowcal_sgd", "fedac"}
-# Methods whose workers go on training during the arithmetic of an exchange.
-_EXCHANGES_BESIDE = {"decoupled_diloco"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +71,8 @@ class RoundCost:
         tokens: number that all sites train on.
         num_bytes: the bytes that a site sends, mean over the sites.
         kept: the share of the training whose work reaches the model.
+        rounds_per_merge: above 1 where a syncer cannot merge the whole model in each round.
+        fewest_steps: the smallest H with which it can.
     """
 
     time_s: float
@@ -69,6 +80,8 @@ class RoundCost:
     tokens: float
     num_bytes: float
     kept: float = 1.0
+    rounds_per_merge: float = 1.0
+    fewest_steps: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,16 +97,21 @@ class RunEstimate:
         cost: the price of all GPUs for that time; None without prices.
         memory: bytes of a site's replica: parameters, gradient, optimizer state and the method's
             state.
-        fits: every site has that much memory.
+        fits: the GPUs of every site hold that, but for the method's state, which the host can.
         published: the published run that is nearest to its settings; None: there is none.
         pause_s: seconds in which arithmetic, copies and a checkpoint stop training, in each round
             of the question's inner steps.
         pause_share: the share of `time_s` that these pauses take.
         rank_host_memory: bytes of host memory that each rank adds at its peak, by site.
-        syncer_host_memory: bytes that each syncer takes; None: the method has none.
+        syncer: the machine that its syncer needs; None: the method has none.
         round_s: seconds of a round of the question's inner steps, with its pause.
         num_rounds: the number of these rounds in the run.
         goodput: the share of the sites' time whose work reaches the model.
+        codec: the number format of its payloads; None: the method has an encoding of its own.
+        effective_steps: the steps between two merges; more than H where a syncer falls behind.
+        fewest_steps: the smallest H with which no syncer does.
+        loss_increase: its estimated loss above data parallel's; None: there is no evidence.
+        checkpoints: their interval and disk space.
     """
 
     method: str
@@ -108,29 +126,36 @@ class RunEstimate:
     pause_s: float = 0.0
     pause_share: float = 0.0
     rank_host_memory: tuple[float, ...] = ()
-    syncer_host_memory: float | None = None
+    syncer: SyncerNeeds | None = None
     round_s: float = 0.0
     num_rounds: float = 0.0
     goodput: float = 0.0
+    codec: PayloadDtype | None = None
+    effective_steps: float = 1.0
+    fewest_steps: float = 1.0
+    loss_increase: float | None = None
+    checkpoints: Checkpoints | None = None
 
-    def loss_increase(self, num_sites: int) -> float | None:
-        """Return the published loss above data parallel's; None where none covers this run."""
-        if name_of(self.method) == "data_parallel":
-            return 0.0
-        found = self.published
-        covers = found is not None and found.covers(num_sites, self.inner_steps)
-        return found.increase if found is not None and covers else None
+    @property
+    def token_factors(self) -> Range | None:
+        """Return the factor on the tokens for data parallel's loss; None: there is no evidence."""
+        return None if self.loss_increase is None else extra_token_factors(self.loss_increase)
 
-    def token_factors(self, num_sites: int) -> Range | None:
-        """Return the factor on the tokens for data parallel's loss; None: no loss is published."""
-        if self.loss_increase(num_sites) is None:
-            return None
-        return Range(1.0, 1.0) if self.published is None else self.published.token_factors
-
-    def equal_loss_time_s(self, num_sites: int) -> float:
+    @property
+    def equal_loss_time_s(self) -> float:
         """Return the time to data parallel's loss by the less favourable fit; infinite: unknown."""
-        factors = self.token_factors(num_sites)
+        factors = self.token_factors
         return math.inf if factors is None else factors.high * self.time_s
+
+    def is_accepted(self, question: Question) -> bool:
+        """Return whether the loss is within the question's `extra_loss`."""
+        return question.extra_loss is None or (self.loss_increase or 0) <= question.extra_loss
+
+    def applied_to(self, question: Question) -> Question:
+        """Return the question with this run's inner steps and codec."""
+        steps = question.inner_steps if name_of(self.method) in EACH_STEP else self.inner_steps
+        codec = self.codec or question.payload_dtype
+        return question.changed({"inner_steps": steps, "payload_dtype": codec})
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,59 +179,86 @@ def name_of(method: str) -> str:
     return method.partition(_CODEC)[0]
 
 
-def with_codec(method: str, question: Question) -> tuple[str, Question]:
-    """Return the name in "NAME:codec=int4", and the question with such payloads.
+def evidence_name(method: str) -> str:
+    """Return the name under which a method's published runs are listed."""
+    name = name_of(method)
+    return PRESETS[name][0] if name == RECOMMENDED else name
 
-    Raises `ConfigError`.
+
+def settled(method: str, question: Question) -> tuple[str, Question]:
+    """Return the name in "NAME:codec=int4", and the question with its codec and its preset's H.
+
+    Settings of the question come before a preset's. Raises `ConfigError`.
     """
     name, has_codec, codec = method.partition(_CODEC)
-    if not has_codec:
-        return name, question
-    question = question.changed({"payload_dtype": codec})
-    build_method(name, {"codec": codec})  # refuses a method that would ignore it
+    preset = find_method(name)[1]
+    own = {"inner_steps": preset.get("inner_steps"), "payload_dtype": preset.get("codec")}
+    values = {k: v for k, v in own.items() if v and k not in question.model_fields_set}
+    question = question.changed(values | ({"payload_dtype": codec} if has_codec else {}))
+    if has_codec:
+        build_method(name, {"codec": codec})  # refuses a method that would ignore it
     return name, question
 
 
 def planned_settings(question: Question, name: str) -> dict[str, Any]:
     """Return the settings in which a planned method differs from its defaults or its preset."""
-    return {"inner_steps": question.inner_steps, **_SETTINGS.get(find_method(name)[0].name, {})}
+    kind, preset = find_method(name)
+    settings = {"inner_steps": question.inner_steps, **_SETTINGS.get(kind.name, {})}
+    if build_method(name, settings).sends is not None:
+        codec = PLAIN if question.payload_dtype in ("fp32", "fp64") else question.payload_dtype
+        settings |= {key: codec for key in ("codec", "codec_down") if key in kind.model_fields}
+    return {key: value for key, value in settings.items() if value != preset.get(key, PLAIN)}
+
+
+def _plain_method(question: Question, name: str) -> Method:
+    """Return the method to simulate: without a codec, as the timing has the payloads' size."""
+    return build_method(name, planned_settings(question.changed({"payload_dtype": "fp32"}), name))
+
+
+def planned_loss(question: Question, name: str, steps: float) -> float | None:
+    """Return the loss above data parallel's with so many steps between merges; None: unknown."""
+    if name == "data_parallel":
+        return None if question.payload_dtype in ("int8", "int4") else 0.0
+    loss = loss_increase(evidence_name(name), question.num_sites, steps, question.num_steps)
+    if loss is None:
+        return None
+    method = build_method(name, planned_settings(question, name))
+    return None if method.codec_risk() else loss + INT4_INCREASE * (method.codec == "int4")
 
 
 def estimate(
-    question: Question,
-    method: str,
-    *,
-    faster: float = 1.0,
-    change: Callable[[Network], Network] | None = None,
+    question: Question, method: str, *, change: Callable[[Network], Network] | None = None
 ) -> RunEstimate:
-    """Return what a run with a method takes.
+    """Return what a run with a method takes, with the question's inner steps and codec.
 
     Args:
         method: a name or preset, perhaps with ":codec=int4".
-        faster: factor on all rates of the network.
         change: returns the network to simulate, in place of the question's.
 
     Raises `ConfigError` where the method does not suit the sites.
     """
-    name, question = with_codec(method, question)
-    kind, _ = find_method(name)
-    built = build_method(name, planned_settings(question, name))
+    name, question = settled(method, question)
+    built = _plain_method(question, name)
+    if question.is_partly_frozen and getattr(built, "mix2_subset", None):
+        raise ConfigError("its subset of tensors is meant for a model that is trained whole")
     network = question.links(built.num_syncers)
-    network = network if change is None else change(network)
-    cost = _round_cost(question, built, network if faster == 1 else scaled(network, faster))
+    cost = _round_cost(question, built, network if change is None else change(network))
     lost = [question.time_lost(site) for site in question.sites]
     # A failure delays all sites that wait for that one.
     stretch = 1 + (max(lost) if _waits_for_nobody(built) else sum(lost))
-    state = _site_state(question, built)
-    pause_s = _pause_s(question, built, state)
+    sizes = replica_bytes(question, built)
+    state = site_state(question, sizes)
     # Rounds of methods that communicate in each step were simulated with fewer steps.
-    simulated = min(1.0, _FEW_STEPS / question.inner_steps) if kind.name in EACH_STEP else 1.0
+    simulated = min(1.0, _FEW_STEPS / question.inner_steps) if built.name in EACH_STEP else 1.0
+    exchanges_s, copy_s = _pauses_s(question, name, built, state)
+    pause_s = exchanges_s / cost.rounds_per_merge
+    saving = checkpoints(question, state, cost.time_s / simulated + pause_s)
+    pause_s += copy_s / saving.every if saving.every else 0.0
     round_s = cost.time_s + simulated * pause_s
     num_rounds = question.tokens / (cost.tokens * cost.kept)
     time_s = num_rounds * round_s * stretch
-    model = question.model()
-    steps = 1 if kind.name in EACH_STEP else question.inner_steps
-    memory = _memory(question, built)
+    steps = 1 if built.name in EACH_STEP else question.inner_steps
+    size = question.model().num_parameters
     return RunEstimate(
         method=method,
         inner_steps=steps,
@@ -215,16 +267,32 @@ def estimate(
         goodput=cost.kept * cost.train_s / round_s / stretch,
         num_bytes=num_rounds * cost.num_bytes,
         cost=_price(question, question.sites, time_s),
-        memory=memory,
-        fits=all(memory <= site.num_gpus * site.gpu.memory for site in question.sites),
-        published=nearest_published(name, model.num_parameters, question.num_sites, steps),
+        memory=sum(sizes.values()),
+        fits=all(gpu_bytes(sizes) <= site.num_gpus * site.gpu.memory for site in question.sites),
+        published=nearest_published(evidence_name(name), size, question.num_sites, steps),
         pause_s=pause_s,
         pause_share=simulated * pause_s / round_s,
         rank_host_memory=tuple(state.host_memory(site.num_gpus) for site in question.sites),
-        syncer_host_memory=_syncer_host_memory(question, built),
+        syncer=syncer_needs(question, built, cost.time_s * cost.rounds_per_merge),
         round_s=round_s / simulated,
         num_rounds=num_rounds * simulated,
+        codec=None if built.sends is None else question.payload_dtype,
+        effective_steps=steps * cost.rounds_per_merge,
+        fewest_steps=cost.fewest_steps,
+        loss_increase=planned_loss(question, name, steps * cost.rounds_per_merge),
+        checkpoints=saving,
     )
+
+
+def least_time_s(question: Question, method: str, steps: int) -> float:
+    """Return a lower bound of the time to the loss with H = `steps`: links take no time in it."""
+    name, question = name_of(method), question.changed({"payload_dtype": "fp32"})
+    loss = planned_loss(question, name, steps)
+    if loss is None:
+        return math.inf
+    pause_s = _pauses_s(question, name, build_method(name, {}), StateBytes(0, 0))[0]
+    step_s = harmonic_mean(question.step_times()) + pause_s / steps
+    return question.num_steps * step_s * extra_token_factors(loss).high
 
 
 class _Advice(Listener):
@@ -240,8 +308,10 @@ class _Advice(Listener):
 
 def bottlenecks(question: Question, method: str) -> list[str]:
     """Return what a run with a method would say of a straggler, or of links that are too slow."""
-    name, question = with_codec(method, question)
-    built = build_method(name, planned_settings(question, name))
+    name, question = settled(method, question)
+    built = _plain_method(question, name)
+    if merges_fragments(built):  # nobody waits, and the estimate has the steps between merges
+        return []
     if built.name in EACH_STEP:
         built = _with_steps(built, _FEW_STEPS)
     advice = _Advice()
@@ -259,14 +329,11 @@ def _simulated(
     rounds: int,
     listener: Listener | None = None,
 ) -> SimulationResult:
-    """Run some rounds without numerics; learners end together, as in the plan's commands."""
-    model = question.model()
-    steps = rounds * method.inner_steps * question.num_sites
-    tokens = steps * model.units_per_batch if merges_fragments(method) else None
+    """Run some rounds without numerics."""
     return simulate(
         method=method,
-        task=model,
-        training=Training(workers=question.num_sites, rounds=rounds, tokens=tokens),
+        task=question.model(),
+        training=Training(workers=question.num_sites, rounds=rounds),
         network=network,
         timing=timing,
         measure=Measure(every=0),
@@ -278,14 +345,14 @@ def _simulated(
 
 def alone(question: Question, site: PlannedSite) -> Alone:
     """Return what the same training takes at one of the sites."""
-    work = FLOPS_PER_PARAMETER_AND_TOKEN * question.model().num_active * question.tokens
+    work = question.flops_per_token * question.tokens
     time_s = work / site.flops_per_s
     if question.step_time is not None:  # measured, where the GPUs' table would be a guess
         index = question.sites.index(site)
         step_tokens = question.step_tokens * question.shares()[index]
         time_s = question.tokens / step_tokens * question.step_times()[index]
     time_s *= 1 + question.time_lost(site)
-    memory = _memory(question, build_method("data_parallel", {}))
+    memory = gpu_bytes(replica_bytes(question, build_method("data_parallel", {})))
     fits = memory <= site.num_gpus * site.gpu.memory
     return Alone(site, time_s, _price(question, (site,), time_s), memory, fits)
 
@@ -301,17 +368,19 @@ def _price(question: Question, sites: tuple[PlannedSite, ...], time_s: float) ->
 
 
 def _learners_cost(question: Question, method: Method, network: Network) -> RoundCost:
-    """Return a round of learners that never wait: the links only decide what they discard."""
-    run = _simulated(question, method, network, question.timing(), rounds=2 * _ROUNDS).summary
-    discards = run["records"].get(DISCARDED, {"count": 0, "mean": 0.0})
-    discarded_s = discards["count"] * discards["mean"] / question.num_sites
-    time_s = method.inner_steps * harmonic_mean(question.step_times())
+    """Return a round of learners that never wait: the links decide how often they are merged."""
+    step_s = harmonic_mean(question.step_times())
+    time_s = method.inner_steps * step_s
+    cycle = merge_cycle(question, network, time_s)
+    rounds_per_merge = max(1.0, cycle.time_s / time_s)
     return RoundCost(
         time_s=time_s,
         train_s=time_s,
         tokens=method.inner_steps * question.step_tokens,
-        num_bytes=run["bytes_sent"] * time_s / run["train_time_s"],
-        kept=max(_KEPT_LEAST, 1 - discarded_s / run["train_time_s"]),
+        num_bytes=2 * question.payload_bytes / rounds_per_merge,  # with the syncer's updates
+        kept=cycle.kept,
+        rounds_per_merge=rounds_per_merge,
+        fewest_steps=cycle.time_s / step_s,
     )
 
 
@@ -323,6 +392,12 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
     model = question.model()
     steps = method.inner_steps
     longer = 1.0
+    if (
+        hasattr(method, "local_steps")
+        and question.batches == "by_speed"
+        and not _is_unequal(network)
+    ):
+        method = method.model_copy(update={"local_steps": "equal"})  # the same, in fewer rounds
     if method.name in EACH_STEP:
         method = _with_steps(method, min(steps, _FEW_STEPS))
     elif method.name in _OWN_STEPS and steps > _FEW_STEPS:
@@ -358,76 +433,41 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
     )
 
 
+def _is_unequal(network: Network) -> bool:
+    return bool(network.workers or network.pairs or network.relayed_pairs())
+
+
 def _num_rounds(network: Network, method: Method) -> int:
     """Return how many rounds show what one takes on average."""
     if getattr(method, "local_steps", None) == "by_time":
         return _MORE_ROUNDS
-    is_unequal = bool(network.workers or network.pairs or network.relayed_pairs())
     meets_others = method.sends is not None and not method.sends.averages and not method.num_syncers
     mixes = {getattr(method, name, None) for name in ("mix1", "mix2")}
-    return _MORE_ROUNDS if is_unequal and (meets_others or mixes == {"pair"}) else _ROUNDS
+    return _MORE_ROUNDS if _is_unequal(network) and (meets_others or mixes == {"pair"}) else _ROUNDS
 
 
 def _with_steps(method: Method, steps: int) -> Method:
     return type(method)(**{**method.model_dump(exclude_unset=True), "inner_steps": steps})
 
 
-def _memory(question: Question, method: Method) -> float:
-    """Return the bytes of one replica and what belongs to it, activations left out."""
-    return sum(_replica_bytes(question, method).values())
+def _pauses_s(
+    question: Question, name: str, method: Method, state: StateBytes
+) -> tuple[float, float]:
+    """Return the seconds for which a round's exchanges stop training, and those of a checkpoint."""
+    factor = METHOD_PAUSE_FACTORS.get(name, METHOD_PAUSE_FACTORS.get(method.name, 1.0))
+    factor *= question.inner_steps if method.name in EACH_STEP else 1
+    has_codec = method.sends is None or question.payload_dtype not in ("fp32", "fp64")
+    ranks = [site.num_gpus for site in question.sites]
+    exchanges = [factor * exchange_s(question.num_trained, n, has_codec=has_codec) for n in ranks]
+    copies = [state.checkpoint_s(n) for n in ranks]
+    if _waits_for_nobody(method):
+        return fmean(exchanges), fmean(copies)
+    return max(exchanges), max(copies)
 
 
-def _replica_bytes(question: Question, method: Method) -> dict[str, float]:
-    """Return the bytes of one replica by purpose."""
-    model = question.model()
-    layout = model.layout
-    training = Training(workers=question.num_sites)
-    if question.payload_dtype != "fp64" and method.sends is not None:
-        method = method.model_copy(update={"codec": question.payload_dtype})
-    unknown: dict[str, int | None] = {"cpu": None, "cuda": None}
-    plan = plan_memory(layout, training, torch.device("cuda"), method=method, free=unknown)
-    scale = model.num_parameters / layout.numel
-    return {purpose: size * scale for purpose, size in plan.needs[0].sure.items()}
-
-
-def _site_state(question: Question, method: Method) -> StateBytes:
-    """Return the size of what a site keeps in host memory, and of its checkpoint."""
-    sizes = _replica_bytes(question, method)
-    held = sizes["parameters"] + sizes["the method's state"]
-    return StateBytes(
-        held, saved=held + sizes["optimizer state"] if question.checkpoint_every else 0
-    )
-
-
-def _syncer_host_memory(question: Question, method: Method) -> float | None:
-    if not method.num_syncers:
-        return None
-    model = question.model()
-    size = syncer_state_bytes(model.layout, method, question.num_sites)
-    held = size * model.num_parameters / model.layout.numel
-    return StateBytes(held, saved=0).host_memory(method.num_syncers)  # it saves without a copy
-
-
-def _pause_s(question: Question, method: Method, state: StateBytes) -> float:
-    """Return the seconds that a round's exchanges and its checkpoint keep the run from training."""
-    num_exchanges = question.inner_steps if method.name in EACH_STEP else 1
-    if method.name in _EXCHANGES_BESIDE:
-        num_exchanges = 0
-    size = question.model().num_parameters
-    has_codec = question.payload_dtype not in ("fp32", "fp64")
-    num_checkpoints = 1 / question.checkpoint_every if question.checkpoint_every else 0.0
-    pauses = [
-        num_exchanges * exchange_s(size, site.num_gpus, has_codec=has_codec)
-        + num_checkpoints * state.checkpoint_s(site.num_gpus)
-        for site in question.sites
-    ]
-    return sum(pauses) / len(pauses) if _waits_for_nobody(method) else max(pauses)
-
-
-def estimate_or_reason(asked: tuple[Question, str, float]) -> RunEstimate | str:
-    """Return the estimate for a method and a factor on the rates, or why there is none."""
-    question, method, faster = asked
+def estimate_or_reason(asked: tuple[Question, str]) -> RunEstimate | str:
+    """Return the estimate for a method, or why there is none."""
     try:
-        return estimate(question, method, faster=faster)
+        return estimate(*asked)
     except ConfigError as error:
         return str(error)

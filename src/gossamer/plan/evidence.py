@@ -1,18 +1,35 @@
 """Published losses of the methods, compared with data parallel training of the same model.
 
-Nothing here is computed by Gossamer or guessed: a method without an entry has no published loss of
-a language model that could be compared.
+One smooth rule carries them over to a planned run. DiLoCo's extra loss is a power law in the inner
+steps and the workers, through three runs of arXiv:2606.22768. Another method's is a multiple of
+that, as in the papers that compare the two. A method without such evidence gets no estimate.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 from gossamer.plan.scaling import Range, token_factors
 from gossamer.utils.units import format_count
 
+INNER_STEPS_MAX = 1500
+WORKERS_MAX = 48
+"""The limits of the rule: half again as much as in any published run."""
+
+INT4_INCREASE = 0.0009  # arXiv:2604.21428, for outer gradients
+
+LIKE_DILOCO = {
+    "decoupled_diloco": "arXiv:2604.21428 compares benchmark scores: 54.4 against data parallel's "
+    "55.1 after 26B tokens, and 64.9 against 64.5 after 1.3T (2B parameters, H = 24)"
+}
+"""The evidence for methods that are planned with DiLoCo's loss, as their papers compare none."""
+
+_PUBLISHED_STEPS = 10e9 / (512 * 1024)  # of the runs behind the power law
+# In a run with enough rounds, still fewer inner steps are not assumed to lower the loss.
+_INNER_STEPS_MIN, _ROUNDS_ENOUGH = 15, 100
 _ABOUT = 1.5  # a published run with 8 workers speaks for 12
 
 
@@ -45,7 +62,7 @@ class Published:
         """
         return token_factors(self.increase, self.parameters, self.tokens)
 
-    def covers(self, workers: int, inner_steps: int) -> bool:
+    def covers(self, workers: int, inner_steps: float) -> bool:
         """Return whether this run had about as many workers and inner steps, or more."""
         return workers <= _ABOUT * self.workers and inner_steps <= _ABOUT * self.inner_steps
 
@@ -121,6 +138,51 @@ PUBLISHED: tuple[Published, ...] = (
 """The published runs, by method."""
 
 METHODS_WITH_LOSSES = ("data_parallel", *dict.fromkeys(found.method for found in PUBLISHED))
+
+
+def _diloco_increase(workers: int, inner_steps: float) -> float:
+    """Return DiLoCo's extra loss by the power law; it is 0 for one worker."""
+    runs = {(p.workers, p.inner_steps): p.increase for p in PUBLISHED if p.method == "diloco"}
+    base = runs[8, 100]
+    by_steps = math.pow(inner_steps / 100, math.log(runs[8, 1000] / base, 10))
+    by_workers = math.pow((workers - 1) / 7, math.log(runs[16, 100] / base, 15 / 7))
+    return base * by_steps * by_workers
+
+
+@cache
+def loss_multiple(method: str) -> float | None:
+    """Return a method's extra loss as a multiple of DiLoCo's; None: there is no evidence.
+
+    It is at least 1: single runs do not show that a method learns more by sending less.
+    """
+    own = [p for p in PUBLISHED if p.method == method and p.inner_steps >= _INNER_STEPS_MIN]
+    if not own:
+        return 1.0 if method in LIKE_DILOCO else None
+    beside = {
+        (p.source, p.workers, p.inner_steps): p.increase for p in PUBLISHED if p.method == "diloco"
+    }
+    diloco = sum(
+        beside.get((p.source, p.workers, p.inner_steps), _diloco_increase(p.workers, p.inner_steps))
+        for p in own
+    )
+    return max(1.0, sum(p.increase for p in own) / diloco)
+
+
+def loss_increase(method: str, workers: int, inner_steps: float, num_steps: float) -> float | None:
+    """Return a run's estimated loss above data parallel's, as a share; None: there is no evidence.
+
+    A run that is shorter than the published ones counts like one of them with as many rounds.
+    """
+    multiple = loss_multiple(method)
+    if multiple is None or workers > WORKERS_MAX or inner_steps > INNER_STEPS_MAX:
+        return None
+    steps = max(inner_steps, min(_INNER_STEPS_MIN, num_steps / _ROUNDS_ENOUGH))
+    return multiple * _diloco_increase(workers, steps * max(1.0, _PUBLISHED_STEPS / num_steps))
+
+
+def extra_token_factors(increase: float) -> Range:
+    """Return the factor on the tokens that closes a `loss_increase` at the power law's scale."""
+    return token_factors(increase, *_FACTORED_GOSSIP[1:])
 
 
 def nearest_published(

@@ -228,12 +228,18 @@ def network_of_pairs(
     )
 
 
-def slowest_link(network: Network, num_sites: int) -> int | None:
-    """Return the site whose link is slower than all others; None where there is no such site."""
+def site_rates(network: Network, num_sites: int) -> list[float]:
+    """Return the rate of each site's link, in its slower direction."""
     rates = [network.bandwidth] * num_sites
     for link in network.workers:
         given = [rate for rate in (link.upload, link.download, link.bandwidth) if rate is not None]
         rates[link.worker] = min(given, default=network.bandwidth)
+    return rates
+
+
+def slowest_link(network: Network, num_sites: int) -> int | None:
+    """Return the site whose link is slower than all others; None where there is no such site."""
+    rates = site_rates(network, num_sites)
     slowest = min(rates)
     return rates.index(slowest) if rates.count(slowest) == 1 else None
 

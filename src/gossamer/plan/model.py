@@ -184,6 +184,12 @@ def count(shape: LlamaShape) -> int:
     return outside + shape.num_layers * (matrices + 2 * shape.dim) + shape.dim
 
 
+def lora_count(shape: LlamaShape, rank: int) -> int:
+    """Return the number of parameters of LoRA adapters on all seven matrices of each block."""
+    kv_dim = shape.head_dim * shape.num_kv_heads
+    return rank * shape.num_layers * (9 * shape.dim + 2 * kv_dim + 3 * shape.ffn_dim)
+
+
 def shape_for(num_parameters: float) -> LlamaShape:
     """Return a decoder of usual proportions with about so many parameters.
 

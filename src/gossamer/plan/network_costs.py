@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from itertools import permutations
 from typing import Literal
@@ -33,7 +34,10 @@ def share_of(asked: tuple[Question, RunEstimate, Cause]) -> float:
     """Return the share of a run's time that it would save without a cause."""
     question, found, cause = asked
     change = _without_distance if cause == "distance" else _without_relay
-    return max(0.0, 1 - estimate(question, found.method, change=change).time_s / found.time_s)
+    other = estimate(found.applied_to(question), found.method, change=change)
+    if max(found.equal_loss_time_s, other.equal_loss_time_s) < math.inf:  # merges may be rarer
+        return max(0.0, 1 - other.equal_loss_time_s / found.equal_loss_time_s)
+    return max(0.0, 1 - other.time_s / found.time_s)
 
 
 def _without_distance(network: Network) -> Network:

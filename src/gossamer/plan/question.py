@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -11,6 +12,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
 from gossamer.errors import ConfigError, nearest
+from gossamer.membership.settings import Interval
 from gossamer.notices import notify_once
 from gossamer.plan.hardware import GPUS, Gpu, parse_gpus
 from gossamer.plan.links import (
@@ -19,20 +21,22 @@ from gossamer.plan.links import (
     network_of,
     placed,
     relay_of,
+    site_rates,
     slowest_link,
     with_first_as_relay,
     with_relay,
     without,
 )
-from gossamer.plan.model import PlannedModel, planned_model
+from gossamer.plan.model import PlannedModel, lora_count, planned_model
 from gossamer.settings import Settings
-from gossamer.sim.compute import PayloadDtype, Timing
+from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype, Timing
 from gossamer.sim.network.settings import Network, PairLink, RelayLink
 from gossamer.utils.limits import PLANNED_SITES_MAX
 from gossamer.utils.units import Count, Duration, Size, format_count
 
 YEAR_S = 365.0 * 86400.0
-FLOPS_PER_PARAMETER_AND_TOKEN = 6.0  # a forward and a backward pass
+_GPUS_OF_A_MACHINE = 8
+_STEPS_MIN = 1000  # a short run gets smaller batches rather than fewer steps
 _HOST = re.compile(r"[A-Za-z0-9_.-]*|[0-9A-Fa-f.]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*")
 _UNITLESS_MAX = 1e6  # no GPU has so few bytes or operations per second
 
@@ -110,6 +114,12 @@ class PlannedSite(Settings):
         return self._parts()[0]
 
     @property
+    def machines(self) -> tuple[int, int]:
+        """Return the assumed number of the site's machines, and of the GPUs in each."""
+        gpus = max(n for n in range(1, _GPUS_OF_A_MACHINE + 1) if self.num_gpus % n == 0)
+        return self.num_gpus // gpus, gpus
+
+    @property
     def gpu(self) -> Gpu:
         """Return the performance and the memory of one of the site's GPUs."""
         known = GPUS.get(self._parts()[1], Gpu(0.0, 0.0))
@@ -132,6 +142,15 @@ class Question(Settings):
         "with its shape",
         examples=["7B"],
     )
+    lora: int | None = Field(
+        None, ge=1, description="rank of LoRA adapters on all matrices of the blocks"
+    )
+    trainable: Count | None = Field(
+        None, ge=1, description="number of parameters that are trained, if the others are frozen"
+    )
+    frozen_dtype: PayloadDtype = Field(
+        "bf16", description='number format of frozen parameters; "int4" for QLoRA'
+    )
     tokens: Count = Field(
         gt=0, description="number of training tokens, over all sites", examples=["140B"]
     )
@@ -146,8 +165,10 @@ class Question(Settings):
         True,
         description="whether the syncer, in methods that have one, accepts inbound connections",
     )
+    syncer_cores: int = Field(16, ge=1, description="number of CPU cores that a syncer may use")
+    sequence_length: int = Field(2048, ge=1, description="number of tokens in a sequence")
     inner_steps: int = Field(
-        100, ge=1, le=100_000, description="H, number of inner steps in a round"
+        100, ge=1, le=100_000, description="H, number of inner steps in a round; if unset: searched"
     )
     step_tokens: Count = Field(
         2e6, ge=1, description="global batch size: tokens in one inner step of all sites together"
@@ -167,7 +188,7 @@ class Question(Settings):
         description="time of an inner step at the fastest site; if unset: computed from its GPUs",
     )
     payload_dtype: PayloadDtype = Field(
-        "bf16", description="number format of the data that is sent, as in method.codec"
+        "bf16", description="number format of the data that is sent; if unset: searched"
     )
     price: float | None = Field(
         None,
@@ -175,8 +196,8 @@ class Question(Settings):
         description="price of one GPU for an hour, at sites that have none of their own; if "
         "unset: costs are not computed",
     )
-    checkpoint_every: int = Field(
-        1, ge=0, description="number of rounds from one checkpoint to the next; 0: none is saved"
+    checkpoint_every: Interval | None = Field(
+        None, description="rounds or time between checkpoints; 0: none; if unset: by their cost"
     )
     failures: float = Field(0.0, ge=0, description="number of failures of one GPU in a year")
     failure_time: Duration = Field(
@@ -187,13 +208,13 @@ class Question(Settings):
     extra_loss: float | None = Field(
         None,
         ge=0,
-        description="largest published loss of a method that may be recommended, as a share above "
+        description="largest estimated loss of a method that may be recommended, as a share above "
         "that of data parallel training; if unset: any that more tokens make up for",
     )
     coordinator_host: Host = Field(
         "",
         description="name or address of the coordinator's machine, for the commands that start the "
-        "run; if unset: the relay's site, or the first one that accepts connections",
+        "run; if unset: the relay's site, or the open site with the fastest link",
     )
     port: int = Field(
         7700,
@@ -211,6 +232,61 @@ class Question(Settings):
         """Return the planned model."""
         planned: PlannedModel = self.parameters
         return planned
+
+    @property
+    def num_trained(self) -> float:
+        """Return the number of parameters that are trained, and so sent and saved."""
+        if self.lora is not None:
+            return lora_count(self.model().shape, self.lora)
+        return self.trainable or self.model().num_parameters
+
+    @property
+    def is_partly_frozen(self) -> bool:
+        """Return whether only adapters, or a part of the model, are trained."""
+        return self.num_trained < self.model().num_parameters
+
+    @property
+    def frozen_bytes(self) -> float:
+        """Return the size of the parameters that are not trained."""
+        frozen = self.model().num_parameters - (0 if self.lora else self.num_trained)
+        return frozen * BYTES_PER_VALUE[self.frozen_dtype]
+
+    @property
+    def payload_bytes(self) -> float:
+        """Return the size of the trained parameters as they are sent."""
+        return self.num_trained * BYTES_PER_VALUE[self.payload_dtype]
+
+    @property
+    def flops_per_token(self) -> float:
+        """Return the operations of both passes: 6 for a parameter, and 4 for a frozen one."""
+        model = self.model()
+        return (4 + 2 * self.num_trained / model.num_parameters) * model.num_active
+
+    @property
+    def num_steps(self) -> float:
+        """Return the steps in which data parallel training takes the tokens."""
+        return self.tokens / self.step_tokens
+
+    def closed_sites(self) -> set[int]:
+        """Return the sites that accept no connection; a probe names only their pairs."""
+        network = self.links()
+        relayed = (i for pair in network.relayed_pairs() for i in pair)
+        return {*(network.outbound_only or ()), *relayed}
+
+    def coordinator_site(self, num_syncers: int) -> int | None:
+        """Return the relay's site, or the open one with the fastest link; None: another machine."""
+        if self.coordinator_host:
+            hosts = [site.host for site in self.sites]
+            return hosts.index(self.coordinator_host) if self.coordinator_host in hosts else None
+        network = self.links(num_syncers)
+        if network.relayed_pairs() and network.relay is not None:
+            return network.relay.worker
+        opened = sorted(set(range(self.num_sites)) - self.closed_sites())
+        return max(opened, key=site_rates(network, self.num_sites).__getitem__, default=None)
+
+    def syncer_site(self) -> int | None:
+        """Return the site whose link the syncer shares; None: it has its own."""
+        return self.coordinator_site(1) if self.syncer_inbound else None
 
     def links(self, num_syncers: int = 0) -> Network:
         """Return the network to simulate: with the sites' firewalls, and with TCP's limits.
@@ -294,14 +370,14 @@ class Question(Settings):
 
     def _computed_step_time(self) -> float:
         """Return the seconds of an inner step at the fastest site, from its GPUs."""
-        work = FLOPS_PER_PARAMETER_AND_TOKEN * self.model().num_active * self.step_tokens
+        work = self.flops_per_token * self.step_tokens
         return work / self.num_sites / max(self._step_speeds())
 
     def timing(self) -> Timing:
         """Return the simulator's settings for the sites."""
         times = self.step_times()
         return Timing(
-            parameters=self.model().num_parameters,
+            parameters=self.num_trained,
             payload_dtype=self.payload_dtype,
             step_time=min(times),
             speeds=tuple(min(times) / time for time in times),
@@ -357,10 +433,48 @@ def build_question(
         found = relay_of(relay, [str(site) for site in question.sites])
         question = question.model_copy(update={"network": with_relay(question.network, found)})
     question.links()  # refuses an impossible relay once, and not for each method
-    if (round_tokens := question.inner_steps * question.step_tokens) > question.tokens:
+    _check_frozen(question)
+    return with_batch(question)
+
+
+def _check_frozen(question: Question) -> None:
+    if question.lora and question.trainable:
+        raise ConfigError("lora and trainable both say how much is trained; give one of them")
+    if question.num_trained > (most := question.model().num_parameters):
         raise ConfigError(
-            f"tokens: {format_count(question.tokens)} are less than one round of "
-            f"{question.inner_steps} inner steps, which takes {format_count(round_tokens)}; lower "
-            f"inner_steps or step_tokens"
+            f"{'lora' if question.lora else 'trainable'}: {format_count(question.num_trained)} "
+            f"trained parameters are more than the model's {format_count(most)}; lower it"
+        )
+    if "frozen_dtype" in question.model_fields_set and not question.is_partly_frozen:
+        raise ConfigError("frozen_dtype: nothing is frozen; add --lora 16, or --set trainable=1B")
+
+
+def with_batch(question: Question) -> Question:
+    """Return the question with a global batch that gives each GPU at least one sequence.
+
+    Raises `ConfigError` where the given settings allow none, or not even one round.
+    """
+    given, length = question.model_fields_set, question.sequence_length
+    shares = zip(question.sites, question.shares(), strict=True)
+    least = math.ceil(round(length * max(site.num_gpus / share for site, share in shares), 3))
+    if "step_tokens" not in given:
+        usual = question.step_tokens
+        if question.step_time is None:  # a measured step had the default batch
+            usual = min(usual, question.tokens // _STEPS_MIN)
+        question = question.changed({"step_tokens": max(least, usual)})
+    elif question.step_tokens < least:
+        problem = (
+            f"step_tokens: {format_count(question.step_tokens)} give a GPU less than one sequence "
+            f"of {length} tokens; raise it to {least}, or lower sequence_length"
+        )
+        if "sequence_length" in given:
+            raise ConfigError(problem)
+        notify_once("batch_too_small", problem)
+    steps = question.inner_steps if "inner_steps" in given else 1
+    if steps > question.num_steps:
+        raise ConfigError(
+            f"tokens: {format_count(question.tokens)} are less than one round with H = {steps}, "
+            f"which takes {format_count(steps * question.step_tokens)}; lower inner_steps or "
+            f"step_tokens"
         )
     return question

@@ -1,4 +1,4 @@
-"""What a site's ranks spend beside training: the pause at a round's end, and host memory.
+"""The planner's constants for costs beside training: pauses, merges, host memory and disk.
 
 A site has one rank for each GPU, and each rank works on its own share of the model with one core.
 The constants are measured on a CPU, with `benchmarks/pause.py` and `benchmarks/site_memory.py`.
@@ -15,6 +15,23 @@ PAUSE_S_PER_PARAMETER = 0.65 / 64e6
 
 CODEC_PAUSE_FACTOR = 1.3
 """The factor on that time with a codec."""
+
+METHOD_PAUSE_FACTORS = {
+    "decoupled_diloco": 0.4,
+    "GlobalM1": 0.4,
+    "gasloc": 1.15,
+    "factored_gossip": 1.15,
+}
+"""The pause of a preset or a method, as a multiple of DiLoCo's; 1 for all others."""
+
+SYNCER_S_PER_PARAMETER = {2: 2.1 / 96e6, 4: 3.25 / 96e6}
+"""A syncer's CPU seconds to receive, merge and send the model once, with 2 and with 4 learners."""
+
+SYNCER_DISK_COPIES = 2
+"""A syncer's disk space, as a multiple of its state."""
+
+DISK_BYTES_PER_S = 1e9
+"""The rate at which each machine of a site is assumed to write a checkpoint."""
 
 SHARDED_PAUSE_FACTOR = 1.2
 """The factor on a rank's share of that time in a site of several (`benchmarks/site_cpu.py`)."""
@@ -51,6 +68,16 @@ class StateBytes:
     def checkpoint_s(self, num_processes: int) -> float:
         """Return the seconds in which these processes copy it for a checkpoint."""
         return self.saved / CHECKPOINT_COPY_BYTES_PER_S / num_processes
+
+    def save_s(self, num_processes: int, num_machines: int) -> float:
+        """Return the seconds in which they copy a checkpoint and write it."""
+        return self.checkpoint_s(num_processes) + self.saved / DISK_BYTES_PER_S / num_machines
+
+
+def syncer_cpu_s(num_parameters: float, num_learners: int) -> float:
+    """Return a syncer's CPU seconds for one merge of the whole model."""
+    two, four = SYNCER_S_PER_PARAMETER[2], SYNCER_S_PER_PARAMETER[4]
+    return num_parameters * (two + (four - two) * (num_learners - 2) / 2)
 
 
 def exchange_s(num_parameters: float, num_ranks: int, *, has_codec: bool) -> float:

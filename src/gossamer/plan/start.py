@@ -13,7 +13,7 @@ from gossamer.errors import ConfigError
 from gossamer.methods import build_method
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method
-from gossamer.plan.estimate import RunEstimate, planned_settings, with_codec
+from gossamer.plan.estimate import RunEstimate, planned_settings, settled
 from gossamer.plan.question import PlannedSite, Question
 from gossamer.utils.limits import BATCH_SIZE_MAX
 from gossamer.utils.shell import gossamer_command, installed_program, printable
@@ -22,7 +22,6 @@ from gossamer.utils.units import format_count
 _LOOPBACK = "127.0.0.1"
 _UNKNOWN_HOST = "HOST"
 _RENDEZVOUS_PORT = 29400  # torchrun's default
-_GPUS_OF_A_MACHINE = 8
 _FOLDER = "planned"
 
 
@@ -43,35 +42,33 @@ class Start:
 
 def start_alone(question: Question, site: PlannedSite) -> Start:
     """Return the start of the plan's tokens at one site, as a run with one worker."""
-    rounds = math.ceil(question.tokens / (question.inner_steps * question.step_tokens))
     settings = {"inner_steps": question.inner_steps}
     hub = _Hub(site.host or _LOOPBACK, str(site), is_local=not site.host)
-    return _start(question, [(site, 1.0)], hub, ("local_sgd", settings), rounds)
+    return _start(
+        question, [(site, 1.0)], hub, ("local_sgd", settings), math.ceil(question.num_steps)
+    )
 
 
 def start_together(question: Question, found: RunEstimate) -> Start:
-    """Return the start of a method at all sites, with the extra tokens for its published loss.
+    """Return the start of a method at all sites, with the extra tokens for its higher loss.
 
     Raises `ConfigError` for a method that needs a recipe.
     """
-    name, question = with_codec(found.method, question)
-    factors = found.token_factors(question.num_sites)
+    name, question = settled(found.method, found.applied_to(question))
+    factors = found.token_factors
     factor = factors.high if factors is not None and factors.high < math.inf else 1.0
-    rounds = math.ceil(round(found.num_rounds * factor, 6))
+    steps = math.ceil(round(found.num_rounds * question.inner_steps * factor, 6))
     settings = planned_settings(question, name)
     method = build_method(name, settings)
     hub = _hub(question, method.num_syncers)
     sites = list(zip(question.sites, question.shares(), strict=True))
     if method.moments_are_shared:
-        return Start(rounds, "", _one_job(question, hub))
+        return Start(math.ceil(steps / question.inner_steps), "", _one_job(question, hub))
     if method.applies_gradients:
         raise ConfigError(f"--start: {name} does not work with gm.join; start it from a recipe")
-    if question.payload_dtype not in ("fp32", "fp64") and method.sends is not None:
-        codecs = [key for key in ("codec", "codec_down") if key in type(method).model_fields]
-        settings |= dict.fromkeys(codecs, question.payload_dtype)
-    if isinstance(method, OuterMethod):
+    if isinstance(method, OuterMethod) and method.outer != "auto":
         settings["outer"] = "auto"
-    return _start(question, sites, hub, (name, settings), rounds)
+    return _start(question, sites, hub, (name, settings), steps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,21 +100,12 @@ def _hub(question: Question, num_syncers: int) -> _Hub:
     """Return the coordinator's machine: that of the plan's relay, as a coordinator relays."""
     is_local = not question.coordinator_host and not any(site.host for site in question.sites)
     network = question.links(num_syncers)
-    closed = _closed(question)
-    index = next((i for i in range(question.num_sites) if i not in closed), None)
-    role = ""
-    if network.relayed_pairs() and network.relay is not None:
-        index, role = network.relay.worker, ", which also relays"
-    site = None if index is None or question.coordinator_host else question.sites[index]
+    index = question.coordinator_site(num_syncers)
+    role = ", which also relays" if network.relayed_pairs() else ""
+    site = None if index is None else question.sites[index]
     host = question.coordinator_host if site is None else site.host
     place = "a machine that all sites can dial" if site is None else str(site)
     return _Hub(host or (_LOOPBACK if is_local else _UNKNOWN_HOST), place + role, is_local)
-
-
-def _closed(question: Question) -> set[int]:
-    """Return the sites that accept no connection; a probe names only their pairs."""
-    network = question.links()
-    return {*(network.outbound_only or ()), *(i for pair in network.relayed_pairs() for i in pair)}
 
 
 def _start(
@@ -125,19 +113,16 @@ def _start(
     sites: list[tuple[PlannedSite, float]],
     hub: _Hub,
     named: tuple[str, dict[str, Any]],
-    rounds: int,
+    steps: int,
 ) -> Start:
     """Return the start of a method, given by name and settings, at sites with their shares."""
     name, settings = named
     method = build_method(name, settings)
     address = join_address(hub.host, question.port)
     written = ",".join(f"{key}={value}" for key, value in settings.items())
-    run = ["--method", f"{name}:{written}", "--workers", str(len(sites)), "--rounds", str(rounds)]
-    if method.ends_by_tokens:  # or fast sites would finish early, and idle
-        run += [
-            "--set",
-            f"train.tokens={round(rounds * method.inner_steps * question.step_tokens)}",
-        ]
+    run = ["--method", f"{name}:{written}" if written else name, "--workers", str(len(sites))]
+    if question.checkpoint_every is not None:
+        run += ["--set", f"cluster.checkpoint_every={question.checkpoint_every}"]
     tokens = [question.step_tokens * share for _, share in sites]
     if len(set(tokens)) > 1:
         unit = math.ceil(max(tokens) / BATCH_SIZE_MAX)  # only their proportions matter
@@ -153,37 +138,34 @@ def _start(
         hub.start("coordinator.json", *syncer),
     ]
     for index, (site, _) in enumerate(sites):
-        is_open = len(sites) > 1 and index not in _closed(question)
+        is_open = len(sites) > 1 and index not in question.closed_sites()
         own = join_address(site.host or "0.0.0.0", question.port + 1 + index)
         listen = ["--listen", own] if is_open and not hub.is_local else []
         commands += _site_lines(hub, site, index, tokens[index], listen)
-    return Start(rounds, _call(method, question.checkpoint_every), tuple(commands))
+    return Start(math.ceil(steps / method.inner_steps), _call(method, steps), tuple(commands))
 
 
-def _call(method: Method, checkpoint_every: int) -> str:
-    """Return the lines for a training program that has a `model` and an `optimizer`."""
-    more = "" if checkpoint_every == 1 else f", checkpoint_every={checkpoint_every}"
+def _call(method: Method, steps: int) -> str:
+    """Return the lines for a training program that has a `loader` and a `train_step`."""
+    more = ", scheduler=scheduler"
     if not method.is_built_in:  # no code comes from the coordinator
         values = method.model_dump(exclude_unset=True).items()
         more += f", method={type(method).__name__}({', '.join(f'{k}={v!r}' for k, v in values)})"
-    step = "run.step(loss, num_samples=tokens) after each optimizer.step()"
+    step = "run.step(train_step(batch))  # your step, which returns its loss"
     if method.makes_own_steps:
-        step = "run.step(closure) in place of optimizer.step()"
+        step = "run.step(closure)  # in place of optimizer.step(closure)"
     lines = [
         "import gossamer as gm",
-        f"run = gm.join(model=model, optimizer=optimizer{more}).start()",
-        f"# until run.over: {step}",
-        "# at the end: run.finish()",
+        "from itertools import chain, repeat",
+        f"run = gm.join(model=model, optimizer=optimizer{more})",
+        "batches = chain.from_iterable(repeat(run.prepare(loader)))",
+        f"for step in run.steps({steps:_}):  # let the scheduler last as many steps",
+        "    batch = next(batches)",
+        f"    {step}",
     ]
     if getattr(method, "mix2_subset", None):
         lines.append("# mix2_subset needs a decoder with a numbered list of layers")
     return "\n".join(lines)
-
-
-def _machines(site: PlannedSite) -> tuple[int, int]:
-    """Return the assumed number of a site's machines, and of the GPUs in each."""
-    gpus = max(n for n in range(1, _GPUS_OF_A_MACHINE + 1) if site.num_gpus % n == 0)
-    return site.num_gpus // gpus, gpus
 
 
 def _torchrun(machines: int, gpus: int, rendezvous: str) -> list[str]:
@@ -193,17 +175,17 @@ def _torchrun(machines: int, gpus: int, rendezvous: str) -> list[str]:
 
 
 def _place(site: PlannedSite, tokens: float, where: str = "on each of") -> str:
-    machines = _machines(site)[0]
+    machines = site.machines[0]
     each = f", {where} {machines} machines" if machines > 1 else ""
     count = format_count(float(f"{tokens:.3g}"))
-    return f"# at {printable(str(site))}{each}; the site takes {count} tokens in a step"
+    return f"# at {printable(str(site))}{each}; the site takes about {count} tokens in a step"
 
 
 def _site_lines(
     hub: _Hub, site: PlannedSite, index: int, tokens: float, options: list[str]
 ) -> list[str]:
     rendezvous = join_address(hub.host_of(site), _RENDEZVOUS_PORT + index)
-    machines, gpus = _machines(site)
+    machines, gpus = site.machines
     words = ["srun"] * (machines > 1) + _torchrun(machines, gpus, rendezvous)
     command = hub.start(f"site-{index}.json", *options, "--", *words)
     return [_place(site, tokens, "in a Slurm job of"), command]
@@ -211,10 +193,10 @@ def _site_lines(
 
 def _one_job(question: Question, hub: _Hub) -> tuple[str, ...]:
     """Return data parallel training as one job of torchrun, which needs no `gm.join`."""
-    machines = sum(_machines(site)[0] for site in question.sites)
+    machines = sum(site.machines[0] for site in question.sites)
     rendezvous = join_address(hub.host_of(question.sites[0]), question.port)
     lines = []
     for site, share in zip(question.sites, question.shares(), strict=True):
         lines.append(_place(site, question.step_tokens * share))
-        lines.append(hub.line(*_torchrun(machines, _machines(site)[1], rendezvous)))
+        lines.append(hub.line(*_torchrun(machines, site.machines[1], rendezvous)))
     return tuple(lines)

@@ -6,7 +6,7 @@ import math
 
 from gossamer.errors import ConfigError, nearest
 from gossamer.plan.links import scaled
-from gossamer.plan.question import Question
+from gossamer.plan.question import Question, with_batch
 from gossamer.sim.network.links import Network
 from gossamer.utils.limits import PLAN_POINTS_MAX, check_limit
 from gossamer.utils.units import (
@@ -92,4 +92,6 @@ def with_value(question: Question, key: str, value: float) -> Question:
     if key == "network.latency":
         values = {**network.model_dump(exclude_unset=True), "latency": value}
         return question.changed({"network": Network(**values)})
+    if key == "step_tokens" and value * question.inner_steps <= question.tokens:
+        return with_batch(question.changed({key: value}))
     return question.changed({key: round(value) if key == "inner_steps" else value})

@@ -113,7 +113,7 @@ def parse_method(values: object) -> Method:
         raise ConfigError(f"method.name is missing; allowed: {', '.join([*METHODS, *PRESETS])}")
     with _named("method.name"):
         kind, preset = find_method(str(name))
-    return _section(kind, {**preset, **table}, "method")
+    return _section(kind, {**without_replaced_outer(preset, table), **table}, "method")
 
 
 def parse_task(values: object) -> TaskSettings:
@@ -359,7 +359,8 @@ def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
         kind, preset = find_method(name)
     shared = _shared_settings(type(recipe.method), kind, dict(recipe.method))
     _refuse_unknown_method_keys(name, kind, given)
-    shared = without_replaced_outer(shared, given)
+    preset = without_replaced_outer(preset, given)
+    shared = without_replaced_outer(shared, preset | given)
     method = parse_method({"name": name, **shared, **preset, **given})
     train = recipe.train
     if recipe.run.numerics == "none" and method.makes_own_steps:

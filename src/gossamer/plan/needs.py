@@ -1,0 +1,108 @@
+"""The memory, disk and syncer that a planned run needs, and the interval of its checkpoints."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import torch
+
+from gossamer.membership.checkpoint_plan import OLDER_KEPT, SMALL_MODEL_BYTES, rounds_between
+from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.methods.base import Method
+from gossamer.methods.decoupled_diloco import PAPER_FRAGMENTS
+from gossamer.plan.question import Question
+from gossamer.plan.rank_costs import SYNCER_DISK_COPIES, StateBytes, syncer_cpu_s
+from gossamer.runtime.memory import plan_memory, syncer_state_bytes
+from gossamer.runtime.remedies import merges_fragments
+from gossamer.training.settings import Training
+
+_STATE = "the method's state"
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoints:
+    """A site's checkpoints.
+
+    Args:
+        every: the rounds between two; 0: none are saved.
+        size: the bytes of one.
+        disk: the bytes of those that are kept, and of the one that is being written.
+    """
+
+    every: int
+    size: float
+    disk: float
+
+
+@dataclass(frozen=True, slots=True)
+class SyncerNeeds:
+    """The machine of a syncer.
+
+    Args:
+        cores: the number that its merges keep busy.
+        memory, disk: bytes.
+        rate: bytes per second from other sites, and as many back.
+    """
+
+    cores: int
+    memory: float
+    disk: float
+    rate: float
+
+
+def replica_bytes(question: Question, method: Method) -> dict[str, float]:
+    """Return the bytes of one replica by purpose, activations left out."""
+    layout = question.model().layout
+    training = Training(workers=question.num_sites)
+    if question.payload_dtype not in ("fp32", "fp64") and method.sends is not None:
+        method = method.model_copy(update={"codec": question.payload_dtype})
+    unknown: dict[str, int | None] = {"cpu": None, "cuda": None}
+    plan = plan_memory(layout, training, torch.device("cuda"), method=method, free=unknown)
+    scale = question.num_trained / layout.numel
+    sizes = {purpose: size * scale for purpose, size in plan.needs[0].sure.items()}
+    return sizes | {"frozen parameters": question.frozen_bytes}
+
+
+def gpu_bytes(sizes: Mapping[str, float]) -> float:
+    """Return the part of `replica_bytes` that cannot move to host memory."""
+    return sum(sizes.values()) - sizes[_STATE]
+
+
+def site_state(question: Question, sizes: Mapping[str, float]) -> StateBytes:
+    """Return the part of `replica_bytes` that a site keeps in host memory, and its checkpoint."""
+    held = sizes["parameters"] + sizes[_STATE]
+    saved = 0 if question.checkpoint_every == 0 else held + sizes["optimizer state"]
+    return StateBytes(held, saved)
+
+
+def checkpoints(question: Question, state: StateBytes, round_s: float) -> Checkpoints:
+    """Return the checkpoints of a run, whose slowest site decides their interval."""
+    every = rounds_between(
+        question.checkpoint_every,
+        save_s=max(state.save_s(site.num_gpus, site.machines[0]) for site in question.sites),
+        round_s=round_s,
+        is_large=4 * question.num_trained >= SMALL_MODEL_BYTES,
+    )
+    # Where checkpoints are several rounds apart, a run keeps one recent checkpoint less.
+    count = CHECKPOINTS_KEPT + OLDER_KEPT + (every < CHECKPOINTS_KEPT)
+    return Checkpoints(every, state.saved, count * state.saved)
+
+
+def syncer_needs(question: Question, method: Method, cycle_s: float) -> SyncerNeeds | None:
+    """Return the machine that merges the whole model in `cycle_s`; None without a syncer."""
+    if not method.num_syncers:
+        return None
+    layout, sites = question.model().layout, question.num_sites
+    held = syncer_state_bytes(layout, method, sites) * question.num_trained / layout.numel
+    # A merge holds each learner's encoded answer, and two fragments in fp32.
+    fragments = min(PAPER_FRAGMENTS, method.inner_steps) if merges_fragments(method) else 1
+    merging = (sites * question.payload_bytes + 2 * 4 * question.num_trained) / fragments
+    remote = sites - (question.syncer_site() is not None)
+    return SyncerNeeds(
+        cores=max(1, math.ceil(round(syncer_cpu_s(question.num_trained, sites) / cycle_s, 3))),
+        memory=StateBytes(held, saved=0).host_memory(1) + merging,  # it saves without a copy
+        disk=SYNCER_DISK_COPIES * held,
+        rate=remote * question.payload_bytes / cycle_s,
+    )

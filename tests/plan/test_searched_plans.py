@@ -1,0 +1,159 @@
+"""The planner's search, its rule for the loss, fine-tuning, and the needs of a run."""
+
+from __future__ import annotations
+
+import math
+from itertools import pairwise, product
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossamer.errors import ConfigError
+from gossamer.measure.settings import Measure
+from gossamer.methods import build_method
+from gossamer.plan import rank_costs
+from gossamer.plan.decision import best_for
+from gossamer.plan.estimate import estimate
+from gossamer.plan.evidence import PUBLISHED, loss_increase
+from gossamer.plan.question import Question, build_question
+from gossamer.recipe.loading import build_recipe, variant
+from gossamer.sim.simulate import simulate
+
+LLAMA_3 = {"vocab_size": 128256, "dim": 4096, "num_layers": 32, "num_heads": 32}
+LLAMA_3 |= {"num_kv_heads": 8, "ffn_dim": 14336}
+LORA = {"parameters": LLAMA_3, "lora": 16, "tokens": "50M", "network": "20Mbit/s"}
+LORA |= {"sites": [{"gpus": "RTX4090"}] * 2}
+LARGE = {"parameters": "70B", "tokens": "1.4T", "sites": [{"gpus": "64xH100"}] * 4}
+
+
+def question(**changes: Any) -> Question:
+    asked = {"parameters": "7B", "tokens": "140B", "sites": [{"gpus": "8xH100"}] * 3}
+    return build_question({**asked, "network": "1Gbit/s", **changes})
+
+
+@pytest.mark.parametrize("changes", [LORA, {}, LARGE], ids=["lora", "7B", "70B"])
+@pytest.mark.parametrize(
+    "method",
+    [
+        "GlobalM1",
+        "decoupled_diloco",
+        *(pytest.param(name, marks=pytest.mark.matrix) for name in ("diloco", "sparseloco")),
+    ],
+)
+def test_no_hand_set_value_beats_the_search(changes: dict[str, Any], method: str) -> None:
+    asked = question(**changes)
+    best = best_for([method], asked)
+    assert best is not None
+    for steps, codec in product((4, 12, 25, 50, 100, 250), ("fp32", "int8", "int4")):
+        other = estimate(asked.changed({"inner_steps": steps, "payload_dtype": codec}), method)
+        assert best.equal_loss_time_s <= 1.02 * other.equal_loss_time_s
+
+
+@pytest.mark.parametrize(
+    ("expected", "sites", "changes"),
+    [
+        ("recommended", 3, {}),
+        ("decoupled_diloco", 2, LORA),
+        ("GlobalM1", 8, {"network": "250Mbit/s"}),  # a syncer's link would carry seven models
+        pytest.param(
+            "gasloc", 4, {"network": ["10Gbit/s"] * 3 + ["15Mbit/s"]}, marks=pytest.mark.matrix
+        ),
+    ],
+)
+def test_each_system_wins_somewhere(expected: str, sites: int, changes: dict[str, Any]) -> None:
+    asked = question(**{"sites": [{"gpus": "8xH100"}] * sites, **changes})
+    best = best_for(["GlobalM1", "gasloc", "decoupled_diloco", "recommended"], asked)
+    assert best is not None and best.method == expected
+
+
+def test_given_values_are_kept() -> None:
+    by_steps = best_for(["diloco"], question(inner_steps=7))
+    assert by_steps is not None and (by_steps.inner_steps, by_steps.codec) == (7, "int4")
+    by_codec = best_for(["diloco"], question(codec="fp32"))
+    assert by_codec is not None and by_codec.codec == "fp32" and by_codec.inner_steps > 100
+    by_loss = best_for(["diloco"], question(extra_loss=0.0012))
+    assert by_loss is not None and 0 < (by_loss.loss_increase or 0) <= 0.0012
+
+
+def test_a_codec_that_a_run_warns_of_is_not_recommended() -> None:
+    assert best_for(["LocalM1M2"], question(codec="int4")) is None
+    best = best_for(["LocalM1M2"], question(network="100Mbit/s"))
+    assert best is not None and best.codec == "int8"
+
+
+def test_the_loss_is_near_all_published_runs_of_large_models() -> None:
+    for run in PUBLISHED:
+        if run.parameters > 500e6 and run.inner_steps > 1:
+            found = loss_increase(run.method, run.workers, run.inner_steps, 1e5)
+            assert found == pytest.approx(run.increase, abs=0.011), run
+
+
+def test_the_loss_has_no_jumps() -> None:
+    scales = [1.01**i for i in range(700)]
+    for runs in ([(x, 1e5) for x in scales], [(5, 1e5 / x) for x in scales]):
+        losses = [loss_increase("gasloc", 4, *run) or 0 for run in runs]
+        assert all(1 - 1e-9 <= b / a <= 1.01 for a, b in pairwise(losses))
+
+
+def test_lora_sends_and_saves_only_its_adapters() -> None:
+    asked = question(**LORA, inner_steps=10, codec="int8")
+    assert asked.num_trained == 41_943_040  # 16 x 32 x (2 x 8192 + 2 x 5120 + 3 x 18432)
+    found = estimate(asked, "diloco")
+    assert found.fits and found.memory == pytest.approx(2 * 8.03e9 + 24 * 42e6, rel=0.01)
+    assert found.num_bytes == pytest.approx(100 * 42e6, rel=0.01)
+    assert found.checkpoints and found.checkpoints.size == pytest.approx(20 * 42e6, rel=0.01)
+    train_s = 4 * 8.03e9 * 50e6 / (2 * 0.4 * 165e12)
+    assert found.time_s * found.utilization == pytest.approx(train_s, rel=0.01)
+    assert not estimate(asked.changed({"lora": None}), "diloco").fits
+
+
+def test_the_slowest_gpu_gets_a_whole_sequence() -> None:
+    sites = [{"gpus": "1024xH100"}, {"gpus": "512xA100"}]
+    asked = question(sites=sites, sequence_length=4096)
+    assert asked.step_tokens * asked.shares()[1] / 512 == pytest.approx(4096)
+    with pytest.raises(ConfigError, match="less than one sequence of 4096 tokens; raise it to"):
+        question(sites=sites, sequence_length=4096, step_tokens="2M")
+
+
+def test_merges_are_as_rare_as_in_a_simulation() -> None:
+    asked = question(network="250Mbit/s", inner_steps=30, codec="int8", coordinator_host="other")
+    summary = simulate(
+        method=build_method("decoupled_diloco", {"inner_steps": 30}), task=asked.model(), workers=3,
+        rounds=8, network=asked.links(1), timing=asked.timing(), measure=Measure(every=0),
+        numerics="none",
+    ).summary  # fmt: skip
+    steps = 8 * 30 * 24 / summary["records"]["merged_learners"]["count"]
+    assert steps > 60
+    assert estimate(asked, "decoupled_diloco").effective_steps == pytest.approx(steps, rel=0.05)
+    at_a_site = estimate(asked.changed({"coordinator_host": ""}), "decoupled_diloco")
+    assert at_a_site.effective_steps == pytest.approx(steps * 2 / 3, rel=0.05)
+    assert at_a_site.syncer and at_a_site.syncer.rate == pytest.approx(250e6 / 8)
+
+
+def test_a_syncer_with_too_few_cores_costs_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rank_costs, "SYNCER_S_PER_PARAMETER", {2: 20e-9, 4: 40e-9})  # 210 s for 3
+    asked = question(network="100Gbit/s", step_time="1s", inner_steps=30)
+    enough, few = (estimate(asked.changed({"syncer_cores": n}), "decoupled_diloco") for n in (8, 2))
+    assert enough.syncer and (enough.syncer.cores, enough.effective_steps) == (7, 30)
+    assert few.effective_steps == pytest.approx(105)
+    assert (few.loss_increase or 0) > 2 * (enough.loss_increase or math.inf)
+
+
+def test_checkpoints_take_two_percent_unless_an_interval_is_given() -> None:
+    found, hourly = (
+        estimate(question(inner_steps=10, checkpoint_every=every), "diloco")
+        for every in (None, "1h")
+    )
+    assert found.checkpoints and hourly.checkpoints
+    size = 5 * 4 * 7e9
+    save_s = size / 8 / rank_costs.CHECKPOINT_COPY_BYTES_PER_S + size / rank_costs.DISK_BYTES_PER_S
+    assert save_s / (found.checkpoints.every * found.round_s) == pytest.approx(0.02, rel=0.05)
+    assert found.checkpoints.disk == pytest.approx(5 * size)
+    assert hourly.checkpoints.every * hourly.round_s == pytest.approx(3600, rel=0.05)
+
+
+def test_the_preset_replaces_a_recipes_outer_values_and_yields_to_written_ones() -> None:
+    recipe = build_recipe({"method": {"name": "diloco", "outer_momentum": 0.5}}, base=Path())
+    assert variant(recipe, "recommended").method == build_method("recommended", {})
+    assert dict(variant(recipe, "recommended:outer_momentum=0.3").method)["outer_momentum"] == 0.3
