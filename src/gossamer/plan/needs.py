@@ -102,7 +102,7 @@ def syncer_needs(question: Question, method: Method, cycle_s: float) -> SyncerNe
     remote = sites - (question.syncer_site() is not None)
     return SyncerNeeds(
         cores=max(1, math.ceil(round(syncer_cpu_s(question.num_trained, sites) / cycle_s, 3))),
-        memory=StateBytes(held, saved=0).host_memory(1) + merging,  # it saves without a copy
+        memory=StateBytes(held, saved=0).host_memory(1) + merging,  # a copy to save is optional
         disk=SYNCER_DISK_COPIES * held,
         rate=remote * question.payload_bytes / cycle_s,
     )
