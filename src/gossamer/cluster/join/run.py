@@ -208,7 +208,6 @@ def join(
     listener = _begin_reporting(events)
     if method is not None:
         check_method(method, master_weights, rejoin_moments)
-    _warn_of_crashing_forks()
     _check_locations(address, certificates, folder)
     address, environment = environment_of(address)
     listen = listen or environment.listen or join_address(environment.host or "127.0.0.1", 0)
@@ -277,6 +276,7 @@ def _begin_reporting(events: Callable[[str, dict[str, Any]], None]) -> ListenerT
     start_debug_log()
     listener = ListenerThread(events)
     listener.notices.enter()
+    _warn_of_crashing_forks()
     return listener
 
 
@@ -310,7 +310,7 @@ def _warn_of_crashing_forks() -> None:
         warnings.warn(
             "grpc was imported before gossamer, so processes that a data loader forks during the "
             "run may crash; import gossamer first, or set GRPC_ENABLE_FORK_SUPPORT=0",
-            stacklevel=3,
+            stacklevel=4,
         )
 
 
