@@ -247,7 +247,7 @@ def estimate(
     # A failure delays all sites that wait for that one.
     stretch = 1 + (max(lost) if _waits_for_nobody(built) else sum(lost))
     sizes = replica_bytes(question, built)
-    state = site_state(question, sizes)
+    state = site_state(question, built, sizes)
     # Rounds of methods that communicate in each step were simulated with fewer steps.
     simulated = min(1.0, _FEW_STEPS / question.inner_steps) if built.name in EACH_STEP else 1.0
     exchanges_s, copy_s = _pauses_s(question, name, built, state)

@@ -70,11 +70,13 @@ def gpu_bytes(sizes: Mapping[str, float]) -> float:
     return sum(sizes.values()) - sizes[_STATE]
 
 
-def site_state(question: Question, sizes: Mapping[str, float]) -> StateBytes:
+def site_state(question: Question, method: Method, sizes: Mapping[str, float]) -> StateBytes:
     """Return the part of `replica_bytes` that a site keeps in host memory, and its checkpoint."""
     held = sizes["parameters"] + sizes[_STATE]
     saved = 0 if question.checkpoint_every == 0 else held + sizes["optimizer state"]
-    return StateBytes(held, saved)
+    is_gossip = method.name.startswith(("gasloc", "factored_gossip"))
+    vectors = method.temporary_vectors(question.num_sites) if is_gossip else 0
+    return StateBytes(held, saved, reused=vectors * sizes["parameters"])
 
 
 def checkpoints(question: Question, state: StateBytes, round_s: float) -> Checkpoints:

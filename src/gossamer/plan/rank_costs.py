@@ -56,14 +56,16 @@ class StateBytes:
     Args:
         held: bytes that stay in host memory.
         saved: bytes that a checkpoint copies.
+        reused: bytes of the payloads and other vectors that gossip keeps between rounds.
     """
 
     held: float
     saved: float
+    reused: float = 0.0
 
     def host_memory(self, num_processes: int) -> float:
         """Return the peak host memory of each of the processes that divide this state."""
-        return ((1 + TEMPORARIES_SHARE) * self.held + self.saved) / num_processes
+        return ((1 + TEMPORARIES_SHARE) * self.held + self.reused + self.saved) / num_processes
 
     def checkpoint_s(self, num_processes: int) -> float:
         """Return the seconds in which these processes copy it for a checkpoint."""
