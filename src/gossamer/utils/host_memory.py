@@ -31,8 +31,6 @@ _POOLS = 2
 _KEPT_BYTES = 96 << 20  # of all spare blocks
 _spare = deque[memoryview](maxlen=6)  # freed blocks; the garbage collector adds them, in any thread
 _pools: dict[object, dict[int, deque[memoryview]]] = {}  # of each `keeping_blocks`, by size
-os.register_at_fork(after_in_child=_spare.clear)
-os.register_at_fork(after_in_child=_pools.clear)
 
 
 def return_freed_memory() -> bool:
@@ -57,6 +55,11 @@ def return_unused_memory() -> None:
     _spare.clear()
     if platform.libc_ver()[0] == "glibc":
         ctypes.CDLL(None).malloc_trim(0)
+
+
+# A fork would keep the freed pages that its parent returns or uses again.
+os.register_at_fork(after_in_child=_pools.clear)
+os.register_at_fork(after_in_child=return_unused_memory)
 
 
 def returned_memory(num_bytes: int) -> Tensor:
