@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 
 from torch import Tensor
 
-from gossamer.codec import PLAIN, codec_of
 from gossamer.comm.checks import check_norms
 from gossamer.comm.coding import AS_IS, Coding, own_coding
 from gossamer.comm.context import Context
@@ -15,7 +14,6 @@ from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import EncodingError, NonFiniteError
 from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, new_like
-from gossamer.utils.host_memory import keeping_blocks
 from gossamer.utils.tensors import as_one_call, is_finite
 
 
@@ -43,21 +41,6 @@ def encoding_errors(ctx: Context, kind: str) -> Iterator[None]:
         yield
     except EncodingError as error:
         raise non_finite(ctx, f"{kind} vector ({error})") from error
-
-
-def reusing_memory(ctx: Context, *, peers: int, vectors: int = 0) -> AbstractContextManager[None]:
-    """Let each round reuse the host memory of the last, as fresh pages cost several passes.
-
-    Args:
-        peers: with how many workers a round exchanges whole vectors [P] at once.
-        vectors: how many further vectors [P] it makes and frees.
-    """
-    parameters, codec = ctx.replica.parameters, ctx.encoding.codec
-    whole = parameters.numel() * parameters.dtype.itemsize
-    payloads = [whole] * peers
-    if peers and codec != PLAIN:  # this worker's own payload too
-        payloads = [codec_of(codec).num_bytes(parameters.numel())] * (peers + 1)
-    return keeping_blocks([whole] * vectors + payloads)
 
 
 class PeerView:

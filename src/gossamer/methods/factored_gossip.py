@@ -54,6 +54,8 @@ Fails       a failed pair keeps its own values; a global mix averages the surviv
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
@@ -68,7 +70,7 @@ from gossamer.comm.outer_step import outer_gradient, outer_step
 from gossamer.comm.pairs import average_, average_pair, partners_values
 from gossamer.comm.points import average_points
 from gossamer.comm.predictions import group_js_distance
-from gossamer.comm.shown import reusing_memory
+from gossamer.comm.reuse import reusing_memory
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.matchings import partner_of, random_matching
@@ -176,8 +178,7 @@ class FactoredGossip(OuterMethod):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(FactoredGossipState, state)
-        swaps_delta = self.mix2 == "pair" and self.mix2_subset is None
-        with reusing_memory(ctx, peers=int(swaps_delta), vectors=int(self.mix1 != "none")):
+        with self._reusing_memory(ctx):
             async for round_ in ctx.rounds(state):
                 await self._round(ctx, round_, state)
 
@@ -271,3 +272,20 @@ class FactoredGossip(OuterMethod):
             return round_.members.workers
         partner = self._partner(ctx, round_, kind) if mix == "pair" else None
         return (ctx.worker,) if partner is None else tuple(sorted((ctx.worker, partner)))
+
+    @contextmanager
+    def _reusing_memory(self, ctx: Context) -> Iterator[None]:
+        """Keep the memory of x, of Delta's subset and of partners' payloads between rounds."""
+        numel = None
+        if self.mix2_subset is not None:
+            slices = select_subset(ctx.replica.layout, self.mix2_subset)
+            numel = sum(piece.stop - piece.start for piece in slices)
+        # Without a codec x is written over the partner's payload.
+        has_payload = self.mix1 == "pair" and self.compresses
+        with (
+            reusing_memory(ctx, "mix1", peers=has_payload, vectors=self.mix1 != "none"),
+            reusing_memory(
+                ctx, "mix2", peers=self.mix2 == "pair", vectors=numel is not None, numel=numel
+            ),
+        ):
+            yield

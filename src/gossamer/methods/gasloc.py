@@ -65,7 +65,7 @@ from torch import Tensor
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
 from gossamer.comm.news import News, steps_by_speed
-from gossamer.comm.shown import reusing_memory
+from gossamer.comm.reuse import reusing_memory
 from gossamer.comm.slow_links import TimedMix
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
@@ -184,7 +184,8 @@ class GASLoC(OuterMethod):
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(GASLoCState, state)
         point = await ctx.compute(copy_of, ctx.replica.parameters)
-        with reusing_memory(ctx, peers=math.ceil(self.topology.mean_degree(ctx.num_workers))):
+        peers = math.ceil(self.topology.mean_degree(ctx.num_workers))
+        with reusing_memory(ctx, "mix", peers=peers):
             async for round_ in ctx.rounds(state):
                 await self._round(ctx, round_, state, point)
 

@@ -30,7 +30,7 @@ HUGE_PAGE_BYTES = 2 << 20
 _POOLS = 2
 _KEPT_BYTES = 96 << 20  # of all spare blocks
 _spare = deque[memoryview](maxlen=6)  # freed blocks; the garbage collector adds them, in any thread
-_pools: dict[object, dict[int, deque[memoryview]]] = {}  # of each `keeping_blocks`, by size
+_pools: dict[object, dict[int, deque[memoryview]]] = {}  # of `keep_blocks`, by owner and size
 
 
 def return_freed_memory() -> bool:
@@ -79,18 +79,25 @@ def returned_memory(num_bytes: int) -> Tensor:
     return private(torch.from_numpy(memory))
 
 
-@contextmanager
-def keeping_blocks(sizes: Sequence[int]) -> Iterator[None]:
+def keep_blocks(owner: object, sizes: Sequence[int]) -> None:
     """Keep one freed block of `returned_memory` for each of these sizes in bytes, however large.
 
-    For memory that every round needs again, so `return_unused_memory` leaves it.
+    For memory that every round needs again, so `return_unused_memory` leaves it. The owner's next
+    call frees it.
     """
-    key, blocks = object(), [_block_size(size) for size in sizes]
-    _pools[key] = {size: deque(maxlen=blocks.count(size)) for size in blocks}
+    _pools.pop(owner, None)
+    if blocks := [_block_size(size) for size in sizes]:
+        _pools[owner] = {size: deque(maxlen=blocks.count(size)) for size in blocks}
+
+
+@contextmanager
+def keeping_blocks(sizes: Sequence[int]) -> Iterator[None]:
+    """Do `keep_blocks` until the `with` ends."""
+    keep_blocks(owner := object(), sizes)
     try:
         yield
     finally:
-        _pools.pop(key, None)
+        keep_blocks(owner, [])
 
 
 def _block_size(num_bytes: int) -> int:
@@ -110,7 +117,7 @@ def _pooled_block(size: int) -> memoryview | None:
 
 def _keep(block: memoryview) -> None:
     if pools := _pools_for(len(block)):
-        min(pools, key=len).append(block)
+        min(pools, key=lambda pool: len(pool) == pool.maxlen).append(block)
     if pools or 2 * len(block) > _KEPT_BYTES:
         return
     _spare.append(block)
