@@ -25,7 +25,7 @@ from gossamer.utils.fingerprint import fingerprint
 COORDINATOR_FILE = "coordinator.json"
 STORE_FILE = "coordinator.sqlite"
 _FORMAT = "gossamer site file"
-_VERSION = 1
+_VERSIONS = (1, 2)  # 2 adds fields that have defaults
 _BYTES_MAX = 2**24
 
 _FileName = Annotated[str, Field(pattern=r"^\w[\w.-]*$")]
@@ -60,6 +60,7 @@ class SiteFile(BaseModel):
         syncers: the indices of those that run here.
         changes: KEY=VALUE to apply to the site's recipe; None: the sites run programs.
         restarts: how often in a row a process that dies is restarted.
+        bucket: the URL that holds the run's checkpoints and the coordinator's store.
         certificates: the text of each file of a `--certs` folder, by name.
     """
 
@@ -72,6 +73,7 @@ class SiteFile(BaseModel):
     changes: tuple[str, ...] | None
     restarts: int
     settings: PreparedSettings | None = None
+    bucket: str | None = None
     certificates: dict[_FileName, str] = Field(repr=False)
 
     @property
@@ -94,7 +96,7 @@ class SiteFile(BaseModel):
     def write(self, folder: Path) -> bool:
         """Write this file, readable by its owner only; return whether it is new or has changed."""
         content = self.model_dump(mode="json")
-        header = {"format": _FORMAT, "version": _VERSION, "checksum": fingerprint(content)}
+        header = {"format": _FORMAT, "version": _VERSIONS[-1], "checksum": fingerprint(content)}
         data = (json.dumps(header | content, indent=2) + "\n").encode()
         path = folder / f"{self.name}.json"
         if path.is_file() and path.read_bytes() == data:
@@ -203,8 +205,8 @@ def _checked_content(path: Path) -> dict[str, Any]:
         content = None
     if not isinstance(content, dict) or content.pop("format", None) != _FORMAT:
         raise ConfigError(f"{path} is not a site file; {wanted}")
-    if (version := content.pop("version", None)) != _VERSION:
-        raise UnknownVersion.of(path, version, [_VERSION])
+    if (version := content.pop("version", None)) not in _VERSIONS:
+        raise UnknownVersion.of(path, version, _VERSIONS)
     with suppress(ValueError):  # NaN has no fingerprint
         if content.pop("checksum", None) == fingerprint(content):
             return content
