@@ -255,6 +255,13 @@ class Declined(TypedDict):
     reason: str
 
 
+class Retired(TypedDict):
+    """The end of all waiting for a worker that is away."""
+
+    worker: int
+    reason: str
+
+
 class Resumed(TypedDict):
     """The return of a process from its own checkpoint."""
 
@@ -399,6 +406,7 @@ KINDS: dict[str, type] = {
     "declined": Declined,
     "resumed": Resumed,
     "lost": Lost,
+    "retired": Retired,
     "leaving": Leaving,
     "busy": Busy,
     "restored": Restored,

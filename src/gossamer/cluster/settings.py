@@ -87,7 +87,7 @@ class ClusterSettings(FoundingSettings):
         split_address(self.coordinator)
         split_address(self.listen)
         default = type(self).model_fields["start_timeout"].default
-        if self.min_workers is None and self.start_timeout != default:
+        if not (self.min_workers or self.max_workers) and self.start_timeout != default:
             raise ValueError(
                 f"start_timeout: {self.start_timeout:g} s would be ignored, as without min_workers "
                 f"all are waited for; set min_workers too, or leave it out"
@@ -209,7 +209,12 @@ class CoordinatorSettings(FoundingSettings):
         settings = SharedSettings(
             deadline_s=self.deadline, keepalive_s=self.keepalive_s, founding=self
         )
-        return RunSpec(self.workers, self.rounds or 0, settings, self.syncers, self.newcomers)
+        beside = ()
+        if self.method is not None:
+            self.method.check_growth(self.workers, self.max_workers or self.workers)
+            beside = self.method.places_beside(self.workers)
+        rounds = self.rounds or 0
+        return RunSpec(self.workers, rounds, settings, self.syncers, self.newcomers, beside)
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that must not change when a coordinator resumes a stored run."""

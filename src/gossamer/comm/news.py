@@ -61,6 +61,14 @@ class News:
         numbers += [*Row(NOTHING, 0.0)] * (num_workers - len(numbers) // _WIDTH)
         self._numbers = numbers
 
+    @classmethod
+    def of_round(cls, numbers: list[float], ctx: Context, round_: Round) -> News:
+        """Return the rows of the planned workers, and up to the round's highest member.
+
+        Workers that exchange rows have the same members, and so tables of the same length.
+        """
+        return cls(numbers, max(ctx.num_workers - 1, ctx.worker, *round_.members.workers) + 1)
+
     def row(self, worker: int) -> Row:
         """Return the newest news of a worker."""
         return Row(*self._numbers[_WIDTH * worker : _WIDTH * (worker + 1)])

@@ -22,13 +22,19 @@ def drain(membership: Membership, worker: int | None, now_s: float = 0.0) -> int
     """Plan the orderly end of a worker, or of all processes if `worker` is None.
 
     Returns the first round without any of them; a repeated call returns the same. With syncers or
-    long rounds some may end before an earlier round.
+    long rounds some may end before an earlier round. A worker that is away is retired at once.
 
     Raises `EventRefused` if there is no such worker in the run, or, for the moment, if the
     coordinator has restarted and does not know yet how far the run is.
     """
     if any(record.settling for record in membership.seats):
         raise EventRefused("settling", note_of(membership), permanent=False)
+    for record in workers_of(membership.seats):
+        is_known = record.incarnation or record.worker < membership.plan.num_workers
+        if record.worker == worker and record.phase == "lost" and is_known:
+            if not record.retired:
+                membership.retire(record, "it was drained while it was away")
+            return max(0, membership.log.newest_started)
     workers = [record for record in workers_of(membership.seats) if record.alive or worker is None]
     if worker is not None:
         workers = [record for record in workers if record.worker == worker]

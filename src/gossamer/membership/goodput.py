@@ -3,7 +3,7 @@
     goodput = (training time - time whose work was discarded or lost) / the sites' time
 
 A site's time runs from the run's first round to its end, even while the site is dead, rejoins, or
-has finished early. A site that joins later counts from then on, and a drained one does not count
+has finished early. A site that joins later counts from then on, and a retired one does not count
 while it is away. Methods record what they discard. A crash or an eviction loses the training since
 the last boundary, and a run that goes back to a checkpoint loses the rounds since.
 """
@@ -76,6 +76,13 @@ class Accounts:
         """Note that a process has left, or is lost."""
         if (account := self._accounts.get(peer_id)) is not None and account.state == "running":
             account.state = cause if cause in ("finished", "drained") else "lost"
+
+    def retire(self, peer_id: int) -> None:
+        """Count a lost site as drained, from its last report on."""
+        if (account := self._accounts.get(peer_id)) is not None and account.state == "lost":
+            useful_s = account.useful_s
+            account.state = "drained"
+            account.earlier_s += useful_s - account.useful_s  # its last steps stay lost
 
     def go_back(self, round_index: int) -> None:
         """Count the rounds after `round_index` as lost, as the run begins again from there."""

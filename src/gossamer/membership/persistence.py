@@ -138,6 +138,7 @@ def rebuild(
         record.address = peer.address
         record.incarnation = peer.incarnation
         record.phase = peer.phase
+        record.retired = peer.retired
         record.entry = view.entry(peer.worker)
         record.ever_attached = True
         record.attempts = 0 if record.entry is None else record.entry.attempt

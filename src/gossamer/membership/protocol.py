@@ -308,6 +308,7 @@ class Peer(Message):
     incarnation: Counter
     phase: Phase
     busy: Busy | None = None  # unless it is over within a moment
+    retired: bool = False  # see `membership.retirement`
 
 
 class Entry(Message):
@@ -718,6 +719,7 @@ class WorkerStatus(Figures):
     waits_for: tuple[Index, ...] = ()  # peers behind it in its round, or unreachable
     unreached: tuple[Index, ...] = ()
     goodput: float | None = None  # over all its processes; None: it has not trained
+    retired: bool = False  # see `membership.retirement`
 
 
 class Event(Message):

@@ -69,7 +69,9 @@ class MemberRecord:
     entry: Entry | None = None
     attempts: int = 0  # donors asked so far, those of earlier incarnations included
     refused_donor: int | None = None  # the donor that failed this joiner last
+    retired: bool = False  # see `retirement`; its phase is "lost"
 
+    retires_at_s: float | None = None
     attached: bool = False  # its watch stream is open
     ever_attached: bool = False
     settling: bool = False  # has not reported since the coordinator restarted
@@ -137,11 +139,14 @@ class MemberRecord:
             incarnation=self.incarnation,
             phase=self.phase,
             busy=self.busy if self.busy_told else None,
+            retired=self.retired,
         )
 
     def dump(self) -> dict[str, Any]:
         """Return the part that is stored, as JSON."""
         values = {name: getattr(self, name) for name in DURABLE}
+        if self.retired:
+            values["retired"] = True
         if self.kept:
             values["kept"] = [series.model_dump(mode="json") for series in self.kept]
         entry = None if self.entry is None else self.entry.model_dump(mode="json")
@@ -152,6 +157,7 @@ class MemberRecord:
         """Return a stored record; a live process gets a full lease, and must report again."""
         entry = saved["entry"]
         values = {
+            "retired": (saved["phase"], saved["cause"]) == ("lost", "drained"),  # up to 0.4.0
             **saved,
             "checkpoint_rounds": tuple(saved["checkpoint_rounds"]),
             "left_out": tuple(map(tuple, saved.get("left_out", ()))),
@@ -169,13 +175,13 @@ class MemberRecord:
     def resume(self, lease: Mapping[str, Any]) -> None:
         """Restore the fields that `lease` returned."""
         for name in _LEASE_FIELDS:
-            setattr(self, name, lease[name])
+            setattr(self, name, lease.get(name))
         self.unreached = {int(peer): since_s for peer, since_s in self.unreached.items()}
 
 
 _LEASE_FIELDS = (
     *("progress", "last_progress_s", "last_report_s", "waiting_for_peer", "starting", "repeats"),
-    *("counted_s", "stride", "unreached"),
+    *("counted_s", "stride", "unreached", "retires_at_s"),
 )
 DURABLE = (
     *("worker", "role", "address", "incarnation", "nonce", "phase", "cause", "reason"),
@@ -278,9 +284,11 @@ def _why_overdue(record: MemberRecord, plan: RunSpec) -> str:
 
 
 def next_expiry(records: Iterable[MemberRecord], now_s: float, plan: RunSpec) -> float | None:
-    """Return the next time at which a lease may run out; None if none can."""
+    """Return the next time at which a lease or an absence may run out; None if none can."""
     times: list[float] = []
     for record in records:
+        if record.retires_at_s is not None:
+            times.append(record.retires_at_s)
         if not record.alive:
             continue
         due_s = record.due_s(plan)
@@ -487,16 +495,15 @@ def free_peer_id(
     Args:
         held: peer ids that are reserved for others.
     """
-    can_grow = role == "worker" and plan.takes_newcomers
     free = [s for s in records if s.role == role and not s.alive and s.worker not in held]
-    if can_grow:  # a worker that has died may come back under its peer id
-        free = [
-            record for record in free if not record.incarnation or record.cause in LEFT_IN_ORDER
-        ]
+    places = plan.places if role == "worker" else ()
+    if role == "worker" and plan.founding.max_workers:
+        free = [record for record in free if record.worker < plan.num_admitted]
+    elif len(places) > plan.num_workers:  # there is room to keep a dead worker's id for its return
+        free = [s for s in free if not s.incarnation or s.retired or s.cause in LEFT_IN_ORDER]
     if free:
         return min(free, key=lambda record: (record.phase == "finished", record.worker)).worker
-    more = range(len(records), plan.num_peers if can_grow else len(records))
-    return next((index for index in more if index not in held), None)
+    return next((index for index in places if index >= len(records) and index not in held), None)
 
 
 def find_peer_id(records: list[MemberRecord], request: JoinRequest, plan: RunSpec) -> MemberRecord:
@@ -514,9 +521,11 @@ def find_peer_id(records: list[MemberRecord], request: JoinRequest, plan: RunSpe
             raise EventRefused(
                 "full", f"all {count} indices for a {role} are taken", permanent=not count
             )
-    if index >= plan.num_peers or plan.role_of(index) != role:
+    if index >= plan.num_admitted or plan.role_of(index) != role:
         more = "its method takes no more while it runs"
-        if plan.takes_newcomers:
+        if plan.takes_newcomers and plan.founding.max_workers and index >= plan.num_admitted:
+            more = f"cluster.max_workers allows {plan.founding.max_workers} workers"
+        elif plan.takes_newcomers:
             more = f"those that join it while it runs begin with {plan.num_planned}"
         raise EventRefused(
             "identity",

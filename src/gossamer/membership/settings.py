@@ -11,6 +11,7 @@ from gossamer.settings import Scope, Settings
 from gossamer.utils.units import Duration, parse_duration
 
 FIRST_STEP_S = 600.0  # unless `cluster.first_step` says otherwise
+RETIRE_AFTER_S = 600.0
 CHECKPOINTS_KEPT = 3  # at least: workers may be a round or two apart, and resume from a common one
 AUTO = "auto"
 
@@ -48,8 +49,24 @@ class FoundingSettings(Settings):
         description="number of workers with which the run begins if no more have joined after "
         "`start_timeout`; if unset: it waits for all",
     )
+    max_workers: Annotated[int | None, Scope.SIMULATED] = Field(
+        default=None,
+        ge=1,
+        description="number of workers up to which the run grows; if unset: a worker beyond "
+        "train.workers must name its index, unless the method has syncers",
+        examples=[8],
+    )
+    retire_after: Annotated[Duration, Scope.SIMULATED] = Field(
+        default=RETIRE_AFTER_S,
+        gt=0,
+        description="time after which a worker that stays away while others are there is retired: "
+        "nothing waits for it any more, and it may still come back",
+    )
     start_timeout: Annotated[Duration, Scope.SIMULATED] = Field(
-        default=60.0, ge=0, description="time to wait for all workers if `min_workers` have joined"
+        default=60.0,
+        ge=0,
+        description="time to wait for all workers if `min_workers` have joined, and at a resume "
+        "for those beyond train.workers",
     )
     joiners_per_donor: Annotated[int, Scope.SIMULATED] = Field(
         default=2,

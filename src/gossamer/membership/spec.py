@@ -43,7 +43,8 @@ class RunSpec:
     Workers have the indices 0 .. num_workers - 1, syncers the next ones, and workers that were not
     planned the ones after these.
 
-    Raises `ConfigError` for a keepalive that would have no effect because of the deadline.
+    Raises `ConfigError` for a keepalive that would have no effect because of the deadline, and for
+    a maximum of workers that is out of range.
     """
 
     num_workers: int
@@ -51,8 +52,15 @@ class RunSpec:
     settings: SharedSettings
     num_syncers: int = 0
     takes_newcomers: bool = False  # workers join that were not planned for
+    beside: tuple[tuple[int, int], ...] = ()  # see `Method.places_beside`
 
     def __post_init__(self) -> None:
+        most = self.founding.max_workers
+        if most is not None and not 0 <= most - self.num_workers <= NEWCOMERS_MAX:
+            raise ConfigError(
+                f"cluster.max_workers: from {self.num_workers} (train.workers) to "
+                f"{self.num_workers + NEWCOMERS_MAX} expected, got {most}"
+            )
         if self.keepalive_s > max(self.deadline_s, KEEPALIVE_S):
             raise ConfigError(
                 f"network.keepalive: a link may be down for {self.keepalive_s:g} s, but a worker "
@@ -98,6 +106,18 @@ class RunSpec:
     def num_peers(self) -> int:
         """Return the largest possible number of peer ids."""
         return self.num_planned + (NEWCOMERS_MAX if self.takes_newcomers else 0)
+
+    @property
+    def num_admitted(self) -> int:
+        """Return the number of peer ids within `max_workers`, which only the coordinator knows."""
+        return min(self.num_peers, self.num_syncers + (self.founding.max_workers or self.num_peers))
+
+    @property
+    def places(self) -> tuple[int, ...]:
+        """Return the indices that the run gives to workers that name none."""
+        grows = self.num_syncers or self.founding.max_workers
+        more = range(self.num_planned, self.num_admitted) if grows else ()
+        return (*range(self.num_workers), *more)
 
     def role_of(self, index: int) -> Role:
         """Return the role of the process with this peer id."""

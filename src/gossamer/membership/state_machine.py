@@ -83,6 +83,7 @@ from gossamer.membership.records import (
     workers_of,
 )
 from gossamer.membership.resuming import SavedRounds, Setback
+from gossamer.membership.retirement import overstayed, retire_syncers
 from gossamer.membership.spec import EventRefused, Ping, RunSpec
 
 KEPT_LOSSES = 32
@@ -147,13 +148,10 @@ class Membership:
 
     @property
     def awaited(self) -> list[MemberRecord]:
-        """Return the planned processes that the run begins with.
-
-        Workers that were drained while the others continued are not among them.
-        """
+        """Return the planned processes that the run begins with, without retired ones."""
         planned = self.seats[: self.plan.num_planned]
         planned = [record for record in planned if record.alive or record.worker not in self.absent]
-        return [record for record in planned if (record.phase, record.cause) != ("lost", "drained")]
+        return [record for record in planned if not record.retired]
 
     @property
     def begins_at_s(self) -> float:
@@ -358,6 +356,7 @@ class Membership:
             self._lose(record, request.cause, request.reason, now_s)
             if record.cause == "drained" and not (was_draining and self._has_staying_worker()):
                 record.cause = "stopped"  # with the run, or by a signal: it is awaited
+                record.retired = False
         self._advance(now_s)
 
     def remove(self, peer_id: int, cause: str, reason: str, now_s: float) -> None:
@@ -365,6 +364,15 @@ class Membership:
         if peer_id < len(self.seats) and self.seats[peer_id].alive:
             self._lose(self.seats[peer_id], cause, reason, now_s)
             self._advance(now_s)
+
+    def retire(self, record: MemberRecord, reason: str) -> None:
+        """Stop counting on a worker that is away, and on the checkpoints that it has."""
+        record.retired, record.retires_at_s = True, None
+        self.accounts.retire(record.worker)
+        self.saved.by_worker.pop(record.worker, None)
+        retire_syncers(self.seats, self.plan)
+        self._events.append(("retired", {"worker": record.worker, "reason": reason}))
+        self.revision += 1
 
     def set_early_end(self, end: EarlyEnd | None) -> None:
         """Publish a request to end the run, or the decision on it; None withdraws both."""
@@ -638,6 +646,7 @@ class Membership:
             and self._has_staying_worker()
         ):
             record.cause = "drained"  # all the same, so it is not awaited
+        record.retired = record.cause == "drained"
         self.accounts.end(record.worker, record.cause)
         if not self.is_stopping:  # a drain does not apply to the next process with this id
             self.leaving.discard(record.worker)
@@ -678,6 +687,10 @@ class Membership:
             return
         if any(record.settling for record in self.seats):
             return
+        for record in overstayed(self.seats, self.plan, now_s) if self.has_begun else ():
+            away_s = self.plan.founding.retire_after
+            self.retire(record, f"it has been away for {away_s:g} s (cluster.retire_after)")
+        retire_syncers(self.seats, self.plan)
         if self.phase == "running":
             self._end_or_gather()
         if self.phase == "gathering" and not self.is_stopping:
@@ -753,7 +766,8 @@ class Membership:
             needed = min(needed, plan.founding.min_workers)
         complete = len(workers) >= needed
         # A syncer that is running already keeps its state.
-        syncers = [s for s in self.seats if s.role == "syncer" and s.phase == "running"]
+        syncers = [s for s in self.seats if s.role == "syncer"]
+        syncers = [s for s in syncers if s.phase == "running" or s.retired]
         complete = complete and len(ready) - len(workers) + len(syncers) == plan.num_syncers
         return ready if complete else []
 

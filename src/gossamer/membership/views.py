@@ -277,5 +277,6 @@ def _worker_status(
         why="" if record.alive or (did_all and not record.failure) else record.reason,
         waits_for=waits_for,
         goodput=goodput,
+        retired=record.retired,
         unreached=tuple(sorted(record.unreached)) if record.alive else (),
     )

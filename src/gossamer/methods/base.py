@@ -73,6 +73,7 @@ class Method(Settings):
 
     name: ClassVar[str]
     since_later: ClassVar[tuple[str, ...]] = ("norm_ratio_max", "update_guard")
+    is_elastic: ClassVar[bool] = False  # the built-in loop works with members of any index
     State: ClassVar[Any] = names.StateClass()
 
     inner_steps: Annotated[int, Scope.CHANGEABLE] = Field(
@@ -299,16 +300,26 @@ class Method(Settings):
 
     @property
     def takes_newcomers(self) -> bool:
-        """Return whether workers can join a run that was not planned with them.
+        """Return whether workers can join a run that was not planned with them."""
+        return self.fixes_workers() is None
 
-        Methods that need all workers of a round keep their number.
-        """
-        return False
+    def fixes_workers(self) -> str | None:
+        """Return the method or setting that keeps unplanned workers out; None if they can join."""
+        return None if self.is_elastic and not self.has_own_loop else self.name
+
+    def check_growth(self, planned: int, most: int) -> None:
+        """Raise `ConfigError` unless a run of `planned` workers can grow to `most`."""
+        if most > planned and not self.takes_newcomers:
+            raise ConfigError(
+                f"a run with {self.fixes_workers() or self.name} cannot grow from {planned} to "
+                f"{most} workers; plan it with all of them (train.workers), or take diloco, "
+                f"factored_gossip, gasloc, local_mixvr or decoupled_diloco with their defaults"
+            )
 
     @property
     def ends_by_tokens(self) -> bool:
         """Return whether `train.tokens` can end a run, whatever steps each worker has done."""
-        return self.takes_newcomers
+        return self.takes_newcomers and not self.is_elastic  # a user's method may set only that
 
     @property
     def weighs_by_samples(self) -> bool:

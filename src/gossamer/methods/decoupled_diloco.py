@@ -215,9 +215,9 @@ class DecoupledDiLoCo(OuterMethod):
             return ()
         return tuple((m, num_workers + m % self.syncers) for m in range(num_workers))
 
-    @property
-    def takes_newcomers(self) -> bool:
-        return self.syncers_divide == "fragments"  # copies have a column for each planned learner
+    def fixes_workers(self) -> str | None:
+        # Copies have a column for each planned learner.
+        return None if self.syncers_divide == "fragments" else 'syncers_divide = "learners"'
 
     @property
     def ends_by_tokens(self) -> bool:

@@ -66,6 +66,7 @@ class DiLoCo(OuterMethod):
     """DiLoCo (arXiv:2311.08105)."""
 
     name: ClassVar[str] = "diloco"
+    is_elastic: ClassVar[bool] = True
     sends: ClassVar[Sends | None] = Sends(averages=True)
 
     outer_learning_rate: float = outer_learning_rate()

@@ -95,6 +95,7 @@ class FactoredGossip(OuterMethod):
     """Factored Gossip DiLoCo (arXiv:2606.22768)."""
 
     name: ClassVar[str] = "factored_gossip"
+    is_elastic: ClassVar[bool] = True
 
     mix1: Mix = Field(
         "global",

@@ -72,13 +72,20 @@ from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_mome
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import NesterovGossip, check_agreement, consensus_rate, stable_choice
-from gossamer.mixing.topologies import RandomRing, TopologySetting, mixing_graph, topology_field
+from gossamer.mixing.topologies import (
+    EdgeList,
+    RandomRing,
+    TopologySetting,
+    mixing_graph,
+    topology_field,
+)
 from gossamer.outer.nesterov import nesterov_step_towards_
 from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import ParameterLayout, copy_of
 from gossamer.training.replica import Replica
 
 Neighbours = Sequence[tuple[int, float]]  # (peer, weight of its y), sorted by peer
+_COUNTS_CHECKED = 32  # of workers, one by one; beyond them a graph's spectrum changes slowly
 _SPEED_NOISE = 1.2  # step times within this factor of the fastest count as healthy
 
 
@@ -102,6 +109,7 @@ class GASLoC(OuterMethod):
     """GASLoC (arXiv:2606.11081)."""
 
     name: ClassVar[str] = "gasloc"
+    is_elastic: ClassVar[bool] = True
     sends: ClassVar[Sends | None] = Sends(points=True)
     since_later: ClassVar[tuple[str, ...]] = (*Method.since_later, "round_budget")
 
@@ -161,7 +169,21 @@ class GASLoC(OuterMethod):
             settings["overlaps_slow_links"] = True
         return settings
 
+    def fixes_workers(self) -> str | None:
+        if isinstance(self.topology, EdgeList):
+            return 'a fixed edge list (topology "edges")'
+        return super().fixes_workers()
+
+    def check_growth(self, planned: int, most: int) -> None:
+        super().check_growth(planned, most)
+        counts = range(planned + 1, most + 1)
+        for count in sorted({*counts[:_COUNTS_CHECKED], *counts[-2:]}):
+            self._check_graph(count)
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
+        self._check_graph(num_workers)
+
+    def _check_graph(self, num_workers: int) -> None:
         self.topology.validate_for(num_workers)
         if not self.allow_unstable and self.outer != "auto":
             gossip = NesterovGossip(self.outer_learning_rate, self.outer_momentum)
@@ -199,7 +221,7 @@ class GASLoC(OuterMethod):
             members=round_.members.workers,
         )
         neighbours = graph.neighbours(ctx.worker)
-        news = News(state.news, ctx.num_workers)
+        news = News.of_round(state.news, ctx, round_)
         timed = self._timed_mix(ctx, round_, news, neighbours)
         async with ctx.task_group() as tasks:
             if timed:

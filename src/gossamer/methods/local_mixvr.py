@@ -88,6 +88,7 @@ class LocalMixVR(Mu2SGD):
     """Local MixVR (arXiv:2606.01128)."""
 
     name: ClassVar[str] = "local_mixvr"
+    is_elastic: ClassVar[bool] = True
     sends: ClassVar[Sends | None] = Sends(averages=True)
 
     alpha: float = Field(

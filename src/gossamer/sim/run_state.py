@@ -241,6 +241,7 @@ class RunState:
             settings=settings,
             num_syncers=self.method.num_syncers,
             takes_newcomers=self.method.takes_newcomers,
+            beside=self.method.places_beside(self.num_workers),
         )
 
     def _new_membership(self, members: dict[str, Any] | None) -> Membership:
