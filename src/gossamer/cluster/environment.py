@@ -5,18 +5,22 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
+from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.errors import ConfigError
+from gossamer.migrations.arguments import released_order
 
 PREFIX = "GOSSAMER_"
 REAPER = "gossamer.launch.reaper"  # the module through which a launcher starts a program
 _OF_ONE_RUN = ("COORDINATOR", "WORKER", "HOST", "FOLDER", "CERTIFICATES", "LISTEN", "OUTCOME")
 
 
+@released_order("coordinator worker host folder certificates data_port listen advertise proxy rate")
 @dataclass(frozen=True)
-class WorkerEnvironment:
+class WorkerEnvironment(LinkOptions):
     """The launcher's settings for one worker; None for those that are not given.
 
     Args:
@@ -25,8 +29,6 @@ class WorkerEnvironment:
         host: the name or address of this machine that the others reach.
         folder: the folder for checkpoints and results; a string is a URL.
         certificates: folder of this worker's certificate.
-        data_port: its port for large payloads.
-        listen, advertise, proxy, rate: as for `gossamer.join`.
     """
 
     coordinator: str | None = None
@@ -34,11 +36,6 @@ class WorkerEnvironment:
     host: str | None = None
     folder: Path | str | None = None
     certificates: Path | None = None
-    data_port: int | None = None
-    listen: str | None = None
-    advertise: str | None = None
-    proxy: str | None = field(default=None, repr=False)
-    rate: str | None = None
 
     def variables(self) -> dict[str, str]:
         """Return these as environment variables: GOSSAMER_COORDINATOR, GOSSAMER_WORKER, ..."""
@@ -64,18 +61,14 @@ class WorkerEnvironment:
         given = {name: environment.get(PREFIX + name.upper()) or None for name in vars(cls())}
         folder = given["folder"]
         certificates = given["certificates"]
-        return cls(
-            coordinator=given["coordinator"],
-            worker=_number(given, "worker", "an index from 0 on"),
-            host=given["host"],
-            folder=folder if folder is None or "://" in folder else Path(folder),
-            certificates=None if certificates is None else Path(certificates),
-            data_port=_number(given, "data_port", "a port number up to 65535"),
-            listen=given["listen"],
-            advertise=given["advertise"],
-            proxy=given["proxy"],
-            rate=given["rate"],
-        )
+        parsed: dict[str, Any] = {
+            **given,
+            "worker": _number(given, "worker", "an index from 0 on"),
+            "folder": folder if folder is None or "://" in folder else Path(folder),
+            "certificates": None if certificates is None else Path(certificates),
+            "data_port": _number(given, "data_port", "a port number up to 65535"),
+        }
+        return cls(**parsed)
 
 
 def sign_of_launcher(environment: Mapping[str, str]) -> str | None:

@@ -415,13 +415,13 @@ def connection_of(
     sends_at, delay_s = line_of(recipe, rate)
     return index, ProcessLink(
         join or cluster.fixed_coordinator,
-        listen or cluster.listen,
-        advertise,
-        credentials,
-        sends_at,
-        delay_s,
-        proxy,
-        checked_data_port(data_port, listen or cluster.listen, advertise),
+        listen=listen or cluster.listen,
+        advertise=advertise,
+        credentials=credentials,
+        rate=sends_at,
+        delay_s=delay_s,
+        proxy=proxy,
+        data_port=checked_data_port(data_port, listen or cluster.listen, advertise),
     )
 
 

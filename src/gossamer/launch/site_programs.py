@@ -16,14 +16,20 @@ from gossamer.cluster.net.addresses import (
     reachable,
     split_address,
 )
+from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.errors import ConfigError
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.site_file import STORE_FILE, SiteFile
+from gossamer.migrations.arguments import released_order
 
 
+@released_order(
+    "recipe words changes out coordinator listen advertise data_port syncer_port proxy rate "
+    "metrics node_rank restarts"
+)
 @dataclass(frozen=True)
-class SiteOptions:
+class SiteOptions(LinkOptions):
     """The options of `gossamer start`; `words` is the command line of the user's program."""
 
     recipe: Path | None = None
@@ -31,12 +37,7 @@ class SiteOptions:
     changes: tuple[str, ...] = ()
     out: str | None = None
     coordinator: str | None = None
-    listen: str | None = None
-    advertise: str | None = None
-    data_port: int | None = None
     syncer_port: int | None = None
-    proxy: str | None = None
-    rate: str | None = None
     metrics: str | None = None
     node_rank: int = 0
     restarts: int | None = None
@@ -92,19 +93,16 @@ class SitePrograms:
 
     def _worker(self, name: str) -> SiteProgram:
         given = self.options
+        link = given.link_options() | {"listen": self._listen}
         if not given.words:
-            own = {"listen": self._listen, "advertise": given.advertise, "index": self.file.worker}
-            return self._command(name, {**own, "data-port": given.data_port, **self._joining()})
+            flags = {option.replace("_", "-"): value for option, value in link.items()}
+            return self._command(name, {**flags, "index": self.file.worker, **self._joining()})
         environment = WorkerEnvironment(
             coordinator=self.coordinator,
             worker=self.file.worker,
             folder=self._out,
             certificates=self.certificates,
-            data_port=given.data_port,
-            listen=self._listen,
-            advertise=given.advertise,
-            proxy=given.proxy,
-            rate=given.rate,
+            **link,
         )
         return replace(self._program(name, given.words, environment), attaches=given.attach)
 
@@ -119,7 +117,7 @@ class SitePrograms:
         }
         return self._command(f"syncer {index}", {**own, **self._joining()})
 
-    def _joining(self) -> dict[str, str | None]:
+    def _joining(self) -> dict[str, object]:
         given = self.options
         return {
             "join": self.coordinator,

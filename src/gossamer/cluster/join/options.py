@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,12 +19,17 @@ from gossamer.cluster.environment import PREFIX, WorkerEnvironment, sign_of_laun
 from gossamer.cluster.join.evaluation import Evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.site import Site
+from gossamer.cluster.net.addresses import checked_data_port, join_address
 from gossamer.cluster.net.certs import own_credentials
+from gossamer.cluster.net.link_options import LinkOptions
+from gossamer.cluster.net.proxy import checked_proxy
+from gossamer.cluster.settings import known_rate
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import LONGEST_BUSY_S, M, RunSettings
 from gossamer.membership.settings import Interval, StateOn, parse_interval
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
+from gossamer.migrations.arguments import released_order
 from gossamer.notices import notify
 from gossamer.training.settings import Training
 from gossamer.utils.units import parse_duration
@@ -35,20 +40,20 @@ NEEDS_ADDRESS = (
 )
 
 
-@dataclass(frozen=True)
-class Options:
+@released_order(
+    "address seed worker listen advertise data_port proxy certificates folder rate "
+    "checkpoint_every rejoin_moments batch_sizes events evaluate"
+)
+@dataclass(frozen=True, kw_only=True)
+class Options(LinkOptions):
     """The arguments of `join`, checked; a shared setting that is None is the coordinator's."""
 
     address: str
     seed: int | None
     worker: int | None
     listen: str
-    advertise: str | None
-    data_port: int | None
-    proxy: str | None
     certificates: Path | None
     folder: Path | str | None
-    rate: float | None
     checkpoint_every: Interval | None
     rejoin_moments: Moments | None
     batch_sizes: tuple[int, ...] | None
@@ -105,6 +110,19 @@ def environment_of(address: str | None) -> tuple[str, WorkerEnvironment]:
     if environment.coordinator is None:
         raise ConfigError(NEEDS_ADDRESS)
     return environment.coordinator, environment
+
+
+def checked_link(given: Mapping[str, Any], environment: WorkerEnvironment) -> dict[str, Any]:
+    """Return the `LinkOptions` given to `join`, or else the launcher's. Raises `ConfigError`."""
+    link = environment.link_options()
+    link |= {name: given[name] for name in link if given[name] not in (None, "")}
+    listen = link["listen"] or join_address(environment.host or "127.0.0.1", 0)
+    return link | {
+        "listen": listen,
+        "data_port": checked_data_port(link["data_port"], listen, link["advertise"]),
+        "proxy": checked_proxy(link["proxy"]),
+        "rate": known_rate(link["rate"]),
+    }
 
 
 def check_given_address(address: str, certificates: Path | str | None) -> None:

@@ -45,6 +45,7 @@ from gossamer.cluster.join.options import (
     check_given_address,
     check_method,
     checked_interval,
+    checked_link,
     default_group,
     environment_of,
     method_of_run,
@@ -63,16 +64,13 @@ from gossamer.cluster.join.site import Site
 from gossamer.cluster.join.state_device import checked_state_on
 from gossamer.cluster.join.user_state import Stateful, UserState
 from gossamer.cluster.join.watchdog import RankWatchdog
-from gossamer.cluster.net.addresses import checked_data_port, join_address
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.process.evaluation import report_held_out
 from gossamer.cluster.process.logged import checked_values
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.user_worker import UserWorkerProcess
-from gossamer.cluster.settings import known_rate
 from gossamer.cluster.storage.remote import Home
 from gossamer.errors import ConfigError
 from gossamer.membership.settings import Interval, StateOn
@@ -210,20 +208,13 @@ def join(
         check_method(method, master_weights, rejoin_moments)
     _check_locations(address, certificates, folder)
     address, environment = environment_of(address)
-    listen = listen or environment.listen or join_address(environment.host or "127.0.0.1", 0)
-    advertise = advertise or environment.advertise
-    data_port = environment.data_port if data_port is None else data_port
     options = Options(
         address=address,
         seed=seed,
         worker=environment.worker if worker is None else worker,
-        listen=listen,
-        advertise=advertise,
-        data_port=checked_data_port(data_port, listen, advertise),
-        proxy=checked_proxy(environment.proxy if proxy is None else proxy),
         certificates=environment.certificates if certificates is None else Path(certificates),
         folder=environment.folder if folder is None else folder,
-        rate=known_rate(environment.rate if rate is None else rate),
+        **checked_link(given, environment),
         checkpoint_every=checked_interval(checkpoint_every),
         state_on=state_on,
         rejoin_moments=rejoin_moments,
@@ -921,13 +912,7 @@ class Run(Registration):
             self._process = UserWorkerProcess(
                 work,
                 ProcessLink(
-                    options.address,
-                    options.listen,
-                    options.advertise,
-                    self._credentials,
-                    options.rate,
-                    proxy=options.proxy,
-                    data_port=options.data_port,
+                    options.address, credentials=self._credentials, **options.link_options()
                 ),
                 folder=options.folder,
                 worker=reserved.worker,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass
 from typing import Any
 
 import grpc
@@ -13,7 +13,9 @@ from grpc import aio
 
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.net.certs import Credentials, Identity, identity_of, protected_address
+from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.errors import ConfigError
+from gossamer.migrations.arguments import released_order
 
 Options = list[tuple[str, Any]]
 
@@ -180,29 +182,23 @@ def caller_of(context: aio.ServicerContext[Any, Any]) -> Identity | None:
     return None if pem is None else identity_of(pem)
 
 
+@released_order("coordinator listen advertise credentials rate delay_s proxy data_port")
 @dataclass(frozen=True)
-class ProcessLink:
+class ProcessLink(LinkOptions):
     """The network settings of a process: where it listens, and how it reaches the others.
 
     Args:
         coordinator: its address, HOST:PORT.
-        listen: where this process listens, HOST:PORT; port 0 takes a free one.
-        advertise: the address that peers connect to; by default the one listened on.
         credentials: this process's certificate; None on loopback only.
-        rate, delay_s: bandwidth and latency of a slow link to imitate, in bytes per second and
-            seconds.
-        proxy: the URL of an HTTP proxy, for all that it cannot dial itself.
-        data_port: the port for large payloads; None: a free one. That of `listen`: no second port.
+        delay_s: the latency of a slow link to imitate.
     """
 
     coordinator: str
+    _: KW_ONLY
     listen: str = "127.0.0.1:0"
-    advertise: str | None = None
-    credentials: Credentials | None = None
     rate: float | None = None
+    credentials: Credentials | None = None
     delay_s: float = 0.0
-    proxy: str | None = field(default=None, repr=False)
-    data_port: int | None = None
 
 
 def connections_of(processes: int) -> int:

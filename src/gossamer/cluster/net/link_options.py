@@ -1,0 +1,31 @@
+"""The network options of one process, on their way from a command line or `gm.join` to it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+
+@dataclass(frozen=True, kw_only=True)
+class LinkOptions:
+    """The base of all records that carry a process's network options; None: not given.
+
+    A field's name is also that of its flag, its GOSSAMER_ variable and its argument of `gm.join`.
+
+    Args:
+        listen: where the process listens, HOST:PORT; port 0 takes a free one.
+        advertise: the address that peers connect to; by default the one listened on.
+        data_port: the port for large payloads; None: a free one. That of `listen`: no second port.
+        proxy: the URL of an HTTP proxy, for all that the process cannot dial itself.
+        rate: the bandwidth of its link, in bytes per second or as a text such as "100Mbit/s".
+    """
+
+    listen: str | None = None
+    advertise: str | None = None
+    data_port: int | None = None
+    proxy: str | None = field(default=None, repr=False)  # it may hold a password
+    rate: float | str | None = None
+
+    def link_options(self) -> dict[str, Any]:
+        """Return these options by name, without the fields of a subclass."""
+        return {each.name: getattr(self, each.name) for each in fields(LinkOptions)}
