@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import socket
+
+import pytest
+
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.join.options import checked_link
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.net.sockets import listen_at
 from gossamer.launch.site_programs import SiteOptions
 
 
@@ -14,3 +19,15 @@ def test_options_of_start_reach_the_process_unless_its_program_gives_its_own() -
     given = dict.fromkeys(started.link_options()) | {"advertise": "own:5"}
     in_released_order = ProcessLink("hub:6", "a:1", "own:5", None, 1e6, 0.0, "http://c:4", 3)
     assert ProcessLink("hub:6", **checked_link(given, found)) == in_released_order
+
+
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "::"])
+def test_a_port_on_all_interfaces_takes_both_families(wildcard: str) -> None:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+    with listen_at(wildcard) as port:
+        for host in ("127.0.0.1", "::1"):
+            with socket.create_connection((host, port.getsockname()[1])), port.accept()[0] as end:
+                assert end.getpeername()[0].endswith(host)

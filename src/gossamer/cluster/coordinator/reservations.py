@@ -17,6 +17,7 @@ from gossamer.cluster.net.addresses import (
     split_address,
     with_port_of,
 )
+from gossamer.cluster.net.sockets import listen_at
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Reserved, ReserveRequest
 from gossamer.membership.records import MemberRecord, free_peer_id
@@ -126,13 +127,12 @@ async def reserve_index(
 async def _listening(listen: str) -> socket.socket:
     """Return a socket that listens at `listen`; wait a while for the port of a killed process."""
     host, port = split_address(listen)
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
     loop = asyncio.get_running_loop()
     began_s = loop.time()
     has_warned = False
     while True:
         try:
-            return socket.create_server((host, port), family=family)
+            return listen_at(host, port)
         except OSError as error:
             if error.errno != errno.EADDRINUSE or loop.time() >= began_s + PORT_PATIENCE_S:
                 raise ConfigError(f"cannot listen at {listen}: {error}") from None

@@ -76,10 +76,11 @@ def reachable(address: str, *, name: str = "127.0.0.1") -> str:
 
 def own_host_towards(host: str) -> str:
     """Return the address from which this machine would connect to `host`. Raises `OSError`."""
-    family, kind, _, _, address = min(socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM))
-    with socket.socket(family, kind) as unused:
-        unused.connect(address)  # this only looks the route up, and sends nothing
-        return str(unused.getsockname()[0])
+    for family, kind, _, _, address in sorted(socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)):
+        with contextlib.suppress(OSError), socket.socket(family, kind) as unused:
+            unused.connect(address)  # this only looks the route up, and sends nothing
+            return str(unused.getsockname()[0])
+    raise OSError(f"no route leads to {host}")
 
 
 def check_dialable(address: str, given_as: str) -> None:

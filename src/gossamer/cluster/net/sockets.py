@@ -9,7 +9,7 @@ import ssl
 import threading
 from collections.abc import Callable
 
-from gossamer.cluster.net.addresses import is_loopback, split_address
+from gossamer.cluster.net.addresses import is_loopback, is_wildcard, split_address
 from gossamer.cluster.net.certs import Identity, identity_of
 from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
 
@@ -32,10 +32,11 @@ def dial_tcp(address: str, timeout_s: float) -> socket.socket:
 
 def listen_at(host: str, port: int = 0) -> socket.socket:
     """Return a socket that listens at `host`; port 0 takes a free one. Raises `OSError`."""
-    # The name "localhost" has an address of each family; "::" stands for both, as in gRPC.
+    if is_wildcard(host) and socket.has_dualstack_ipv6():  # either stands for both, as in gRPC
+        return socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)
+    # The name "localhost" has an address of each family.
     family = min(found[0] for found in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM))
-    is_dual = host == "::" and socket.has_dualstack_ipv6()
-    return socket.create_server((host, port), family=family, dualstack_ipv6=is_dual)
+    return socket.create_server((host, port), family=family)
 
 
 def send_at_once(connected: socket.socket) -> None:
@@ -98,9 +99,8 @@ class Connection:
         usage = tcp_usage(self._socket)
         if usage is None or not self._is_tcp:
             return None
-        return (
-            None if is_loopback(self._socket.getpeername()[0]) else usage.least_round_trip_s or None
-        )
+        peer = self._socket.getpeername()[0].removeprefix("::ffff:")  # IPv4 at a port for both
+        return None if is_loopback(peer) else usage.least_round_trip_s or None
 
     def keep_alive(self, period_s: float) -> None:
         """Have the kernel probe the idle connection, so that no NAT or firewall forgets it."""
