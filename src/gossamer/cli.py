@@ -158,7 +158,7 @@ def gossamer(version: VersionOption = False) -> None:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """The entry point: run a command and exit with its code."""
-    _repair_streams()
+    _repair_streams(sys.argv[1:] if arguments is None else arguments)
     share_cores()
     code = run(arguments)
     gc.freeze()  # else the last collection looks at all objects of PyTorch, for most of a second
@@ -234,33 +234,33 @@ def _one_line(text: str) -> str:
     return " ".join(text.split())
 
 
-class _Terminal(io.FileIO):
-    """A terminal that may be closed: writing to it fails then, and must not keep a run from saving.
-
-    SIGHUP comes only a moment later.
-    """
+class _LossyOutput(io.FileIO):
+    """A terminal that may be closed, or a log whose disk may be full: neither must end a run."""
 
     def write(self, data: ReadableBuffer) -> int:
-        """Write the data, or discard it if the terminal was closed."""
+        """Write the data, or discard it if the terminal was closed or the disk is full."""
         try:
             return super().write(data)
         except OSError as error:
-            if error.errno != errno.EIO:
+            if error.errno not in (errno.EIO, errno.ENOSPC, errno.EDQUOT):
                 raise
             return memoryview(data).nbytes
 
 
-def _repair_streams() -> None:
-    """Replace a missing stdout or stderr by the null device, and guard those on a terminal.
+def _repair_streams(words: Sequence[str] = ()) -> None:
+    """Replace a missing stdout or stderr by the null device, and guard terminals and logs.
 
     Otherwise the first file that the program opens would get their number, and their output.
     """
+    logs = [sys.__stderr__]
+    if words and words[0] in ("start", "launch") and "--json" not in words:
+        logs.append(sys.__stdout__)  # otherwise it has a result, whose loss is an error
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
         if stream is None:
             stream = Path(os.devnull).open("w", encoding="utf-8")  # noqa: SIM115  (to the end)
-        elif stream.isatty():
-            raw = _Terminal(stream.fileno(), "w", closefd=False)
+        elif stream.isatty() or (stream in logs and stream.seekable()):
+            raw = _LossyOutput(stream.fileno(), "w", closefd=False)
             stream = io.TextIOWrapper(
                 io.BufferedWriter(raw), stream.encoding, stream.errors, line_buffering=True
             )

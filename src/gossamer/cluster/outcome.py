@@ -46,10 +46,21 @@ def report_outcome(ending: Ending, message: str = "") -> None:
         )
 
 
+def clear_outcome(path: Path) -> None:
+    """Leave an empty line in the file: its block has room for an outcome when the disk is full."""
+    try:
+        path.touch()
+        with path.open("r+b", buffering=0) as file:
+            file.truncate(1)
+            file.write(b"\n")
+    except OSError as error:
+        notify("outcome_not_written", f"cannot write {path}: {error.strerror}")
+
+
 def read_outcome(path: Path) -> Outcome | None:
     """Return the outcome in a file; None if it has none."""
     try:
-        line = path.read_text(encoding="utf-8", errors="replace").partition("\n")[0]
+        line = path.read_text(encoding="utf-8", errors="replace").lstrip().partition("\n")[0]
     except FileNotFoundError:
         return None
     ending, _, message = line.partition(" ")

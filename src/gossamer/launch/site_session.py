@@ -19,7 +19,7 @@ from typing import Any
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
-from gossamer.cluster.outcome import Outcome, read_outcome
+from gossamer.cluster.outcome import Outcome, clear_outcome, read_outcome
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.programs import NOT_ATTACHED
 from gossamer.launch.reaper import REFUSED
@@ -224,10 +224,11 @@ class SiteSession:
                 await self._await_own_coordinator()
         elif not self._is_coordinator:
             await self._status()
-        (self._site.folder / _RUN_NAME).write_text(f"{self._site.file.run}\n", "utf-8")
+        with suppress(OSError):  # a full disk, on which the mark of an earlier start stays
+            write_atomically(self._site.folder / _RUN_NAME, f"{self._site.file.run}\n")
         program = self._programs[number]
         assert program.outcome is not None
-        program.outcome.write_bytes(b"")
+        clear_outcome(program.outcome)
         child = await Child.start(program, partial(emit, number))
         self._has_begun.set()
         return _WatchedChild(child, partial(self._judge, number))

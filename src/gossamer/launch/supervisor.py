@@ -11,13 +11,15 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, Protocol
+from pathlib import Path
+from typing import Any, BinaryIO, Literal, Protocol
 
 from gossamer.errors import ConfigError
 from gossamer.events import Died, Started
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.slurm import until_first_failure
+from gossamer.notices import notify
 from gossamer.utils.debug_log import is_debug_line
 
 PAUSES_S = (1.0, 2.0, 4.0, 8.0, 16.0, 30.0)  # before the first, second, ... restart
@@ -230,6 +232,7 @@ class Child:
         self._program = program
         self._emit = emit
         self._offset = offset
+        self._tail = bytearray()  # of its output, as the log's disk may be full
         self.host = f"process {child.pid}"
 
     @classmethod
@@ -245,8 +248,7 @@ class Child:
             emit: called with its events, and with "says" for each line of a user's own program.
             host: where it listens; None: as its settings say.
         """
-        program.log.parent.mkdir(parents=True, exist_ok=True)
-        with program.log.open("ab") as file:
+        with _opened_log(program.log) as file:
             offset = file.tell()
             child = await asyncio.create_subprocess_exec(
                 *program.command(host),
@@ -271,8 +273,13 @@ class Child:
     def _log_output(self, line: bytes) -> None:
         """Log a line of the user's program, and pass it on as a terminal would show it."""
         shown = line.rstrip(b"\r").rpartition(b"\r")[2]  # of a progress bar the newest state
-        with self._program.log.open("ab") as file:
-            file.write(shown + b"\n")
+        self._tail += shown + b"\n"
+        del self._tail[:-CHUNK_BYTES]
+        try:
+            with self._program.log.open("ab") as file:
+                file.write(shown + b"\n")
+        except OSError as error:
+            notify("log_not_written", f"lines are missing in {self._program.log}: {error.strerror}")
         self._emit("says", {"line": shown.decode(errors="replace")})
 
     def stop(self) -> None:
@@ -293,11 +300,21 @@ class Child:
     def last_words(self) -> str:
         if self._child.returncode == -signal.SIGKILL:
             return ""  # it had no chance to write why it ended, so its last line is unrelated
-        with self._program.log.open("rb") as file:
-            file.seek(max(self._offset, file.seek(0, os.SEEK_END) - CHUNK_BYTES))
-            text = until_first_failure(file.read().decode(errors="replace").strip())
+        if not self._program.is_own:
+            with contextlib.suppress(OSError), self._program.log.open("rb") as file:
+                file.seek(max(self._offset, file.seek(0, os.SEEK_END) - CHUNK_BYTES))
+                self._tail[:] = file.read()
+        text = until_first_failure(self._tail.decode(errors="replace").strip())
         lines = [line for line in text.splitlines() if not is_debug_line(line)]
         return _torchrun_cause(text) or (lines or [""])[-1]
+
+
+def _opened_log(path: Path) -> BinaryIO:
+    """Open a log for appending, or the null device if its disk is full."""
+    with contextlib.suppress(OSError):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        return path.open("ab")
+    return Path(os.devnull).open("ab")
 
 
 def _torchrun_cause(output: str) -> str | None:
