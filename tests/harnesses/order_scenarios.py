@@ -132,13 +132,23 @@ class Sites:
 
     def kill(self, site: int, *, loses_disk: bool = False) -> None:
         """Kill a site that holds at the gate."""
+        disk = self._kill(site)
+        self.wait(lambda: self.count_alive() == len(self.living))
+        if loses_disk:
+            shutil.rmtree(disk)
+
+    def kill_all(self) -> None:
+        """Kill the coordinator, and the sites at the gate."""
+        self.coordinator.kill()
+        for site in [*self.living]:
+            self._kill(site)
+
+    def _kill(self, site: int) -> Path:
         disk = worker_folder(self.folder / "run", site)
         for notes, process in self.living.pop(site).items():
             process.kill()
             self.kept[notes] = int(max(disk.rglob("round-*[0-9]")).name.removeprefix("round-"))
-        self.wait(lambda: self.count_alive() == len(self.living))
-        if loses_disk:
-            shutil.rmtree(disk)
+        return disk
 
     def stop(self) -> None:
         self.gossamer("stop", self.address)
@@ -156,14 +166,14 @@ class Sites:
         assert {own.returncode for own in processes} == {code}, self.output()[-4000:]
         self.living = {}
 
-    def trained(self, site: object = "") -> list[int]:
-        """Return the examples in the model, of all sites or of one."""
+    def trained(self, site: object = "", within: range = range(OPEN)) -> list[int]:
+        """Return the examples in the model, of all sites or of one, from these rounds."""
         return [
             example
             for notes, rounds in self.kept.items()
             for index, _, batch in map(json.loads, notes.read_text().splitlines())
             for example in batch
-            if index < rounds and notes.name.endswith(str(site))
+            if index < rounds and index in within and notes.name.endswith(str(site))
         ]
 
     def check(self, *, repeats_max: int = 0) -> str:
@@ -205,6 +215,53 @@ def failures(folder: Path, method: str, ranks: int = 1) -> str:
         sites.end()
         assert sites.trained(third) and sites.weights(0) == sites.weights(1) == sites.weights(third)
         return sites.check(repeats_max=2 * (2 * BATCH * H))  # a round for each kill
+
+
+def elastic(folder: Path, method: str) -> str:
+    """Two sites become four, the coordinator restarts, and the newcomers end the run alone."""
+    with Sites(folder, method) as sites:
+        sites.begin(2, "checks")
+        sites.train_to(10)
+        sites.start(2, "checks")
+        sites.add(3, "checks")
+        sites.train_to(42)
+        sites.coordinator.kill()
+        sites.train_to(58)
+        sites.start_coordinator(2)
+        sites.wait(lambda: all(own.step >= 58 for own in sites.status().workers))
+        sites.train_to(86)
+        line = f"{[len(sites.trained(site, range(8, 18))) for site in range(4)]} in ten rounds"
+        assert "by_time" in method or line.startswith(str([10 * BATCH * H // 2] * 4)), line
+        sites.kill(0)
+        sites.train_to(110)
+        sites.kill(1)
+        sites.end()
+        assert sites.weights(2) == sites.weights(3)
+        return f"{sites.check(repeats_max=2 * BATCH * H)}; {line}"
+
+
+def elastic_resumed(folder: Path, method: str) -> str:
+    """A grown run is stopped and rolled back, and later loses all processes at once."""
+    with Sites(folder, method) as sites:
+        sites.begin(2)
+        sites.train_to(10)
+        sites.add(2, "checks")
+        sites.train_to(42)
+        sites.stop()
+        rounds = len(sites.trained()) // (2 * BATCH * H) - 1
+        back = sites.gossamer("rollback", "coordinator.sqlite", "--to", rounds)
+        assert back.wait() == 0, sites.output()[-2000:]
+        sites.kept = dict.fromkeys(sites.kept, rounds)
+        for step in (90, 130):
+            sites.gate(0)
+            sites.begin(2)
+            sites.add(2, "checks")
+            sites.train_to(step)
+            if step == 90:
+                sites.kill_all()
+        sites.end()
+        assert sites.trained(2, range(30, OPEN)) and sites.weights(0) == sites.weights(2)
+        return sites.check(repeats_max=2 * BATCH * H)
 
 
 def cursors(folder: Path, method: str, data: str) -> str:

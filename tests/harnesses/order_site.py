@@ -1,13 +1,15 @@
 """A user's program of two epochs, which notes its batches; `order_scenarios` runs it.
 
-    python order_site.py ADDRESS SITE NOTES shared|own|stream [slow|smaller]
+    python order_site.py ADDRESS SITE NOTES shared|own|stream [slow|smaller|checks]
 
 It holds at the run's step that the file "gate" has. With several ranks its model is under FSDP2.
+With "checks" it fails unless each learning rate is that of the run's step.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import os
 import sys
 import time
@@ -50,7 +52,7 @@ def main(address: str, site: str, notes: str, data: str, twist: str = "") -> Non
         address, model=model, optimizer=optimizer, scheduler=scheduler, site=group,
         worker=int(site), folder="run",
     )  # fmt: skip
-    dataset = OWN[run.worker] if data == "own" else range(EXAMPLES)
+    dataset = OWN[run.worker % 2] if data == "own" else range(EXAMPLES)
     given = {"dataset": Stream()} if data == "stream" else {"dataset": dataset, "shuffle": True}
     size = BATCH // ranks - (twist == "smaller")
     loader = run.prepare(DataLoader(batch_size=size, **given), shard=data != "own")
@@ -68,6 +70,9 @@ def main(address: str, site: str, notes: str, data: str, twist: str = "") -> Non
                 time.sleep(0.05)
             with Path(notes).open("a") as file:
                 print(json.dumps([run.rounds_completed, epoch, batch.tolist()]), file=file)
+            rate = optimizer.param_groups[0]["lr"]
+            if twist == "checks":
+                assert math.isclose(rate, 0.01 * 0.995**run.steps_completed), run.steps_completed
             time.sleep(0.1 * (twist == "slow"))
             if run.method.makes_own_steps:
                 run.step(partial(backward, batch))

@@ -24,7 +24,9 @@ H, EPOCHS = 5, 3
 class World:
     """Sites that step in turn. `model` has the places of each completed round, by its number."""
 
-    def __init__(self, batching, *, is_asynchronous=False):
+    def __init__(self, batching, *, is_asynchronous=False, keeps_steps=False, ahead=0):
+        self.keeps_steps, self.ahead = keeps_steps, ahead  # steps that the loop draws in advance
+        self.members, self.steps = {}, Counter()  # by round; by round and site
         self.batching, self.is_asynchronous = batching, is_asynchronous
         self.ledger = DataLedger()
         self.incarnations, self.accounts, self.queues, self.unsaved = {}, {}, {}, {}
@@ -52,8 +54,9 @@ class World:
             claim, sizes = self.accounts[site].claim, self.batching.sizes
             settings = QueueSettings(
                 division=claim.division, site=site, size=sizes[site % len(sizes)], step=claim.step,
-                last_step=self.last_step, inner_steps=H,
+                last_step=self.last_step, inner_steps=H, keeps_steps=self.keeps_steps,
             )  # fmt: skip
+            self.accounts[site].claim = replace(claim, inner_steps=H, last_step=self.last_step)
             kind = AsynchronousQueue if self.is_asynchronous else StepQueue
             self.queues[site] = kind(settings, lambda wish, site=site: self.ask(site, wish))
 
@@ -62,14 +65,22 @@ class World:
         if self.ledger is None:
             return wish and account.grant_alone(wish)
         claim = replace(account.claim, wish=wish)
-        account.take(self.ledger.answer(site, claim, Sites(there, there, there)))
+        sites = Sites(there, there, there, lambda index: self.members.get(index, [*there]))
+        account.take(self.ledger.answer(site, claim, sites))
         return account.answer.grant
 
     def step(self, site):
-        queue = self.queues[site]
+        queue, index = self.queues[site], self.accounts[site].claim.round
+        if not self.is_asynchronous:
+            queue.begin_round(self.members.setdefault(index, [*self.queues]))
         queue.prepare()
         if not queue.is_over:
             queue.peek(3)  # as a loader that prefetches
+            for drawn in range(self.ahead):
+                if queue.peek(drawn) is not None:
+                    queue.top_up(drawn)
+                    queue.num_drawn = max(queue.num_drawn, drawn + 1 + bool(queue.peek(drawn + 1)))
+            self.steps[index, site] += 1
             self.unsaved[site] += queue.peek(0).places
             queue.advance()
 
@@ -106,7 +117,7 @@ class World:
             self.kill(site)
         self.model = [entry for entry in self.model if entry[0] <= index]
         self.disks = {number: own for number, own in self.disks.items() if number <= index}
-        saved = self.disks[index]
+        saved, self.members = self.disks[index], {}
         self.enter({site: saved.get(site, saved[min(saved)]) for site in sites})
 
     def finish(self):
@@ -174,6 +185,62 @@ def test_no_example_is_skipped_and_only_lost_ones_are_repeated(is_asynchronous):
         counts = world.finish()
         assert sorted(counts) == list(range(EPOCHS * world.batching.examples)), seed
         assert counts.total() - len(counts) <= allowed, seed
+
+
+@pytest.mark.parametrize(("keeps_steps", "ahead"), [(False, 0), (False, 1), (True, 0), (True, 1)])
+def test_any_sites_come_and_go_and_the_run_keeps_its_examples_and_rounds(keeps_steps, ahead):
+    events = ["join", "join", "kill", "kill", "straggler", "coordinator away", "outage"]
+    for seed in range(25):
+        rng = random.Random(seed)
+        sizes = tuple(rng.choice([12, 16]) for _ in range(rng.randint(1, 3)))
+        examples = sum(sizes) * rng.randint(20, 30) + rng.randint(8, 11)
+        world, allowed = World(Batching(examples, sizes), keeps_steps=keeps_steps, ahead=ahead), 0
+        for event in rng.choices(events, k=14):
+            world.round()
+            state = world.state(min(world.queues))
+            if state[1] + 2 * H > world.last_step:
+                break
+            allowed += ahead * 16 * len(world.queues)  # drawn for other members
+            if event == "join":
+                world.enter(dict.fromkeys({*rng.sample(range(6), 2)} - {*world.queues}, state))
+            elif event == "outage":  # or a rollback, after which any sites return
+                index, back = rng.randint(max(1, state[0] - 4), state[0]), rng.sample(range(6), 3)
+                world.ledger = DataLedger()
+                world.resume(index, back)
+                lost = [
+                    own for at, site, own in world.model if site not in back and at >= index - 1
+                ]
+                allowed += sum(map(len, lost))
+            else:
+                disturb(world, rng, event)
+        counts = world.finish()
+        assert sorted(counts) == list(range(EPOCHS * examples)), seed
+        assert counts.total() - len(counts) <= allowed, seed
+        assert world.model[-1][0] == -(-world.last_step // H), seed
+
+
+@pytest.mark.parametrize(("keeps_steps", "steps"), [(False, 2), (True, H)])
+@pytest.mark.parametrize("members", [range(5), range(2, 7)])
+def test_newcomers_get_equal_shares_without_a_coordinator(keeps_steps, steps, members):
+    world = World(Batching(400, (4, 4)), keeps_steps=keeps_steps)
+    world.round()
+    world.enter({site: world.state(0) for site in members if site > 1})
+    for site in {0, 1} - {*members}:
+        world.kill(site)
+    world.ledger = None
+    assert world.finish() == Counter(range(EPOCHS * 400))
+    assert {len(places) for index, _, places in world.model if index > 1} == {8}
+    assert {count for (index, _), count in world.steps.items() if index} == {steps}
+
+
+def test_the_share_of_a_newcomer_that_is_lost_in_the_last_round_is_trained():
+    world = World(Batching(90, (4, 4)))
+    world.enter({site: world.state(0) for site in (2, 3)})
+    while world.queues[0].step + H < world.last_step:
+        world.round()
+    world.step(2)
+    world.kill(2)
+    assert set(world.finish()) == set(range(EPOCHS * 90))
 
 
 def test_without_failures_the_order_needs_no_coordinator_and_survives_a_stop():

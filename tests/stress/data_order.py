@@ -24,6 +24,8 @@ GOSSIP, DECOUPLED = SYSTEMS[0], SYSTEMS[-1]
 CASES: list[tuple[str, Callable[[Path, str], str], tuple[str, ...]]] = [
     ("failures", partial(scenarios.failures, ranks=2), SYSTEMS),
     ("resumed", partial(scenarios.resumed, ranks=2), SYSTEMS),
+    ("elastic", scenarios.elastic, ("diloco", *SYSTEMS[:-1])),
+    ("grown-outage", scenarios.elastic_resumed, ("diloco", *SYSTEMS[:-1])),
     ("rollback", partial(scenarios.rollback, skips=False), (GOSSIP,)),
     ("skip-data", partial(scenarios.rollback, skips=True), (GOSSIP,)),
     ("other-batch", scenarios.other_batch, (GOSSIP,)),

@@ -11,9 +11,10 @@ Checkpoints have that account, so the data goes back whenever the model does.
 
 Without failures a site trains its own shard, and needs nobody. The coordinator's `ledger` hands
 out the places that are due, and that no site holds or has done. A round is thus a fixed part of the
-data: while a site is away the others do more steps in each round, and the run keeps its number of
-rounds and its learning-rate schedule. *Asynchronous* sites, the learners of Decoupled DiLoCo, ask
-for all of their places, so that fast ones do more, and use their shards only without a coordinator.
+data: while a site is away the others do more steps in each round, with newcomers all do fewer
+(`shares`), and the run keeps its number of rounds and its learning-rate schedule. *Asynchronous*
+sites, the learners of Decoupled DiLoCo, ask for all of their places, so that fast ones do more, and
+use their shards only without a coordinator.
 
 With streams and a site's own data the places only count steps, and a `cursor` has the position.
 """

@@ -27,6 +27,10 @@ class Batching:
         if min(self.examples, self.least, len(self.sizes), *self.sizes) < 1 or not self.epoch_steps:
             raise ValueError(f"{self} has no step")
 
+    def size_of(self, site: int) -> int:
+        """Return the examples in a site's step; newcomers count as the planned sites, in turn."""
+        return self.sizes[site % len(self.sizes)]
+
     def steps_for(self, examples: int) -> int:
         """Return the steps in which all sites together pass so many examples."""
         steps, rest = divmod(examples, sum(self.sizes))

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossamer.order.division import Division
 from gossamer.order.messages import Answer, Claim, Grant, Wish
 from gossamer.order.ranges import NONE, Ranges
+from gossamer.order.shares import share, sharers
 
 _ROUNDS_KEPT = 3  # behind the slowest site; a run that resumes there still learns what was done
 
@@ -21,11 +22,13 @@ class Sites:
         incarnations: of the workers that have a state or are receiving one.
         running: those of them that have one.
         present: those that take part in the claim's round.
+        members: returns the workers that a round was planned with, lost ones included.
     """
 
     incarnations: Mapping[int, int]
     running: Collection[int]
     present: Collection[int]
+    members: Callable[[int], Sequence[int]]
 
 
 class DataLedger:
@@ -110,11 +113,14 @@ class DataLedger:
         division = self._division
         assert division is not None
         free = division.due_by(until) - taken - division.dropped(division.epoch_at(until - 1) - 1)
-        for site in () if claim.is_asynchronous else range(len(division.batching.sizes)):
-            if site in self._claims or site in sites.present:
-                own = self._claims.get(site, claim)
-                step = own.step if own.division == division else division.first_step
-                free -= division.shard(site, step, until)
+        for site in () if claim.is_asynchronous else {*self._claims, *sites.present}:
+            own = self._claims.get(site, claim)
+            step = own.step if own.division == division else division.first_step
+            starts = range(step, until, claim.inner_steps or until or 1)
+            for index, start in enumerate(starts, own.round):
+                among = sharers(division.batching, sites.members(min(index, claim.round)))
+                stop = min(start + starts.step, claim.last_step or until)
+                free -= share(division, site, among, start, stop)
         return free
 
     def _grant(self, worker: int, wish: Wish, taken: Ranges, sites: Sites) -> Grant:
@@ -128,8 +134,8 @@ class DataLedger:
             self._served[worker] = wish.until
             claims = self._claims.items()
             able = [site for site, own in claims if not own.is_behind] or [*self._claims]
-            sharers = 1 + sum(self._served.get(site, 0) < wish.until for site in able)
-            steps = -(-len(free(wish.until)) // (wish.size * sharers)) if worker in able else 0
+            takers = 1 + sum(self._served.get(site, 0) < wish.until for site in able)
+            steps = -(-len(free(wish.until)) // (wish.size * takers)) if worker in able else 0
             return Grant(free(wish.until).part(0, steps * wish.size).spans, wish.until)
         # The earliest places, of one epoch, so that all shards advance together.
         count = wish.steps * wish.size

@@ -37,7 +37,8 @@ class Claim:
     Args:
         division: the one that the site's state was trained with.
         batching, skipped_steps, rescales: what a run that begins again is divided for.
-        round, step: of the site's last boundary. Its own shard is reserved for it from there on.
+        round, step: of the site's last boundary. Its own share is reserved for it from there on.
+        inner_steps, last_step: the steps of a round and of the run; 0 until the site has entered.
         done: the places that it knows to be trained, by any site, up to that round.
         held: the places that it was granted, and that are not done.
         is_behind: its method has skipped steps in that round, so it wants no others' places.
@@ -50,6 +51,8 @@ class Claim:
     is_asynchronous: bool = False
     round: int
     step: int
+    inner_steps: int = 0
+    last_step: int = 0
     done: Spans
     held: Spans = ()
     is_behind: bool = False

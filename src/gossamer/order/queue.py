@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
 from fractions import Fraction
 
 from gossamer.order.division import Division
 from gossamer.order.messages import Grant, Wish
 from gossamer.order.ranges import NONE, Ranges
+from gossamer.order.shares import share, sharers
 
 GRANT_STEPS_MAX = 16  # more would keep the others waiting for a slow site at the end
 
@@ -25,6 +26,7 @@ class QueuedStep:
     places: Ranges
     epoch: int
     due: int
+    is_granted: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,6 +39,7 @@ class QueueSettings:
         last_step: the run's step at its end.
         prefetched: steps that the site's loader prepares ahead.
         read: the position of the site's `Cursor`, if it has one.
+        keeps_steps: the method needs each of a round's steps, so newcomers make batches smaller.
     """
 
     division: Division
@@ -47,19 +50,21 @@ class QueueSettings:
     inner_steps: int
     prefetched: int = 0
     read: int = 0
+    keeps_steps: bool = False
 
 
 class StepQueue:
     """The queue of a synchronous site: its shard, and in each round a share of what is overdue.
 
     The steps up to the end of a round or an epoch are a *stretch*. The run's step advances evenly
-    over a stretch, by one for each of the site's steps unless places were added.
+    over a stretch, by one for each of the site's steps unless places were added or dealt out.
 
     Attributes:
         step: the run's step, of which the site's next step is a part.
         num_drawn: the first queued steps, of which the loop has batches; they keep their order.
         read: the cursor's position after the counted steps; the loader advances it.
         trained, skipped: the places since the last `end_round`.
+        sharers: of the present round; later rounds are queued as if they had the same.
     """
 
     def __init__(self, settings: QueueSettings, ask: Callable[[Wish], Grant]) -> None:
@@ -68,6 +73,7 @@ class StepQueue:
         self.num_drawn = 0
         self.read = settings.read
         self.trained = self.skipped = NONE
+        self.sharers: tuple[int, ...] = ()
         self._ask = ask
         self._queued: list[QueuedStep] = []
         self._exact = Fraction(self.step)
@@ -90,6 +96,22 @@ class StepQueue:
         while index >= len(self._queued) and self._queue_shard():
             pass
         return self._queued[index] if index < len(self._queued) else None
+
+    def begin_round(self, members: Sequence[int]) -> None:
+        """Queue the site's share again, if the round's members change it."""
+        among = sharers(self.settings.division.batching, members)
+        if among == self.sharers:
+            return
+        drawn, end = self._queued[: self.num_drawn], self._queued_to
+        granted = [own for own in self._queued[self.num_drawn :] if own.is_granted]
+        self.sharers, self._queued, self._queued_to = among, [], self.step
+        while self._queued_to < end:
+            self._queue_shard()
+        kept = Ranges.union(own.places for own in drawn + granted if not self.settings.keeps_steps)
+        new = [replace(own, places=left) for own in self._queued if (left := own.places - kept)]
+        for own in new if drawn else ():
+            own.epoch, own.due = max(own.epoch, drawn[-1].epoch), max(own.due, drawn[-1].due)
+        self._queued = drawn + sorted(new + granted, key=lambda own: own.due)
 
     def prepare(self) -> None:
         """Ask for places before a step, if it begins a stretch."""
@@ -151,11 +173,23 @@ class StepQueue:
         run, division, start = self.settings, self.settings.division, self._queued_to
         self._queued_to = due = self._stretch_end(start)
         epoch = division.epoch_at(start)
-        for step in range(start, due):
+        for step, own in enumerate(self._own_steps(start, due), start):
             # As under DDP, a shard with fewer examples than steps repeats one.
-            places = division.shard(run.site, step, step + 1) or division.shard(0, step, step + 1)
+            places = own or division.shard(0, step, step + 1)
             self._queued += [QueuedStep(part, epoch, due) for part in places.chunks(run.size)]
         return due > start
+
+    def _own_steps(self, start: int, due: int) -> list[Ranges]:
+        """Return the site's places of a stretch, in as many parts as it needs steps at least."""
+        run, division = self.settings, self.settings.division
+        if not self.sharers or start == due:
+            site = run.site % len(division.batching.sizes)  # a newcomer's only count its steps
+            return [division.shard(site, step, step + 1) for step in range(start, due)]
+        places = share(division, run.site, self.sharers, start, due)
+        count, parts = len(places), 1
+        if run.keeps_steps:
+            parts = max(due - start, -(-count // run.size))
+        return [places.part(count * n // parts, count * (n + 1) // parts) for n in range(parts)]
 
     def _add(self, beside: QueuedStep, steps: int | None) -> bool:
         """Ask for overdue places, and queue them in the stretch of a step; return if any came."""
@@ -163,7 +197,7 @@ class StepQueue:
         parts = Ranges.of(self._ask(Wish(beside.due, size, steps)).places).chunks(size)
         at = max(self.num_drawn, self._count_to(beside.due))
         before = self._queued[at - 1]
-        self._queued[at:at] = [QueuedStep(part, before.epoch, before.due) for part in parts]
+        self._queued[at:at] = [replace(before, places=part, is_granted=True) for part in parts]
         return bool(parts)
 
 

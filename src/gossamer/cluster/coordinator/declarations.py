@@ -130,7 +130,7 @@ class Declarations:
         is_due = missing <= self.absent or self._now() >= self._since_s + timeout_s
         least = founding.min_workers
         if not missing or (is_due and least is not None and len(here) >= least):
-            self.absent = set(range(membership.plan.num_workers)) - here
+            self.absent = {*range(membership.plan.num_workers), *missing} - here
             self._since_s, self._note = None, ""
             return
         names = ", ".join(map(str, sorted(missing)[:8])) + " and more" * (len(missing) > 8)

@@ -873,6 +873,7 @@ class Coordinator:
             incarnations={own.worker: own.incarnation for own in workers},
             running=[own.worker for own in workers if own.phase == "running"],
             present=membership.log.present(request.claim.round).workers,
+            members=lambda index: membership.log.of_round(index).workers,
         )
         return DataAnswer(answer=self._data.answer(request.worker, request.claim, sites))
 

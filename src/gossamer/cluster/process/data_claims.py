@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from dataclasses import replace
@@ -24,6 +24,7 @@ class DataClaims:
 
     Args:
         view: returns the newest.
+        members: returns the workers that a round is planned with.
         on_wait: called while it waits for other sites, which is no hang of this one.
     """
 
@@ -32,9 +33,11 @@ class DataClaims:
         account: Account,
         client: Client,
         view: Callable[[], View],
+        members: Callable[[int], Sequence[int]],
         on_wait: Callable[[], None],
     ) -> None:
         self.account = account
+        self.members = members
         self._loop = asyncio.get_running_loop()
         self.has_news = asyncio.Event()
         self.is_closed = False  # the worker has left, and its next entry has another account
@@ -43,16 +46,17 @@ class DataClaims:
         self._on_wait = on_wait
         self._turn = asyncio.Lock()
 
-    @property
-    def is_calm(self) -> bool:
-        """Return whether each planned site trains its shard, so asking would only cost time."""
-        planned = range(len(self.account.claim.batching.sizes))
+    def is_calm(self, sharers: Sequence[int]) -> bool:
+        """Return whether each site trains its shard or share, so asking would only cost time."""
+        planned = sharers or range(len(self.account.claim.batching.sizes))
         return not self.account.answer.overdue and {*planned} <= {*self._view().running_workers()}
 
-    async def count_skipped(self) -> int:
+    async def count_skipped(self, sharers: Sequence[int]) -> int:
         """Return the places that are due and that nobody has; a lower bound without an answer."""
         if (answer := await self.send(until=lambda answer: answer.has_all)) is not None:
             return answer.overdue
+        if sharers:  # they have trained the absent sites' shards too
+            return self.account.answer.overdue
         there = {own.worker for own in self._view().peers if own.phase in ("running", "finished")}
         return self.account.missed({*range(len(self.account.claim.batching.sizes))} - there)
 

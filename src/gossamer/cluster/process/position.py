@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from gossamer.cluster.process.data_claims import DataClaims
@@ -17,6 +17,7 @@ from gossamer.order.division import Batching
 from gossamer.order.messages import Claim, Grant, Wish
 from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
 from gossamer.order.ranges import Ranges
+from gossamer.order.shares import share
 from gossamer.training.replica import Replica
 
 ENDLESS = 1 << 40  # more steps or examples than any run has
@@ -29,7 +30,7 @@ class Course:
     """A program's data and length, as the sites have agreed on them.
 
     Args:
-        batching, size, prefetched: see `QueueSettings`.
+        batching, size, prefetched, keeps_steps: see `QueueSettings`.
         steps: the run's step at its end; None: as many as `rounds` have.
         is_by_epochs: `steps` are a number of epochs, and so depend on the sites' batches.
         shares_data: places stand for examples that any site can train; otherwise only for steps.
@@ -46,6 +47,7 @@ class Course:
     is_asynchronous: bool
     shares_data: bool
     cursor: Cursor | None = None
+    keeps_steps: bool = False
 
 
 class Position:
@@ -66,6 +68,7 @@ class Position:
         self._next_grant: Future[Grant] | None = None
         self._turn_end = self._own_steps = self._boundary_steps = 0
         self._has_skipped = False
+        self._round: int | None = None  # whose members the queue knows
 
     # --------------------------------------------------------------------------- the network thread
 
@@ -111,6 +114,7 @@ class Position:
         replica.steps_completed = claim.step
         offset = 0 if course.is_asynchronous else claim.step - round_index * course.inner_steps
         last_step = course.steps or course.rounds * course.inner_steps + offset
+        claims.account.claim = replace(claim, inner_steps=course.inner_steps, last_step=last_step)
         self._next_grant = None
         self._entry = {
             "division": asdict(claim.division),
@@ -122,13 +126,26 @@ class Position:
         replica.rounds_passed = self._rounds_passed(claim.step, last_step)
 
     def _check_size(self, worker: int, batching: Batching) -> None:
-        course, sizes = self.course, batching.sizes
-        if not course.is_asynchronous and (planned := sizes[worker % len(sizes)]) != course.size:
-            effect = "smaller batches" if planned < course.size else "more steps in each round"
+        course, is_newcomer = self.course, worker >= len(batching.sizes)
+        if course.is_asynchronous:
+            return
+        if (planned := batching.size_of(worker)) != course.size:
+            less = "fewer or smaller batches" if is_newcomer else "smaller batches"
+            effect = less if planned < course.size else "more steps in each round"
+            how = f" with --workers {worker + 1}" * is_newcomer
             notify(
                 "batch_differs",
                 f"this site's steps have {course.size} examples, and its shard is cut for "
-                f"{planned}, so it gets {effect}; stop and resume the run to divide the data again",
+                f"{planned}, so it gets {effect}; stop and resume the run{how} to divide the data "
+                f"again",
+            )
+        is_fixed = batching.drops_last or sum(batching.sizes) < (worker + 1) * batching.least
+        if is_newcomer and course.shares_data and course.keeps_steps and is_fixed:
+            notify(
+                "batches_filled",
+                f"with this method an added site makes all batches smaller, and `drop_last` or "
+                f"the batch size forbids that, so examples are repeated to fill them; resume the "
+                f"run with --workers {worker + 1}",
             )
 
     def _read_at_entry(self, skipped_steps: int) -> int:
@@ -185,13 +202,13 @@ class Position:
         if course.cursor is not None and course.is_by_epochs and not course.is_asynchronous:
             run = queue.settings
             first = run.step if run.read == 0 else 0  # a site that was added later missed nothing
-            if queue.read < (planned := len(run.division.shard(run.site, first, queue.step))):
+            if queue.read < (planned := len(share(run.division, run.site, (), first, queue.step))):
                 notify(
                     "own_data_behind",
                     f"this site has trained on {queue.read} of its {planned} planned examples: it "
                     f"was late, away or slow, and no other site reads its data",
                 )
-        if not course.shares_data or not (count := await self.claims.count_skipped()):
+        if not course.shares_data or not (count := await self.claims.count_skipped(queue.sharers)):
             return None
         text = (
             f"{count} examples were not trained on: their site was lost in the last round, or "
@@ -216,9 +233,10 @@ class Position:
                 size=course.size,
                 inner_steps=course.inner_steps,
                 prefetched=course.prefetched,
+                keeps_steps=course.keeps_steps,
             )
             kind = AsynchronousQueue if course.is_asynchronous else StepQueue
-            self.queue = kind(settings, self._ask)
+            self.queue, self._round = kind(settings, self._ask), None
         elif self.queue is not None:
             self._has_skipped |= step > self._turn_end
             self.queue.skip_to(step)
@@ -230,6 +248,10 @@ class Position:
         """
         queue, course = self.queue, self.course
         assert queue is not None
+        if course.shares_data and not course.is_asynchronous and round_index != self._round:
+            self._round = round_index
+            told = self._broadcast(lambda: {"members": self.claims.members(round_index)})
+            queue.begin_round(told["members"])
         self._turn_end = queue.step + num_steps
         ends_round = (self._turn_end - queue.settings.step) % course.inner_steps == 0
         is_last = round_index + 1 == course.rounds and course.steps != ENDLESS  # tokens end that
@@ -249,6 +271,8 @@ class Position:
         assert queue is not None
         queue.advance()
         self._own_steps += 1
+        if queue.sharers:  # a step counts for several, and the method adds those that it skips
+            queue.step = min(queue.step, self._turn_end)
         if self.course.is_asynchronous or queue.is_over or queue.step >= self._turn_end:
             return False
         queue.prepare()
@@ -276,7 +300,7 @@ class Position:
         assert self.queue is not None
         is_asynchronous = self.course.is_asynchronous
         is_at_end = wish.until == self.queue.settings.last_step
-        if not is_asynchronous and not is_at_end and self.claims.is_calm:
+        if not is_asynchronous and not is_at_end and self.claims.is_calm(self.queue.sharers):
             return Grant()
         asked, self._next_grant = self._next_grant, None
         grant = self.claims.result_of(asked or self.claims.ask_soon(wish))

@@ -72,7 +72,11 @@ class UserWorkerProcess(WorkerProcess):
 
     async def _enter_order(self, position: Position, state: MethodState) -> None:
         connect = partial(
-            DataClaims, client=self._client, view=self._newest_view, on_wait=self.progress.count
+            DataClaims,
+            client=self._client,
+            view=self._newest_view,
+            members=lambda index: self._log.of_round(index).workers,
+            on_wait=self.progress.count,
         )
         await position.enter(self._replica, state.rounds_completed, connect)
 

@@ -92,7 +92,7 @@ class MapLoader(PreparedLoader):
         batching = self.batching(is_final=True in self._sites)
         settings = QueueSettings(
             division=Division.of(batching),
-            site=self._run.site % len(batching.sizes),
+            site=self._run.site,
             size=self.site_batch * self.accumulate,
             step=0,
             last_step=batching.epoch_steps,

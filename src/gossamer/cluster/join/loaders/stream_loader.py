@@ -27,7 +27,8 @@ class StreamLoader(PreparedLoader):
     def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
         super().__init__(user, run, user.batch, shard=shard)
         parts = [(run.site, run.sites if shard else 1), (run.rank, run.ranks)]
-        self._stream = Stream(user, parts, run.seed)
+        # A newcomer reads a planned site's part, so it takes the shuffles of far later passes.
+        self._stream = Stream(user, parts, run.seed, shard * (run.site // run.sites) << 16)
         is_of_dataset = isinstance(user.dataset, IterableDataset)
         self._examples = length_of(user.dataset) if is_of_dataset else None
         self._drops_last = user.loader.drop_last
@@ -44,7 +45,8 @@ class StreamLoader(PreparedLoader):
         if shard and run.site >= run.sites:
             caveats.append(
                 f"the stream is divided over {run.sites} sites, so this added one repeats the "
-                f"examples of site {run.site % run.sites}; resume with more `--workers`"
+                f"examples of site {run.site % run.sites}, in another order only if `set_epoch` "
+                f"shuffles them; resume with more `--workers`"
             )
         self.caveat = "; and ".join(caveats) or None
         if shard and run.sites > 1 and not run.rank:

@@ -63,13 +63,16 @@ class Stream:
 
     Args:
         parts: (index, count) of the site among the sites, and of the rank among its ranks.
+        first_epoch: for `set_epoch` in the first pass.
 
     Attributes:
         is_strided: it has too few shards, so that several readers read the same ones.
     """
 
-    def __init__(self, user: UserLoader, parts: Sequence[tuple[int, int]], seed: int) -> None:
-        self._user, self._parts, self._seed = user, parts, seed
+    def __init__(
+        self, user: UserLoader, parts: Sequence[tuple[int, int]], seed: int, first_epoch: int = 0
+    ) -> None:
+        self._user, self._parts, self._seed, self._first_epoch = user, parts, seed, first_epoch
         self._is_of_sampler = not isinstance(user.dataset, IterableDataset)
         self.is_strided = isinstance(self._part(), _Strided)
         self._layout = str((parts, user.batch, user.loader.num_workers))
@@ -130,7 +133,7 @@ class Stream:
         stateful = loader if hasattr(loader, "state_dict") else part
         for number in itertools.count(first_pass):
             if hasattr(part, "set_epoch"):
-                part.set_epoch(number)
+                part.set_epoch(self._first_epoch + number)
             if state is not None:
                 stateful.load_state_dict(decode_state(state))
             first = self._next
