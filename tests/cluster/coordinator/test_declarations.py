@@ -62,6 +62,22 @@ def test_a_site_that_differs_is_refused_until_the_other_has_ended():
     assert desk.ask(1, steps=20) is None and desk.ask(0, steps=20).rounds == 2
 
 
+def test_newcomers_resume_a_run_with_the_batches_of_its_planned_sites():
+    desk = Desk(newcomers=True, max_workers=4, start_timeout=5)
+    desk.ask(0)
+    agreed = desk.declarations.agreed = desk.ask(1, 6)
+    desk.now_s = 100.0
+    assert desk.ask(2) is None and desk.ask(3) is None
+    desk.now_s = 105.0
+    assert desk.ask(2) == desk.ask(3) == agreed
+    desk.now_s = 200.0
+    assert desk.ask(2) is None
+    for record in desk.membership.seats:
+        desk.membership.retire(record, "it stays away")
+    assert desk.ask(2) == agreed
+    assert [site.batch for site in desk.ask(2, 8).sites] == [8, 8]
+
+
 def test_an_absent_site_is_waited_for_once_and_counts_by_its_batch_size():
     desk = Desk([2, 3], min_workers=1, start_timeout=5)
     assert desk.ask(0, stage=Stage.BATCH) is None

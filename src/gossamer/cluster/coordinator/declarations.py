@@ -86,7 +86,7 @@ class Declarations:
         ready = {site: other for site, other in self.present.items() if other.stage >= own.stage}
         if not members or membership.phase == "gathering":
             self._wait_for_sites({*ready, *members}, membership)
-        agreement = Agreement(sites=_sites(ready, settings))
+        agreement = Agreement(sites=_sites(ready, settings, self.agreed))
         if own.stage == Stage.DATASET and len(ready) > 1:
             is_one = all(other.dataset == own.dataset for other in ready.values())
             return agreement.model_copy(update={"has_one_dataset": is_one})
@@ -124,13 +124,16 @@ class Declarations:
     def _wait_for_sites(self, here: set[int], membership: Membership) -> None:
         """Raise a temporary `EventRefused` until the run could begin with these sites."""
         founding = membership.plan.founding
-        missing = {record.worker for record in workers_of(membership.awaited)} - here
+        awaited = {record.worker for record in workers_of(membership.awaited)}
+        missing = awaited - here
         self._since_s = self._now() if self._since_s is None else self._since_s
         timeout_s = max(founding.start_timeout, RETURN_S if membership.base else 0.0)
         is_due = missing <= self.absent or self._now() >= self._since_s + timeout_s
         least = founding.min_workers
+        if len(here) >= len(awaited):  # newcomers stand in, but the shards are the planned sites'
+            least = len(here)
         if not missing or (is_due and least is not None and len(here) >= least):
-            self.absent = {*range(membership.plan.num_workers), *missing} - here
+            self.absent = set(range(membership.plan.num_workers)) - here
             self._since_s, self._note = None, ""
             return
         names = ", ".join(map(str, sorted(missing)[:8])) + " and more" * (len(missing) > 8)
@@ -176,12 +179,26 @@ def _check_same(own: Declaration, other: Declaration, *, has_rounds: bool) -> No
     raise EventRefused("length", text, permanent=True)
 
 
-def _sites(ready: Mapping[int, Declaration], settings: CoordinatorSettings) -> tuple[SiteData, ...]:
-    """Return each planned site's data; an absent one is like the first, by train.batch_sizes."""
+def _sites(
+    ready: Mapping[int, Declaration],
+    settings: CoordinatorSettings,
+    earlier: Agreement | None = None,
+) -> tuple[SiteData, ...]:
+    """Return each planned site's data.
+
+    An absent site stays as it was, so that the run keeps its length. In a new or edited program it
+    is like the first site, by train.batch_sizes.
+    """
     known = {site: own.data for site, own in ready.items() if own.data is not None}
     if not known:
         return ()
     first = min(known)
+    if earlier is not None and len(earlier.sites) == settings.workers:
+        own, old = known[first], earlier.sites[first % settings.workers]
+        unknown = {"accumulate"} if ready[first].stage == Stage.BATCH else set()
+        ignored = {"ranks", *unknown, *(() if own.is_shared else ["examples"])}
+        if own.model_dump(exclude=ignored) == old.model_dump(exclude=ignored):
+            return tuple(known.get(site, data) for site, data in enumerate(earlier.sites))
     sizes = settings.configuration.get("train", {}).get("batch_sizes") or [1] * settings.workers
     scale = known[first].batch / sizes[first % len(sizes)]
     return tuple(

@@ -140,7 +140,8 @@ class Loops(ABC):
     def steps(self, count: int, *, accumulate: int = 1, inclusive: bool = False) -> Iterator[int]:
         """Start the run, yield its step before each of the loop's, and finish it.
 
-        A site that does others' work gets some numbers twice, and a straggler skips some.
+        A site that does others' work gets some numbers twice. A straggler skips some, and so do
+        all sites of a run that has grown.
 
         Args:
             count: steps for each planned site.

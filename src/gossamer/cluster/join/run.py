@@ -706,7 +706,7 @@ class Run(Registration):
         loss_sum, count = self._own.over_site(loss_sum, count)
         if self._process is not None and count and self._noted_round != self.rounds_completed:
             self._noted_round = self.rounds_completed
-            is_apart = self.num_workers > 1 and not self._is_at_boundary
+            is_apart = self._process.has_peers and not self._is_at_boundary
             is_own = is_apart or self._process.has_own_replica
             emit = partial(self._in_network_thread, self._process._emit)
             report_held_out(emit, self.rounds_completed, loss_sum, count, is_own=is_own)

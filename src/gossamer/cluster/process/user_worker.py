@@ -240,7 +240,9 @@ class UserWorkerProcess(WorkerProcess):
         except OutOfSync:
             self._check_none_finished()  # if one has, there is no run left to join again
             raise
-        if missing := [str(w) for w in range(ctx.num_workers) if w not in workers]:
+        retired = {peer.worker for peer in self._newest_view().peers if peer.retired}
+        expected = {*range(ctx.num_workers), *last.members.workers} - retired
+        if missing := [str(w) for w in sorted(expected) if w not in workers]:
             notify(
                 "final_average_incomplete",
                 f"the final average of the models is without worker {', '.join(missing)}",

@@ -532,8 +532,6 @@ class WorkerProcess(Process, Worker):
 
     def _note_start(self, state: MethodState) -> None:
         """Start the ages of the work that is due from now on, and say where training resumes."""
-        if self._method.num_syncers or self.job.training.workers > 1:
-            self.progress.expect("exchange")
         self._schedule.warn_of_conflict(self._checkpoint_plan)
         if self._saver is not None and self._schedule.every(self._checkpoint_plan):
             self._expect_checkpoints()
@@ -692,6 +690,8 @@ class WorkerProcess(Process, Worker):
         self._round_s, self._boundary_s = max(0.0, now_s - self._boundary_s), now_s
         self._schedule.time_round(self._round_s)
         self._boundary_step = self._replica.steps_completed
+        if self._method.num_syncers or self.has_peers:
+            self.progress.expect("exchange")
         self._ends_when_written = False  # there is a newer round to save
         try:
             await self._at_boundary(ctx, state)
@@ -748,9 +748,15 @@ class WorkerProcess(Process, Worker):
             await self._measure(index, is_end=True)
 
     @property
+    def has_peers(self) -> bool:
+        """Return whether the run was planned with other workers, or has some now."""
+        members = self._log.of_round(self.progress.rounds_completed).workers
+        return max(self.job.training.workers, len(members)) > 1
+
+    @property
     def has_own_replica(self) -> bool:
         """Return whether other workers have other weights at a boundary."""
-        return not self._method.workers_agree and self.job.training.workers > 1
+        return not self._method.workers_agree and self.has_peers
 
     async def _measure(self, index: int, *, is_end: bool = False) -> None:
         """Measure the replica, if this process has trained it."""
