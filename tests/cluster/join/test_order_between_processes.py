@@ -9,3 +9,10 @@ pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
 
 def test_a_kill_an_empty_disk_and_a_resize_skip_no_example(tmp_path):
     assert order_scenarios.failures(tmp_path, "factored_gossip").startswith("0 skipped")
+
+
+@pytest.mark.scheduled
+@pytest.mark.parametrize("method", ["diloco", *order_scenarios.SYSTEMS[:-1]])
+@pytest.mark.parametrize("scenario", [order_scenarios.elastic, order_scenarios.elastic_resumed])
+def test_a_run_that_grows_and_shrinks_skips_no_example(tmp_path, scenario, method):
+    assert scenario(tmp_path, method).startswith("0 skipped")

@@ -376,3 +376,32 @@ def test_accumulation_drops_no_batch_that_the_length_has_counted(examples, steps
                 own.step()
     assert [len(batch) for batch in batches] == [4] * 4 * steps
     assert len(set(flat(batches))) == trained
+
+
+@pytest.mark.parametrize("name", ["subclass", "wrapper"])
+def test_a_newcomer_takes_examples_that_the_others_loaders_have_read_ahead(name):
+    trained = []
+    for site in range(3):
+        rank = Rank(SHUFFLING[name](), site).enter(7, step=5 * (site == 2))
+        trained.append([])
+        batches = iter(rank.loader)
+        while rank.queue is not None:
+            rank.queue.begin_round(range(2 if rank.queue.step < 5 else 3))
+            trained[site] += next(batches).tolist()
+            rank.step()
+    assert flat(trained) == DATA.tolist() and len(trained[2]) == 3
+
+
+class Reshuffled(data.IterableDataset):
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        return iter(torch.randperm(50, generator=torch.Generator().manual_seed(self.epoch)))
+
+
+def test_newcomers_read_a_stream_in_orders_of_their_own():
+    ranks = [Rank(DataLoader(Reshuffled(), 4), site).enter(3) for site in (0, 2, 4)]
+    assert len({tuple(batch) for rank in ranks for batch in rank.epoch()}) == 9

@@ -532,6 +532,7 @@ class WorkerProcess(Process, Worker):
 
     def _note_start(self, state: MethodState) -> None:
         """Start the ages of the work that is due from now on, and say where training resumes."""
+        self._expect_exchanges()
         self._schedule.warn_of_conflict(self._checkpoint_plan)
         if self._saver is not None and self._schedule.every(self._checkpoint_plan):
             self._expect_checkpoints()
@@ -542,6 +543,10 @@ class WorkerProcess(Process, Worker):
             where = f"round {state.rounds_completed}, step {self._replica.steps_completed}"
             text = f"worker {self.worker} resumes after {where}, from {source}"
             notify("resumed", text, severity="info")
+
+    def _expect_exchanges(self) -> None:
+        if self._method.num_syncers or self.has_peers:
+            self.progress.expect("exchange")
 
     def _remove_stale_result(self, state: MethodState) -> None:
         """Remove the final weights of a run that had ended, and is extended."""
@@ -690,8 +695,7 @@ class WorkerProcess(Process, Worker):
         self._round_s, self._boundary_s = max(0.0, now_s - self._boundary_s), now_s
         self._schedule.time_round(self._round_s)
         self._boundary_step = self._replica.steps_completed
-        if self._method.num_syncers or self.has_peers:
-            self.progress.expect("exchange")
+        self._expect_exchanges()
         self._ends_when_written = False  # there is a newer round to save
         try:
             await self._at_boundary(ctx, state)
