@@ -114,7 +114,8 @@ def coordinator_of(
     if method is not recipe.method:
         configuration = {**configuration, "method": method.identity()}
     is_new = stored is None and run_id is None and has_rounds
-    note = outer_note(recipe.method, recipe.train.workers, recipe.train.rounds) if is_new else None
+    size = recipe.train.workers, recipe.train.rounds, cluster.max_workers
+    note = outer_note(recipe.method, *size) if is_new else None
     return CoordinatorSettings(
         listen=listen or cluster.fixed_coordinator,
         store=store,

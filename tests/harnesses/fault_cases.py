@@ -14,6 +14,7 @@ from torch import Tensor
 
 from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
+from gossamer.membership.settings import FoundingSettings
 from gossamer.methods import DiLoCo, FactoredGossip, GASLoC, LocalSGD, Method
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
@@ -42,6 +43,7 @@ DEADLINES_PER_FAULT = 4
 """What a fault may cost at most, in deadlines, while somebody can go on: up to two until the worker
 to leave out is known, and one in each of the two rounds that were planned with it."""
 FAULTY_DEADLINES = 6  # until the coordinator knows that a worker is mislabelling, and not slow
+RETIRE_AFTER_S = 100.0  # longer than any fault that ends
 LARGE = 4_000_000  # parameters that a case with slow links is charged with
 WILD, SOUND_MAX = 1e6, 100.0  # the noise of a wild update; the largest parameter without one
 MIX_DEADLINES = 4  # that a round of gossip may wait for a peer: two mixes, in two phases each
@@ -67,7 +69,7 @@ class Steps(Quadratic):
 
     def train_batch(self, worker: int, step: int) -> tuple[Tensor, Tensor]:
         """Return `Quadratic`'s batch, and note the step."""
-        self.done[worker].append(step)
+        self.done.setdefault(worker, []).append(step)
         return super().train_batch(worker, step)
 
 
@@ -101,6 +103,9 @@ class FaultCase:
     spans_s: tuple[float, ...] = field(repr=False)  # of all faults but slow phases
     faulty: FaultyPeer | None = None
     slow: SlowLinks | None = None
+    founding: FoundingSettings = field(
+        default=FoundingSettings(retire_after=RETIRE_AFTER_S), repr=False
+    )
 
     @property
     def longest_s(self) -> float:
@@ -120,6 +125,9 @@ class FaultCase:
             most_s = DEADLINES_PER_FAULT * self.deadline_s
         costs_s = [min(span_s, most_s) + self.deadline_s for span_s in self.spans_s]
         costs_s += [self.deadline_s / 2] * len(faults.wild_updates)  # it waits for its peers
+        stays_away = any(crash.return_after is None for crash in faults.crashes)
+        if stays_away and len(self._struck) >= self.workers:  # a resume waits for its retirement
+            costs_s.append(RETIRE_AFTER_S)
         if self.faulty is not None:  # it is left out twice, or waited for in each mix
             costs_s += [2 * FAULTY_DEADLINES * self.deadline_s] if self._reduces_all else []
             round_s += 0.0 if self._reduces_all else MIX_DEADLINES * self.deadline_s
@@ -151,6 +159,7 @@ class FaultCase:
             faults=self.faults,
             measure=Measure(every=0),
             checkpoint_every=1 if self.faults.has_crashes else None,
+            founding=self.founding,
         )
 
     def verify(self) -> str:

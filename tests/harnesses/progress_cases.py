@@ -11,16 +11,17 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 from unittest import mock
 
-from gossamer.errors import RunFailed, check
+from gossamer.errors import check
 from gossamer.measure.settings import Measure
+from gossamer.membership.settings import FoundingSettings
 from gossamer.methods import METHODS, Method
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
-from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, Hang, Outage
+from gossamer.sim.faults.settings import BrokenPath, CrashAt, Faults, Hang, JoinAt, LeaveAt, Outage
 from gossamer.sim.listener import NullListener
 from gossamer.sim.network.links import Network, PairLink
 from gossamer.sim.simulate import SimulationResult, simulate
@@ -32,6 +33,7 @@ from harnesses.draws import Draw
 INNER_STEPS, STEP_S = 4, 1.0
 ROUND_S = INNER_STEPS * STEP_S
 LONG_DEADLINE_S, SHORT_DEADLINE_S = 600.0, 4.0  # with crashes only; with silent faults too
+RETIRE_AFTER_S = ROUND_S  # some workers return before that, and some after it
 RECOVERY_ROUNDS, JUDGED_ROUNDS = 4, 3
 LATENCIES_MAX = 20  # in a round without faults: two for each segment, and a few more
 FAILURES = ("failed_exchanges", "left_out", "results_lost", "retries", "unanswered")
@@ -68,6 +70,12 @@ class ProgressCase:
     quiet_s: float
     checkpoint_every: int = 1
 
+    @property
+    def newcomers(self) -> range:
+        """The indices of the workers that were not planned."""
+        first = self.workers + self.method.num_syncers
+        return range(first, first + len(self.faults.join_times))
+
     def run(self) -> SimulationResult:
         """Run it, for some rounds beyond its faults."""
         is_segmented = getattr(self.method, "mix1", None) == "global"
@@ -88,24 +96,24 @@ class ProgressCase:
                 faults=self.faults,
                 measure=Measure(every=0),
                 checkpoint_every=self.checkpoint_every,
+                founding=FoundingSettings(retire_after=RETIRE_AFTER_S, start_timeout=ROUND_S),
             )
 
     def verify(self) -> str:
         """Run it and return its method. Raises `InvariantViolated` where a rule is broken."""
         away = {crash.worker for crash in self.faults.crashes if crash.return_after is None}
-        try:
-            result = self.run()
-        except RunFailed as error:
-            # A silent fault can evict the spared worker. Without `min_workers` the run then waits
-            # for all planned ones, and has to name one that stays away.
-            is_named = any(f"waiting for worker {worker}" in str(error) for worker in away)
-            if self.network.deadline == LONG_DEADLINE_S or not is_named:
-                raise
-            return "all workers lost"
+        result = self.run()
         took_s = result.summary["time_s"]
-        check(took_s < LONG_DEADLINE_S / 4, f"a crash has cost a deadline: {took_s:.0f} s")
-        missing = set(range(self.workers)) - away - {*result.workers}
+        check(
+            took_s < LONG_DEADLINE_S / 4 + 3 * self.quiet_s,
+            f"a crash has cost a deadline: {took_s:.0f} s",
+        )
+        away |= {leave.worker for leave in self.faults.leaves}
+        missing = {*range(self.workers), *self.newcomers} - away - {*result.workers}
         check(not missing, f"workers {missing} have not come back")
+        rows = result.parameters[list(result.workers)]
+        if self.method.name in ("diloco", "local_mixvr"):
+            check(bool((rows == rows[0]).all()), "workers that do not agree")
         rounds = [event for event in result.history if event["kind"] == "round"]
         before, *judged = rounds[-JUDGED_ROUNDS - 1 :]
         failed = [(e["round"], name) for e in judged for name in FAILURES if e.get(name)]
@@ -165,6 +173,33 @@ def random_progress_case(seed: int) -> ProgressCase:
     every = draw.choice([1, 2, 3]) if name == "decoupled_diloco" and not silent else 1
     faults = Faults(crashes=crashes, **silent)
     return ProgressCase(seed, method, workers, network, faults, quiet_s, every)
+
+
+def with_turnover(case: ProgressCase) -> ProgressCase:
+    """Return a case in which workers join during its faults, and planned ones then go for good.
+
+    In half of them all others crash too, so the run resumes, perhaps with newcomers alone.
+    """
+    draw, faults = Draw("turnover", case.seed), case.faults
+    count = draw.randint(1, 2) * case.method.takes_newcomers
+    joins = [JoinAt(start=round(draw.uniform(0.01, case.quiet_s), 3)) for _ in range(count)]
+    case = replace(case, faults=faults.model_copy(update={"joins": tuple(joins)}))
+    if getattr(case.method, "quorum", 1) > 1:  # it needs its learners
+        return case
+    away = {crash.worker for crash in faults.crashes if crash.return_after is None}
+    there = [worker for worker in (*range(case.workers), *case.newcomers) if worker not in away]
+    going = [worker for worker in there[:-1] if worker < case.workers and draw.random() < 0.7]
+    at_s = round(case.quiet_s + (RECOVERY_ROUNDS + draw.random()) * case._usual_round_s(), 3)
+    leaves = [LeaveAt(worker=worker, start=at_s) for worker in going if draw.random() < 0.4]
+    drained = {leave.worker for leave in leaves}
+    crashes = [CrashAt(worker=worker, start=at_s) for worker in going if worker not in drained]
+    if count and draw.random() < 0.5:
+        at_s += round(draw.uniform(0.001, 3 * ROUND_S), 3)
+        for worker in sorted({*there} - {*going}):
+            away_s = round(draw.uniform(0.1, ROUND_S), 3)
+            crashes.append(CrashAt(worker=worker, start=at_s, return_after=away_s))
+    more = {"leaves": tuple(leaves), "crashes": (*faults.crashes, *crashes)}
+    return replace(case, faults=case.faults.model_copy(update=more), quiet_s=at_s + 2 * ROUND_S)
 
 
 def _crashes(draw: Draw, workers: int, peers: range, latency_s: float) -> list[CrashAt]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 from unittest import mock
 
@@ -18,12 +17,10 @@ from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.sim.clock import to_ns
 from gossamer.sim.coordinator import SimCoordinator
-from gossamer.sim.faults.settings import CrashAt
-from gossamer.sim.simulate import simulate
+from gossamer.sim.faults.settings import CrashAt, JoinAt
 from gossamer.sim.worker import SimWorker
-from harnesses import fault_cases
 from harnesses.draws import Draw
-from harnesses.fault_cases import INNER_STEPS, STEP_S, FaultCase, Steps
+from harnesses.fault_cases import INNER_STEPS, RETIRE_AFTER_S, STEP_S, FaultCase, Steps
 
 
 class Operator:
@@ -99,11 +96,12 @@ class RollbackCase:
         draw = Draw("rollback", self.case.seed)
         at_s = round(draw.uniform(0.3, 0.9) * self.case.rounds * INNER_STEPS * STEP_S, 3)
         case = self._with_restarts(at_s, draw)
-        few = FoundingSettings(min_workers=case.workers - 1, start_timeout=1.0)
-        starts = partial(simulate, founding=draw.choice([None, few]))
+        all_ = FoundingSettings(start_timeout=1.0, retire_after=RETIRE_AFTER_S)
+        few = all_.model_copy(update={"min_workers": case.workers - 1})
+        case = replace(case, founding=draw.choice([all_, few]))
         operator = Operator(at_s + 0.001, draw)
         try:
-            with operator.at_work(), mock.patch.object(fault_cases, "simulate", starts):
+            with operator.at_work():
                 result = case.run(Steps(case.workers))
         except RunFailed as error:
             stays_away = any(crash.return_after is None for crash in case.faults.crashes)
@@ -119,7 +117,12 @@ class RollbackCase:
 
     def _with_restarts(self, at_s: float, draw: Draw) -> FaultCase:
         case = self.case
-        away_s = [round(draw.uniform(0.1, case.deadline_s), 3) for _ in range(case.workers)]
+        grows = case.method.takes_newcomers and case.seed % 2
+        joins = (JoinAt(start=at_s / 8),) if grows else ()
+        workers = range(case.workers + len(joins))
+        away_s = [round(draw.uniform(0.1, case.deadline_s), 3) for _ in workers]
         kills = [CrashAt(worker=w, start=at_s, return_after=s) for w, s in enumerate(away_s)]
-        faults = case.faults.model_copy(update={"crashes": (*case.faults.crashes, *kills)})
+        faults = case.faults.model_copy(
+            update={"crashes": (*case.faults.crashes, *kills), "joins": joins}
+        )
         return replace(case, faults=faults, spans_s=(*case.spans_s, *away_s))

@@ -161,7 +161,7 @@ def test_what_would_refuse_a_worker_is_said_before_one_is_started(
 @pytest.mark.parametrize(
     ("arguments", "words"),
     [
-        (("--index", "2"), "--index 2: the recipe has 2 workers, from 0 on"),
+        (("--index", "2", "--set", "method.name=local_sgd"), "--index 2: the recipe has 2 workers"),
         (("--index", "-1"), "--index -1: the recipe has 2 workers, from 0 on"),
         (("--out", "r.toml"), "r.toml' is a file; give a folder"),
         (("--out", "r.toml/below/{run}"), "r.toml' is a file; give a folder"),

@@ -963,9 +963,9 @@ def test_a_worker_that_was_drained_is_not_awaited_when_all_others_come_back(dies
     rig.enter(0, (5, 6))
     note = note_of(rig.members)  # whose machine may be gone for good
     assert note.startswith(
-        "1 of 2 are here; waiting for worker 1; to continue without them from round 6"
+        "1 of 2 are here; waiting for worker 1; the run continues without them from round 6"
     )
-    assert note.endswith("with --set cluster.min_workers=1")
+    assert note.endswith("at once with `gossamer drain`")
     rig.enter(1, (5, 6))
     assert phases(rig) == ["running", "running", "lost"]
 

@@ -12,7 +12,7 @@ import gossamer
 from gossamer import cli
 from gossamer.commands import processes
 from gossamer.deployment import coordinator_of
-from gossamer.errors import ConfigError, RunFailed
+from gossamer.errors import ConfigError
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.methods import METHODS
 from gossamer.recipe.loading import Recipe, build_recipe
@@ -87,6 +87,8 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "measure.inner_consensus": (True, SIMULATED),
     "cluster.first_step": ("1h", REAL),
     "cluster.min_workers": (2, EVERYWHERE),
+    "cluster.max_workers": (8, EVERYWHERE),
+    "cluster.retire_after": ("1h", EVERYWHERE),
     "cluster.start_timeout": ("5s", EVERYWHERE),
     "cluster.joiners_per_donor": (1, EVERYWHERE),
     "cluster.checkpoint_every": (2, EVERYWHERE),
@@ -233,8 +235,8 @@ def test_a_simulated_donor_takes_only_so_many_joiners() -> None:
 def test_a_simulated_run_goes_on_with_min_workers_after_the_timeout(timeout_s: int) -> None:
     back = [{"worker": worker, "start": "1s", "return_after": "1s"} for worker in (0, 1)]
     crashes = {"faults.crashes": [*back, {"worker": 2, "start": "1s"}]}
-    with pytest.raises(RunFailed, match="waiting for worker 2"):
-        simulated(crashes)
+    patient = simulated(crashes | {"cluster.retire_after": "1h"})
+    assert 3600 < events(patient, "resumed")[0]["time_s"] < 3700
     founding = {"cluster.min_workers": 2, "cluster.start_timeout": f"{timeout_s}s"}
     result = simulated(crashes | founding)
     resumed_s = [event["time_s"] for event in events(result, "resumed")]

@@ -98,6 +98,16 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.parametrize("name", ["diloco", "factored_gossip", "gasloc", "local_mixvr"])
+def test_a_replay_has_the_bits_of_a_run_that_only_newcomers_finish(name: str, run: Path) -> None:
+    job = job_of(name, workers=1, rounds=12)
+    job = replace(job, method=job.method.model_copy(update={"codec": "int8"}))
+    faults = Faults(joins=[JoinAt(start=0.1, count=2)], leaves=[LeaveAt(worker=0, start=1.5)])
+    parameters = simulated(job, faults)
+    outcomes = [outcome for outcome in replayed(run, job) if outcome.has_finished]
+    assert torch.equal(stacked(outcomes), parameters[1:])
+
+
 @pytest.mark.parametrize("name", HYPERPARAMETERS)
 def test_a_replay_has_the_runs_bits(name: str, run: Path) -> None:
     """On links that lose messages, with a worker and a syncer that are killed and return."""
@@ -316,7 +326,7 @@ def test_the_faults_of_a_run_are_told_and_can_be_left_out(run: Path) -> None:
     simulated(job_of("gasloc", rounds=8), Faults(crashes=[CRASH], broken_paths=[cut]))
     taped = TapedRun(read_tapes(run))
     kill, link = taped.faults
-    assert kill.told.startswith("worker 1 is killed in round 1, back after ")
+    assert kill.told.startswith("worker 1 is killed in round 2, back after ")
     assert link.told.startswith("transfers between 0 and 2 fail in rounds ")
     assert isinstance(kill.fault, CrashAt) and kill.fault.worker == 1
     assert taped.without([1]) == Faults(broken_paths=[link.fault])
@@ -375,7 +385,7 @@ def test_of_loops_of_the_users_own_the_course_is_told(
     assert cli.run(["replay", str(tmp_path)]) == 0
     told = capsys.readouterr()
     assert "worker 1 joins at round 3 with the state of worker " in told.out
-    assert "fault 1: worker 1 is killed in round 1, back after " in told.out
+    assert "fault 1: worker 1 is killed in round 2, back after " in told.out
     assert "only the events are shown" in told.err
     assert cli.run(["replay", str(tmp_path), "--until", "2"]) == 2
     assert "loops of their own" in capsys.readouterr().err

@@ -41,7 +41,7 @@ def test_a_change_names_the_site_that_has_made_it() -> None:
 def test_losses_say_when_and_why() -> None:
     loss = Loss(worker=1, incarnation=1, cause="hang", reason="nothing heard for 6 s", round=19)
     told = event_line("lost", loss.model_dump(mode="json"))
-    assert told == "worker 1 is lost in round 19: nothing heard for 6 s"
+    assert told == "worker 1 is lost in round 20: nothing heard for 6 s"
     left = loss.model_copy(update={"cause": "stopped", "reason": "by its user", "round": -1})
     assert event_line("lost", left.model_dump(mode="json")) == "worker 1 has left: by its user"
 

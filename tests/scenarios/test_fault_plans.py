@@ -13,7 +13,7 @@ from gossamer.errors import InvariantViolated
 from gossamer.methods import DiLoCo
 from harnesses.fault_cases import INNER_STEPS, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
-from harnesses.progress_cases import KINDS, random_progress_case
+from harnesses.progress_cases import KINDS, random_progress_case, with_turnover
 from harnesses.rollback_cases import RollbackCase
 from harnesses.tiers import scheduled
 
@@ -44,6 +44,15 @@ def test_workers_that_round_their_state_for_joiners_agree_after_any_fault_plan(
 @pytest.mark.parametrize("seed", [*range(4), *scheduled(*range(4, 2 * len(KINDS)))])
 def test_after_the_last_fault_mixes_and_merges_return_to_their_usual_rate(seed: int) -> None:
     random_progress_case(seed).verify()
+
+
+@pytest.mark.parametrize("seed", [1, 6, 9, 10, *scheduled(*range(11, 2 * len(KINDS)))])
+def test_they_do_so_when_newcomers_replace_the_planned_workers(seed: int) -> None:
+    with_turnover(random_progress_case(seed)).verify()
+
+
+def test_a_resume_does_not_wait_for_ever_for_a_worker_that_is_gone() -> None:
+    random_progress_case(949).verify()
 
 
 @pytest.mark.parametrize("seed", [449, *scheduled(228, 314)])

@@ -10,9 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gossamer.comm.state import state_scalars
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
-from gossamer.methods import DecoupledDiLoCo, DiLoCo
+from gossamer.membership.settings import FoundingSettings
+from gossamer.methods import DecoupledDiLoCo, DiLoCo, LocalSGD
+from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, JoinAt, LeaveAt
 from gossamer.sim.network.links import Network, WorkerLink
@@ -131,10 +134,31 @@ def test_every_token_is_accounted_for_whoever_comes_and_goes(seed: int) -> None:
     with_newcomers(random_case(seed)).run()
 
 
+def test_replacements_do_not_grow_the_syncers_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, keep = [], Boundaries.keep
+
+    async def measured(self: Boundaries, ctx: Any, state: Any) -> None:
+        sizes.append(repr(state_scalars(state)).count(","))
+        await keep(self, ctx, state)
+
+    monkeypatch.setattr(Boundaries, "keep", measured)
+    back = {"return_after": 0.5, "loses_disk": True}
+    crashes = [CrashAt(worker=(1, 2, FIRST)[n % 3], start=10.3 + 4 * n, **back) for n in range(30)]
+    faults = Faults(joins=[JoinAt(start=0.5)], crashes=crashes)
+    run(faults, training=Training(learning_rate=0.02, rounds=34))
+    assert max(sizes) == max(sizes[: len(sizes) // 3])
+
+
+def test_a_retired_learner_no_longer_lowers_goodput() -> None:
+    faults = Faults(crashes=[CrashAt(worker=1, start=4.5)])
+    _, retired = run(faults, founding=FoundingSettings(retire_after=10))
+    assert run(faults)[1].summary["goodput"] < 0.85 < retired.summary["goodput"]
+
+
 def test_other_methods_keep_their_number_of_workers() -> None:
     given: dict[str, Any] = {"method": DiLoCo(inner_steps=2), "task": TinyMLP(), "workers": 2}
-    with pytest.raises(ConfigError, match=r"faults\.joins: the workers of diloco need each other"):
-        simulate(**given, faults=Faults(joins=(JoinAt(start=1.0),)))
+    with pytest.raises(ConfigError, match=r"faults\.joins: a run with local_sgd cannot grow"):
+        simulate(**given | {"method": LocalSGD()}, faults=Faults(joins=(JoinAt(start=1.0),)))
     with pytest.raises(ConfigError, match=r"train\.tokens: diloco ends after rounds"):
         simulate(**given, training=Training(tokens=1000))
 

@@ -7,7 +7,8 @@
     python tests/stress/fault_plans.py --seeds 0-999 --slow     # transfers outlast the deadline
     python tests/stress/fault_plans.py --seeds 0-999 --progress # Mix1, syncers and lost disks
 
-Without these options each plan is run a second time, with a rollback.
+Without these options each plan is run a second time, with a rollback and a newcomer. With
+`--progress` the second run has joins, drains and retirements.
 
 `--defect` puts an old defect back, and stops at the first seed that finds it. Each seed that fails
 is printed with the command that repeats it, and with `--out` written at once.
@@ -29,7 +30,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from harnesses.fault_cases import FaultCase, random_fault_case, with_faulty_peer, with_slow_links
 from harnesses.old_defects import DEFECTS
-from harnesses.progress_cases import ProgressCase, random_progress_case
+from harnesses.progress_cases import ProgressCase, random_progress_case, with_turnover
 from harnesses.rollback_cases import RollbackCase
 
 
@@ -70,6 +71,10 @@ def main() -> None:
                 ends[end] += 1
                 end, wrong = failure_of(RollbackCase(case))
                 end = f"with a rollback: {end}" if wrong is None else end
+            elif wrong is None and isinstance(chosen, ProgressCase):
+                ends[end] += 1
+                end, wrong = failure_of(with_turnover(chosen))
+                end = f"with turnover: {end}" if wrong is None else end
             ends[end] += 1
             if wrong is not None:
                 again = f"python tests/stress/fault_plans.py --seeds {seed}-{seed}"

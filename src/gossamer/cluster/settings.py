@@ -188,7 +188,7 @@ class CoordinatorSettings(FoundingSettings):
         train = {**self.configuration["train"], "rounds": rounds}
         configuration, method = {**self.configuration, "train": train}, self.method
         if is_auto(method):
-            method = resolve_outer(method, self.workers, rounds, outer)
+            method = resolve_outer(method, self.workers, rounds, outer, most=self.max_workers)
             configuration["method"] = method.identity()
         changed = {"configuration": configuration, "method": method, "rounds": rounds}
         return self.model_copy(update=changed | {"derives_rounds": True})
@@ -247,7 +247,7 @@ class CoordinatorSettings(FoundingSettings):
                 f"{difference}, and the run in {self.store} has not been stopped; resume it as "
                 f"it was, and change that after `gossamer stop`"
             )
-        if not self.syncers:
+        if self.workers < identity["workers"]:
             records = _with_checkpoints(membership["seats"])
             away = f"remove {self.store}"
             check_none_left_behind(

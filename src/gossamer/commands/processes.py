@@ -436,7 +436,7 @@ def _check_index(recipe: Recipe, index: int | None) -> None:
         or (method.takes_newcomers and index >= first_newcomer)
     ):
         return
-    more = f"{method.name} takes no more while it runs"
+    more = f"a run with {method.fixes_workers() or method.name} takes no more while it runs"
     if method.takes_newcomers:
         more = f"those that join it while it runs begin with {first_newcomer}"
     raise ConfigError(f"--index {index}: the recipe has {workers} workers, from 0 on; {more}")

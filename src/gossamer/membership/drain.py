@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from gossamer.membership.protocol import View
 from gossamer.membership.records import workers_of
+from gossamer.membership.retirement import is_away
 from gossamer.membership.spec import EventRefused
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import note_of
@@ -30,8 +31,7 @@ def drain(membership: Membership, worker: int | None, now_s: float = 0.0) -> int
     if any(record.settling for record in membership.seats):
         raise EventRefused("settling", note_of(membership), permanent=False)
     for record in workers_of(membership.seats):
-        is_known = record.incarnation or record.worker < membership.plan.num_workers
-        if record.worker == worker and record.phase == "lost" and is_known:
+        if record.worker == worker and is_away(record, membership.plan):
             if not record.retired:
                 membership.retire(record, "it was drained while it was away")
             return max(0, membership.log.newest_started)

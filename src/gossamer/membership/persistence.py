@@ -50,6 +50,11 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
         **({"rollbacks": rollbacks} if rollbacks else {}),
         **({"early_end": dict(membership.early_end)} if membership.early_end else {}),
         **({"saved_rounds": saved_rounds} if saved_rounds else {}),
+        **(
+            {"num_before": membership.num_before}
+            if membership.is_untouched and membership.num_before
+            else {}
+        ),
         "run_id": membership.run_id,
         "history": membership.history,
         "base": membership.base,
@@ -99,7 +104,8 @@ def load(
 
 
 def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) -> None:
-    """Take the rollbacks, and the saved and planned rounds, from the JSON that `dump` returned."""
+    """Take the places, the rollbacks, and the saved and planned rounds from a `dump`."""
+    _take_places(membership, saved, now_s)
     if "checkpoints" in saved:
         membership.checkpoints = CheckpointPlan.model_validate(saved["checkpoints"], strict=False)
     membership.go_back(rollbacks_in(saved), now_s)
@@ -107,6 +113,21 @@ def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) ->
         membership.saved = SavedRounds(dict(saved.get("saved_rounds", ())))
         for record in () if "saved_rounds" in saved else saved["seats"]:  # up to 0.4.0
             membership.saved.note(MemberRecord.load(record, now_s), saved["generation"])
+
+
+def _take_places(membership: Membership, saved: dict[str, Any], now_s: float) -> None:
+    """Tell a new membership, as after a change of settings, who is away and who is retired."""
+    plan, seats = membership.plan, membership.seats
+    before = [MemberRecord.load(record, now_s) for record in saved["seats"][: plan.num_peers]]
+    seats += new_records(plan, len(before))[len(seats) :]
+    for record, old in zip(seats, before, strict=False):
+        if not record.incarnation:
+            record.retired = old.retired
+            record.cause = "stopped" if old.incarnation or old.cause else ""
+    log = MemberLog.load(saved["log"])
+    last = log.of_round(max(0, log.newest_started)).workers
+    left = sum(old.worker in last and not old.retired for old in before)
+    membership.num_before = left or saved.get("num_before")
 
 
 def rollbacks_in(saved: dict[str, Any]) -> tuple[Rollback, ...]:

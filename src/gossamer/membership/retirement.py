@@ -9,19 +9,34 @@ A retired place is awaited by nothing, and does not count in goodput. Any proces
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from gossamer.membership.records import MemberRecord, workers_of
 from gossamer.membership.spec import RunSpec
 
 
-def overstayed(records: Sequence[MemberRecord], plan: RunSpec, now_s: float) -> list[MemberRecord]:
-    """Time the workers' absences, and return those that are to be retired now."""
+def is_away(record: MemberRecord, plan: RunSpec) -> bool:
+    """Return whether a place has no process, although it was planned or has had one."""
+    is_known = record.incarnation or record.cause or record.worker < plan.num_workers
+    return record.phase == "lost" and bool(is_known)
+
+
+def overstayed(
+    records: Sequence[MemberRecord], plan: RunSpec, now_s: float, declaring: Collection[int]
+) -> list[MemberRecord]:
+    """Time the workers' absences, and return those that are to be retired now.
+
+    Args:
+        declaring: workers that are here, and have yet to join.
+    """
     workers = workers_of(records)
-    is_missed = any(record.alive for record in workers)
+    is_missed = declaring or any(record.alive for record in workers)
     for record in workers:
-        is_known = record.incarnation or record.worker < plan.num_workers
-        if not (is_missed and is_known and record.phase == "lost") or record.retired:
+        if (
+            record.retired
+            or record.worker in declaring
+            or not (is_missed and is_away(record, plan))
+        ):
             record.retires_at_s = None
         elif record.retires_at_s is None:
             record.retires_at_s = now_s + plan.founding.retire_after

@@ -24,6 +24,7 @@ The rules:
 - Rounds that a worker may have started keep their members (`member_log`).
 - A run in which somebody has trained never begins again from the seed, and goes back far only
   by a person's decision (`resuming`).
+- A worker that stays away is retired, and nothing waits for it or its checkpoints (`retirement`).
 - After a restart the members of rounds stay as they are until each live worker has reported or has
   been evicted.
 """
@@ -122,6 +123,8 @@ class Membership:
         self.accounts = Accounts(range(plan.num_workers, plan.num_planned))
         self.leaving: set[int] = set()  # being drained, see `drain`
         self.absent: set[int] = set()  # were waited for in vain before the others joined
+        self.declaring: set[int] = set()  # are here, and wait for the others before they join
+        self.num_before: int | None = None  # workers of the last round, if the log does not have it
         self.has_long_rounds = False  # when the run was stopped
         self.were_leaving: set[int] = set()  # before a restart; holds if one of them is still there
         self.overdue: dict[int, str] = {}  # by peer id: why its lease is over, if it is kept
@@ -154,10 +157,32 @@ class Membership:
         return [record for record in planned if not record.retired]
 
     @property
+    def num_expected(self) -> int:
+        """Return the workers with which a run that has grown resumes, if they come in time; else 0.
+
+        Any of them may have the newest state, unless syncers have it.
+        """
+        plan = self.plan
+        if plan.num_syncers:
+            return 0
+        last = self.log.of_round(max(0, self.log.newest_started)).workers
+        if not last and self.num_before is None:  # without a store, the run may have had all
+            return self.history * (plan.founding.max_workers or 0)
+        if not last:
+            return min(self.num_before or 0, plan.founding.max_workers or 0)
+        left = [
+            r.worker for r in self.seats[: plan.num_admitted] if r.worker in last and not r.retired
+        ]
+        return len(left) if max(left, default=0) >= plan.num_planned else 0
+
+    @property
     def begins_at_s(self) -> float:
-        """Return from when `min_workers` are enough to begin; infinity if nobody waits for that."""
+        """Return from when fewer workers are enough to begin; infinity if nobody waits for that."""
         since_s = self._gathering_since_s
-        if self.phase != "gathering" or self.plan.founding.min_workers is None or since_s is None:
+        takes_fewer = self.phase == "gathering" and (
+            self.plan.founding.min_workers or self.num_expected
+        )
+        if not takes_fewer or since_s is None:
             return math.inf
         least_s = RETURN_S if self.base else 0.0  # others may train, and be further on
         return since_s + max(self.plan.founding.start_timeout, least_s)
@@ -369,7 +394,9 @@ class Membership:
         """Stop counting on a worker that is away, and on the checkpoints that it has."""
         record.retired, record.retires_at_s = True, None
         self.accounts.retire(record.worker)
-        self.saved.by_worker.pop(record.worker, None)
+        saved = self.saved.by_worker.pop(record.worker, 0)
+        if saved > max(self.saved.by_worker.values(), default=0) and self.phase == "gathering":
+            reason += f"; the run no longer waits for its checkpoint of round {saved}"
         retire_syncers(self.seats, self.plan)
         self._events.append(("retired", {"worker": record.worker, "reason": reason}))
         self.revision += 1
@@ -687,10 +714,8 @@ class Membership:
             return
         if any(record.settling for record in self.seats):
             return
-        for record in overstayed(self.seats, self.plan, now_s) if self.has_begun else ():
-            away_s = self.plan.founding.retire_after
-            self.retire(record, f"it has been away for {away_s:g} s (cluster.retire_after)")
-        retire_syncers(self.seats, self.plan)
+        if self.has_begun:
+            self._retire_overstayed(now_s)
         if self.phase == "running":
             self._end_or_gather()
         if self.phase == "gathering" and not self.is_stopping:
@@ -698,6 +723,15 @@ class Membership:
         if self.phase == "running":
             self._drop_departed()
             self._serve_joiners()
+
+    def _retire_overstayed(self, now_s: float) -> None:
+        for record in overstayed(self.seats, self.plan, now_s, self.declaring):
+            away_s = self.plan.founding.retire_after
+            self.retire(record, f"it has been away for {away_s:g} s (cluster.retire_after)")
+        retire_syncers(self.seats, self.plan)
+        for record in self.seats:
+            if record.retired:
+                self.saved.by_worker.pop(record.worker, None)
 
     def _end_or_gather(self) -> None:
         """If no worker runs any more, end the run or wait for workers to begin again."""
@@ -762,7 +796,9 @@ class Membership:
         if self._gathering_since_s is None:
             self._gathering_since_s = now_s
         needed = len(workers_of(self.awaited))
-        if now_s >= self.begins_at_s and plan.founding.min_workers is not None:
+        if now_s < self.begins_at_s:
+            needed = max(needed, self.num_expected)
+        elif plan.founding.min_workers is not None:
             needed = min(needed, plan.founding.min_workers)
         complete = len(workers) >= needed
         # A syncer that is running already keeps its state.

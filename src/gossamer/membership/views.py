@@ -17,7 +17,7 @@ from gossamer.membership.protocol import (
     View,
     WorkerStatus,
 )
-from gossamer.membership.records import MemberRecord, rounds_to_resume_from
+from gossamer.membership.records import MemberRecord, rounds_to_resume_from, workers_of
 from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
 
@@ -115,10 +115,18 @@ def note_of(membership: Membership) -> str:
 def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     """Return how many processes are ready, which are missing, and how to start without them."""
     if membership.setback is not None:
-        return membership.setback.note()
+        note, holder = membership.setback.note(), membership.setback.holder
+        if any(s.worker == holder and s.retires_at_s is not None for s in membership.seats):
+            note += f"; they are also given up {_retired_when(membership.plan)}"
+        return note
     plan = membership.plan
     ready = ready + [s for s in membership.seats if (s.role, s.phase) == ("syncer", "running")]
     absent = [record for record in membership.awaited if record not in ready]
+    if len(workers_of(membership.awaited)) <= len(workers_of(ready)) < membership.num_expected:
+        return (
+            f"{len(ready)} workers are here, and the run may have had {membership.num_expected}; "
+            f"waiting up to {plan.founding.start_timeout:g} s (cluster.start_timeout) for more"
+        )
     names = _names([record.worker for record in absent], plan)
     note = f"{len(ready)} of {len(ready) + len(absent)} are here; waiting for {names}"
     is_empty = all(record.phase == "running" for record in ready)
@@ -131,13 +139,20 @@ def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     if (
         rounds is None
         or plan.founding.min_workers is not None
-        or any(s.role == "syncer" for s in absent)
+        or (not plan.beside and any(s.role == "syncer" for s in absent))
+        or not workers_of(absent)
     ):
         return note
     return (
-        f"{note}; to continue without them from round {max(rounds.values())}, stop the "
-        f"coordinator (or the launched run), and start it again with "
-        f"--set cluster.min_workers={len(workers)}"
+        f"{note}; the run continues without them from round {max(rounds.values())} once they are "
+        f"retired: {_retired_when(plan)}"
+    )
+
+
+def _retired_when(plan: RunSpec) -> str:
+    return (
+        f"after {plan.founding.retire_after:g} s away (cluster.retire_after), or at once with "
+        f"`gossamer drain`"
     )
 
 

@@ -52,6 +52,10 @@ class OuterMethod(Method):
             return OuterValues(1.0, 0.0)
         return outer_rule(num_workers, num_rounds, self.inner_steps)
 
+    def outer_up_to(self, planned: int, most: int, num_rounds: int) -> OuterValues:
+        """Return the values that "auto" chooses for a new run that may grow to `most` workers."""
+        return self.outer_for(planned, num_rounds)
+
 
 def is_auto(method: Method) -> TypeGuard[OuterMethod]:
     """Return whether a method's outer values are still to be resolved."""
@@ -59,20 +63,27 @@ def is_auto(method: Method) -> TypeGuard[OuterMethod]:
 
 
 def resolve_outer(
-    method: Method, num_workers: int, num_rounds: int, kept: tuple[float, float] | None = None
+    method: Method,
+    num_workers: int,
+    num_rounds: int,
+    kept: tuple[float, float] | None = None,
+    *,
+    most: int | None = None,
 ) -> Method:
     """Return `method` with values in place of "auto": the run's `kept` ones, or else the rule's."""
     if not is_auto(method):
         return method
-    values = OuterValues(*kept) if kept else method.outer_for(num_workers, num_rounds)
+    values = OuterValues(*kept or method.outer_up_to(num_workers, most or num_workers, num_rounds))
     return method.model_copy(update={"outer": "fixed", **values._asdict()})
 
 
-def outer_note(method: Method, num_workers: int, num_rounds: int) -> str | None:
+def outer_note(
+    method: Method, num_workers: int, num_rounds: int, most: int | None = None
+) -> str | None:
     """Return the line for a new run whose values are the rule's, or far from them; else None."""
     if not isinstance(method, OuterMethod):
         return None
-    rule = method.outer_for(num_workers, num_rounds)
+    rule = method.outer_up_to(num_workers, most or num_workers, num_rounds)
     own = outer_values_in(method.identity()) or rule
     size = f"{num_workers} worker{'s' * (num_workers != 1)} and {num_rounds} round"
     size += "s" * (num_rounds != 1)

@@ -57,6 +57,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import reduce
 from typing import Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
@@ -71,7 +72,13 @@ from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
-from gossamer.mixing.consensus import NesterovGossip, check_agreement, consensus_rate, stable_choice
+from gossamer.mixing.consensus import (
+    NesterovGossip,
+    check_agreement,
+    consensus_rate,
+    counts_to_check,
+    stable_choice,
+)
 from gossamer.mixing.topologies import (
     EdgeList,
     RandomRing,
@@ -85,7 +92,6 @@ from gossamer.training.layout import ParameterLayout, copy_of
 from gossamer.training.replica import Replica
 
 Neighbours = Sequence[tuple[int, float]]  # (peer, weight of its y), sorted by peer
-_COUNTS_CHECKED = 32  # of workers, one by one; beyond them a graph's spectrum changes slowly
 _SPEED_NOISE = 1.2  # step times within this factor of the fastest count as healthy
 
 
@@ -176,8 +182,7 @@ class GASLoC(OuterMethod):
 
     def check_growth(self, planned: int, most: int) -> None:
         super().check_growth(planned, most)
-        counts = range(planned + 1, most + 1)
-        for count in sorted({*counts[:_COUNTS_CHECKED], *counts[-2:]}):
+        for count in counts_to_check(planned, most):
             self._check_graph(count)
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
@@ -190,8 +195,16 @@ class GASLoC(OuterMethod):
             check_agreement(self.topology, "metropolis", num_workers, gossip)
 
     def outer_for(self, num_workers: int, num_rounds: int) -> OuterValues:
+        return self._stable(super().outer_for(num_workers, num_rounds), num_workers)
+
+    def outer_up_to(self, planned: int, most: int, num_rounds: int) -> OuterValues:
+        counts = counts_to_check(planned, most) if self.takes_newcomers else ()
+        return reduce(self._stable, counts, self.outer_for(planned, num_rounds))
+
+    def _stable(self, values: OuterValues, num_workers: int) -> OuterValues:
+        """Return `values`, or the nearest with which so many workers agree."""
         self.topology.validate_for(num_workers)
-        gossip = NesterovGossip(*super().outer_for(num_workers, num_rounds))
+        gossip = NesterovGossip(*values)
         if consensus_rate(self.topology, "metropolis", num_workers, gossip) < 1:
             return OuterValues(*gossip)
         stable = stable_choice(self.topology, "metropolis", num_workers, gossip)

@@ -124,6 +124,12 @@ def check_agreement(
     )
 
 
+def counts_to_check(planned: int, most: int) -> list[int]:
+    """Return the sizes at which a growing run is checked ahead; large graphs differ little."""
+    counts = range(planned + 1, most + 1)
+    return sorted({*counts[:32], *counts[-2:]})
+
+
 def stable_choice(
     topology: Topology, weights: Weights, num_workers: int, gossip: Gossip
 ) -> Gossip | None:

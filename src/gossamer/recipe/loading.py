@@ -397,7 +397,8 @@ def with_outer_values(recipe: Recipe, stored: Mapping[str, Any] | None = None) -
             as are its former defaults.
     """
     kept = outer_values_in(stored or {})
-    method = resolve_outer(recipe.method, recipe.train.workers, recipe.train.rounds, kept)
+    train, most = recipe.train, recipe.cluster.max_workers
+    method = resolve_outer(recipe.method, train.workers, train.rounds, kept, most=most)
     if kept and method is not recipe.method:
         notify_once(
             "setting_kept",

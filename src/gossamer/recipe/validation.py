@@ -57,6 +57,7 @@ def prepare(recipe: Recipe) -> Prepared:
     with torch.device("meta"):
         layout = ParameterLayout.of(task.build())
     recipe.method.validate_for(layout, workers)
+    recipe.method.check_growth(workers, recipe.cluster.max_workers or workers)
     recipe.measure.validate_for(task)
     num_peers = count_peers(recipe.method, workers, recipe.faults)
     recipe.network.validate_for(num_peers)

@@ -207,7 +207,7 @@ class TapedRun:
             when = ""
             start_s = self._start_at_s(walk.died_s)
             if part.is_worker:
-                when = f" in round {walk.last.completed}"
+                when = f" in round {walk.last.completed + 1}"
                 start_s = self._start_s(walk.last)
             crash = CrashAt(worker=part.peer_id, start=start_s, return_after=away_s)
             yield TapedFault(f"{part.name} is killed{when}, {how}", "crashes", crash)
@@ -228,7 +228,7 @@ class TapedRun:
         for (first, second), moments in sorted(found.items()):
             for period in _failure_periods(sorted(moments, key=self._start_s)):
                 begin_s, end_s = self._start_s(period[0]), self._start_s(period[-1])
-                rounds = f"{period[0].completed} to {period[-1].completed}"
+                rounds = f"{period[0].completed + 1} to {period[-1].completed + 1}"
                 path = BrokenPath(
                     source=first,
                     destination=second,

@@ -135,7 +135,7 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
         if row is None:
             table.add_row(str(index), Text("starting", "dim"), *[""] * 7, state)
             continue
-        phase = Text(row["phase"], STYLES.get(row["phase"], ""))
+        phase = _phase(row)
         table.add_row(
             str(index),
             phase,
@@ -199,9 +199,14 @@ def _failures(row: Mapping[str, Any]) -> str:
 
 def _syncer_row(row: Mapping[str, Any], index: int, state: str) -> list[Text | str]:
     """Return the row of a syncer, which is no member of rounds and counts no rounds."""
-    phase = Text(row["phase"], STYLES.get(row["phase"], ""))
+    phase = _phase(row)
     sent = format_bytes(row["bytes_sent"])
     return [f"syncer {index}", phase, *[""] * 6, sent, state or _note(row)]
+
+
+def _phase(row: Mapping[str, Any]) -> Text:
+    phase = "retired" if row.get("retired") else row["phase"]
+    return Text(phase, STYLES.get(phase, ""))
 
 
 def _note(row: Mapping[str, Any]) -> str:

@@ -63,7 +63,7 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
         case "joined", {"round": index, **rest}:
             donor = rest.get("donor")
             state = "" if donor is None else f", with the state of worker {donor}"
-            return f"{who} takes part from round {index} on{state}"
+            return f"{who} takes part from round {index + 1} on{state}"
         case "entry", {"start": start}:
             unit = "merge" if who.startswith("syncer") else "round"
             return f"{who} {_STARTS[start].format_map({**fields, 'unit': unit})}"
@@ -71,7 +71,7 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             return f"{who} has {reason}"
         case "lost", {"cause": cause, "reason": reason}:
             how = "has left" if cause in IN_ORDER else "is lost"
-            at = f" in round {fields['round']}" if fields.get("round", -1) >= 0 else ""
+            at = f" in round {fields['round'] + 1}" if fields.get("round", -1) >= 0 else ""
             return f"{who} {how}{at}: {reason}"
         case "lost", _:
             return f"{who} is gone"
@@ -79,19 +79,19 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             bound = "" if at_most_s is None else f", for at most {at_most_s:g} s"
             return f"{who} is busy with {reason}{bound}"
         case "leaving", {"worker": None, "round": index}:
-            return f"{who} save before round {index} at the latest, and end, as the run was stopped"
+            return f"{who} save after round {index} at the latest, and end, as the run was stopped"
         case "leaving", {"round": index}:
-            return f"{who} saves before round {index}, and ends"
+            return f"{who} saves after round {index}, and ends"
         case "stopped", {"bytes_sent": num_bytes}:
             return f"stopped: {format_bytes(num_bytes)} sent"
         case "back", {"merge": number}:
             return f"this syncer resumes from its checkpoint of merge {number}"
         case "waiting" | "spoilt", {"message": message}:
             return f"the run {'waits' if kind == 'waiting' else 'is spoilt'}: {message}"
-    return _evaluation_sentence(kind, fields, who)
+    return _run_sentence(kind, fields, who)
 
 
-def _evaluation_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
+def _run_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
     match kind, fields:
         case "disagreement", {"round": index, "l2": l2, "js": js}:
             also = "" if js is None else f", JS distance {js:.3g}"
@@ -99,6 +99,8 @@ def _evaluation_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str 
         case "rollback", {"from_round": reached, "to_round": index, **rest}:
             skips = ", and asks its workers to skip the data since" if rest.get("skip_data") else ""
             return f"the run goes back from round {reached} to round {index}{skips}"
+        case "retired", {"reason": reason}:
+            return f"{who} is retired: {reason}"
         case "ended_early", {"round": index, "reason": reason}:
             return f"the run ends after round {index}, as {who} has asked: {reason}"
     return None

@@ -377,6 +377,8 @@ class SimCoordinator:
         elif kind == "entry" and fields["start"] in ("checkpoint", "rollback"):
             resumed = {name: fields[name] for name in ("worker", "round")}
             self._run.emit("resumed", {**resumed, "time_s": now_s})
+        elif kind == "retired":
+            self._run.retire(fields["worker"])
         elif kind == SPOILT:  # no error: the faults of a simulation are its experiment
             self._run.notify("spoilt", fields["message"])
         if kind in ("lost", "entry"):  # a joiner may enter in a later round than it was to
@@ -434,8 +436,11 @@ class SimCoordinator:
         # Processes that are presumed alive must be pinged if that ends the run, or if all wait for
         # it.
         is_needed = not self._connected or any(record.settling for record in membership.seats)
-        if self._loop.time() < membership.begins_at_s < math.inf:
-            next_s = min(next_s, membership.begins_at_s)
+        waits_s = [membership.begins_at_s]
+        if membership.phase == "gathering" and not self._run.finished:
+            waits_s += [record.retires_at_s or math.inf for record in membership.seats]
+        if ends_s := [end_s for end_s in waits_s if self._loop.time() < end_s < math.inf]:
+            next_s = min(next_s, *ends_s)
             is_needed = True
         at_ns = to_ns(next_s) + 1
         planned = self._run.next_look

@@ -88,11 +88,10 @@ def count_peers(method: Method, num_workers: int, faults: Faults) -> int:
     """
     newcomers = sum(join.count for join in faults.joins)
     check_limit(num_workers + newcomers, WORKERS_MAX, "faults.joins: workers, with train.workers")
-    if newcomers and not method.takes_newcomers:
-        raise ConfigError(
-            f"faults.joins: the workers of {method.name} need each other in every round, so their "
-            f"number is fixed by train.workers; learners can join runs of decoupled_diloco"
-        )
+    try:
+        method.check_growth(num_workers, num_workers + newcomers)
+    except ConfigError as error:
+        raise ConfigError(f"faults.joins: {error}") from None
     return num_workers + method.num_syncers + newcomers
 
 
@@ -360,6 +359,13 @@ class RunState:
         if loss["cause"] not in ("out_of_sync", *LEFT_IN_ORDER):
             self.lost.append(loss)
         self.emit("lost", loss)
+
+    def retire(self, worker: int) -> None:
+        """End the time of a worker that is gone for good; an outage that ends counts in full."""
+        absence, stats = self.absences.get(worker), self.stats[worker]
+        lost_s = [loss["time_s"] for loss in self.lost if loss["worker"] == worker]
+        if absence and absence.return_ns is None and lost_s and stats.drained_ns is None:
+            stats.drained_ns = round(lost_s[-1] * 1e9)
 
     def go_back(self, round_index: int) -> None:
         """Note that the run begins again from a round."""

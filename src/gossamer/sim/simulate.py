@@ -332,6 +332,14 @@ def _check(settings: SimulationSettings, numerics: str, *, resumes: bool) -> Non
         raise ConfigError(f"checkpoint_every = {every} needs a checkpoint_dir to write to")
     settings.network.validate_for(_num_peers(settings))
     settings.timing.validate_for(settings.num_workers)
+    total, most = (
+        settings.num_workers + len(settings.faults.join_times),
+        settings.founding.max_workers,
+    )
+    if settings.faults.joins and total > (most or total):
+        raise ConfigError(
+            f"faults.joins: {total} workers in all, and cluster.max_workers allows {most}; raise it"
+        )
     if numerics == "none":
         why = settings.method.needs_numerics()
         if why is not None:

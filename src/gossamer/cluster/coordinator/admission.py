@@ -24,8 +24,10 @@ from gossamer.membership.protocol import (
     Rollback,
     decode,
 )
+from gossamer.membership.records import workers_of
 from gossamer.membership.spec import EventRefused, RunSpec
 from gossamer.membership.state_machine import Membership
+from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.utils.fingerprint import fingerprint, first_difference
 
@@ -127,6 +129,18 @@ def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreReque
         f"(the run's first); {remedy}{auto}",
         permanent=True,
     )
+
+
+def check_growth(method: Method | None, membership: Membership, request: JoinRequest) -> None:
+    """Refuse a worker beyond the planned ones if the method does not work with one more."""
+    plan = membership.plan
+    others = [r for r in workers_of(membership.seats) if r.alive and r.worker != request.worker]
+    count = max(len(others), plan.num_workers)
+    if method is not None and plan.num_planned <= (request.worker or 0):
+        try:
+            method.check_growth(count, count + 1)
+        except ConfigError as error:
+            raise EventRefused("identity", str(error), permanent=True) from None
 
 
 def check_form(address: str) -> None:

@@ -77,7 +77,7 @@ def _of_sites(membership: Membership, history: History) -> Iterator[Metric]:
         return "" if peer_id is None else peer_name(peer_id, plan.num_workers, plan.num_syncers)
 
     lost = {
-        name(r.worker): (r.phase == "lost" and r.cause != "drained")
+        name(r.worker): (r.phase == "lost" and not r.retired)
         or (r.phase == "waiting" and bool(cut_from(records, r)))
         for r in records
         if r.incarnation

@@ -31,6 +31,7 @@ from gossamer.cluster.coordinator.admission import (
     check_address,
     check_configuration,
     check_form,
+    check_growth,
     check_may_stop,
     decided_rollbacks,
     outbound_note,
@@ -436,6 +437,7 @@ class Coordinator:
         every_s = min(0.25, self._plan.deadline_s / 8)
         while True:
             await self._clock.sleep(every_s)
+            self.membership.declaring = set(self._declarations.present)
             self.membership.tick(self._clock.now())
             self._commit()
             ages = {r.worker: ages_of(r, self._clock.now()) for r in self.membership.seats}
@@ -701,7 +703,7 @@ class Coordinator:
             method = self.settings.given_method or self.settings.method
             if not self.membership.history:
                 self.settings = self.settings.model_copy(update={"method": method})
-            if note := outer_note(method, self.settings.workers, rounds):
+            if note := outer_note(method, self.settings.workers, rounds, self.settings.max_workers):
                 notify("auto_outer", note, severity="info")
         self._replan(self.settings.with_rounds(rounds, reached.outer if reached else None))
         notify("rounds_derived", f"the programs' length gives {rounds} rounds", severity="info")
@@ -751,6 +753,7 @@ class Coordinator:
             self._emit("restored", dict(Restored(run_id=run_id, worker=worker)))
             text = f"resuming run {run_id}, as this process has checkpoints of it"
             warnings.append(f"{text}; for a new run name another folder")
+        check_growth(self.settings.method, self.membership, request)
         has_keys = self._credentials is not None
         rollbacks = decided_rollbacks(request, self.membership, self._store.path, has_keys=has_keys)
         record = self.membership.join(request.model_copy(update={"rollbacks": rollbacks}), now)
