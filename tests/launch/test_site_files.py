@@ -86,7 +86,7 @@ def test_a_further_site_gets_a_file(gossamer: Any, work: str, site: int, stops: 
     gossamer(*NEW, work)
     for index in site, site + 1:
         out = gossamer(*AGAIN, "--add-site").out
-        assert f"start site-{index}.json" in out and ("stop run/coordinator.json" in out) == stops
+        assert f"start site-{index}.json" in out and ("restarts" in out) == stops
         assert read_site_file(Path(f"run/site-{index}.json")).worker == index
 
 

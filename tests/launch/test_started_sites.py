@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import subprocess
 import sys
@@ -9,15 +10,16 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from gossamer.cluster.outcome import Outcome
 from gossamer.launch import site_session
 from gossamer.launch.programs import SiteProgram
+from gossamer.utils.checkpoint_folders import complete
 from harnesses.command_line import folder, gossamer
-from harnesses.polling import wait_for
+from harnesses.polling import wait_for, wait_until
 from harnesses.ports import reserve_address
 from harnesses.processes import PATIENCE_S
 
@@ -138,6 +140,46 @@ def test_a_recipe_with_a_syncer_finishes_and_trains_on(
     assert gossamer("export", again["folder"], "--json").json["round"] == 3
 
 
+@pytest.mark.parametrize(
+    ("run", "work", "change"),
+    [
+        (
+            "recipe.toml --set=method.name=decoupled_diloco",
+            ("recipe.toml",),
+            "--set=train.learning_rate=0.0123",
+        ),
+        pytest.param(
+            "--method=diloco:inner_steps=2",
+            program(),
+            "--method=diloco:inner_steps=3",
+            marks=pytest.mark.scheduled,
+        ),
+    ],
+)
+def test_a_rollback_and_new_settings_are_one_command_each(
+    gossamer: Any, machines: Machines, run: str, work: tuple[str, ...], change: str
+) -> None:
+    kept = "--workers=1 --rounds=100000 --set=cluster.milestone_every=2 --set=cluster.restarts=0"
+    gossamer("prepare", *f"{run} {kept} --out=run".split(), "--coordinator", machines.address)
+    site = str(Path(SITE).rename("first-copy.json"))
+    machines.start(COORDINATOR)
+    machines.start(site, "--out=out", *work)
+    own, process = Path("out/worker-000"), machines.processes[site]
+    wait_until(lambda: 6 in complete(own), running=[process])
+    wait_until(lambda: gossamer("rollback", COORDINATOR, "--to=2").code == 0, running=[process])
+    machines.await_line(site, "resumes after round 2,")
+    assert gossamer("prepare", "--out=run", change).code == 0
+    changed = re.compile(f'"changes":.*{change.rpartition("=")[2]}]')
+    wait_for(own / "metrics.jsonl", changed.search, process)
+    reached = max(complete(own))
+    wait_until(lambda: max(complete(own)) > reached, running=[process])
+    assert list(own.glob("abandoned-generation-*"))
+    gossamer("stop", COORDINATOR)
+    log = machines.end(site, 130)
+    assert f"round {max(complete(own))} is on disk" in log
+    assert "has died" not in log + machines.end(COORDINATOR, 130)
+
+
 def prepare(gossamer: Any, address: str) -> None:
     gossamer("prepare", "recipe.toml", "--workers=1", "--out=run", "--coordinator", address)
 
@@ -182,6 +224,8 @@ def test_a_late_site_says_so_once_and_loses_no_other_line(
     prepare(gossamer, machines.address)
     script = "echo late too late >$GOSSAMER_OUTCOME; echo error: else; echo error: too late; exit 3"
     monkeypatch.setattr(SiteProgram, "command", lambda *_: ["sh", "-c", script])
-    monkeypatch.setattr(site_session.SiteSession, "_status", AsyncMock())
+    monkeypatch.setattr(
+        site_session.SiteSession, "_status", AsyncMock(return_value=Mock(prepared=None))
+    )
     outcome = gossamer("start", SITE, "recipe.toml")
     assert (outcome.code, outcome.out, outcome.err.count("too late")) == (0, "error: else\n", 1)

@@ -1,4 +1,4 @@
-"""The file in which a process tells `gossamer start` that it is not to be restarted, and why.
+"""The file in which a process tells its supervisor how it has ended, unless by a crash.
 
 An exit code cannot say so, as torchrun and srun replace it. The ranks of a site append lines, and
 the first one counts. `start` empties the file before each attempt: NFS would hide a new one from it
@@ -17,6 +17,8 @@ from gossamer.errors import ConfigError
 from gossamer.notices import notify
 
 OUTCOME_VARIABLE = "GOSSAMER_OUTCOME"
+RESTARTS = "the run restarts, for a rollback or with new settings"
+"""The message of an outcome after which the process is started again."""
 Ending = Literal["finished", "late", "spoilt", "stopped", "refused"]
 
 

@@ -144,6 +144,9 @@ class CoordinatorSettings(FoundingSettings):
         exclude=True,
         description="that method as its user wrote it, for processes that name none",
     )
+    prepared: Any = Field(
+        default=None, exclude=True, description="the run's `Prepared`, under `gossamer start`"
+    )
     measure_every: int = Field(default=Measure().every, ge=0, description="see `measure.every`")
     evaluated_every: int = Field(
         default=0, ge=0, description="rounds between the checkpoints that a launcher evaluates"

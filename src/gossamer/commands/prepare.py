@@ -93,9 +93,10 @@ def _print_steps(out: Path, done: Preparation, *, only_adds: bool, revokes: bool
     files = done.written
     copy = f"Copy each of these files from {out} to its machine, and run there:"
     if done.needs_stop:
-        stop = gossamer_command("stop", out / "coordinator.json")
         copy = (
-            f"1. If the run is under way, stop it, and wait until it has ended: {stop}\n2. {copy}"
+            f"A run that is under way saves and restarts with these settings by itself, once its "
+            f"coordinator has the new {out / 'coordinator.json'}; its sites keep their files.\n"
+            f"For machines that do not run yet: {copy}"
         )
     elif only_adds:
         files = [file for file in files if file.worker is not None]
@@ -110,7 +111,5 @@ def _print_steps(out: Path, done: Preparation, *, only_adds: bool, revokes: bool
     for file in files:
         words = [] if file.worker is None else work
         typer.echo(f"    {gossamer_command('start', f'{file.name}.json', *words)}")
-    if done.needs_stop:
-        typer.echo("3. When the coordinator runs, start any other sites with the files they have.")
     if done.is_new:
         print_note(f"whoever has a file can take part; {out / 'certs'} stays with you")

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gossamer.cluster.outcome import is_supervised, report_outcome
+from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome
 from gossamer.commands.options import (
     JsonOption,
     OptionalRecipeArgument,
@@ -165,6 +165,7 @@ def coordinator(
     metrics: MetricsOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
+    prepared: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Start the coordinator of a run between machines, which keeps the list of the workers.
 
@@ -188,6 +189,7 @@ def coordinator(
     from gossamer.cluster.net.sockets import allow_many_sockets
     from gossamer.cluster.progress_lines import print_progress
     from gossamer.deployment import coordinator_of, credentials_of
+    from gossamer.membership.protocol import Prepared
 
     check_metrics_address(metrics)
     allow_many_sockets()
@@ -197,7 +199,7 @@ def coordinator(
     )
     settings = coordinator_of(
         loaded, configuration, store=store, listen=listen, begin_again=begin_again
-    )
+    ).model_copy(update={"prepared": prepared and Prepared.model_validate_json(prepared)})
     credentials = credentials_of(certs or loaded.cluster.certificates, "coordinator")
     name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)
 
@@ -224,6 +226,9 @@ async def _until_signal(serving: Callable[..., Awaitable[Status]]) -> Status:
     stop = asyncio.Event()
     with signals_call(stop.set, aborts=not is_supervised(), terminate=stop.set):
         status = await serving(stop=stop, awaits_leaving=True)
+    if status.prepared is not None and status.prepared.stop == "restart":
+        report_outcome("stopped", RESTARTS)
+        raise Interrupted(RESTARTS)
     if status.phase == "ended":
         report_outcome("spoilt" if status.failure else "finished", status.failure)
     elif not stop.is_set():

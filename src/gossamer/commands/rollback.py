@@ -47,7 +47,8 @@ def rollback(
 ) -> None:
     """Roll a whole run back to an earlier round, with its optimizers and schedules.
 
-    A running run is stopped; start it again to continue from that round. Nothing is deleted.
+    Under `gossamer start` the run continues from that round by itself. Any other running run is
+    stopped, and continues from there when you start it again. Nothing is deleted.
     A run that waits for a newer checkpoint than that round's continues at once.
 
     Examples:
@@ -81,6 +82,7 @@ def rollback(
     if reply is None:
         reply = ask(run, certs, lambda client: client.roll_back(request), proxy)
         then = f"all processes are stopping; when they have ended, {then}"
+        then = "each `gossamer start` continues from there" if reply.restarts else then
     if to is None:
         _print_possible(reply, json=json)
     elif reply.continues and json:

@@ -103,7 +103,8 @@ def start(
     """Start a site, or the coordinator, from the file that `gossamer prepare` has written.
 
     A site takes the run's recipe, or after `--` a program that calls `gm.join`. Syncers that belong
-    here are started too, and processes that fail are restarted. The same command resumes the run.
+    here are started too, and processes that fail are restarted. This command stays up through a
+    rollback or a change of settings. After a stop, the same command resumes the run.
 
     Examples:
 

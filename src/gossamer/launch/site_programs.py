@@ -20,8 +20,19 @@ from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.errors import ConfigError
 from gossamer.launch.programs import SiteProgram
-from gossamer.launch.site_file import STORE_FILE, SiteFile
+from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
+from gossamer.membership.protocol import Prepared
 from gossamer.migrations.arguments import released_order
+from gossamer.utils.fingerprint import fingerprint
+
+# A site's owner decides what it reads, writes and dials, so only its own file says that.
+_FROM_COORDINATOR = (
+    "method.",
+    "train.",
+    "network.",
+    "cluster.checkpoint_every",
+    "cluster.restarts",
+)
 
 
 @released_order(
@@ -89,7 +100,7 @@ class SitePrograms:
     def _coordinator(self, name: str) -> SiteProgram:
         store = self.folder.absolute() / STORE_FILE
         own = {"listen": self._listen, "store": store, "metrics": self.options.metrics}
-        return self._command(name, own)
+        return self._command(name, {**own, "prepared": prepared_of(self.file).model_dump_json()})
 
     def _worker(self, name: str) -> SiteProgram:
         given = self.options
@@ -150,6 +161,27 @@ class SitePrograms:
         log = self.own_folder / f"{name.replace(' ', '-')}.log"
         outcome = self._site_folder / f"{log.stem}.outcome"  # rank 0 writes it for all nodes
         return SiteProgram(tuple(words), Path.cwd(), environment, log, outcome=outcome)
+
+
+def prepared_of(file: SiteFile) -> Prepared:
+    """Return the settings in a coordinator's file, as its sites get them."""
+    given = {"recipe", "method", "workers", "rounds", "changes"}
+    return Prepared(
+        fingerprint=fingerprint(file.model_dump(mode="json", include={"settings": given})),
+        changes=file.changes or (),
+        restarts=file.restarts,
+    )
+
+
+def following(file: SiteFile, prepared: Prepared) -> SiteFile:
+    """Return a site's file with the coordinator's present settings. Raises `ConfigError`."""
+    taken = tuple(c for c in prepared.changes if c.strip().startswith(_FROM_COORDINATOR))
+    check_names_no_code(taken)
+    by_key = {
+        change.partition("=")[0].strip(): change for change in (*(file.changes or ()), *taken)
+    }
+    changes = None if file.changes is None else tuple(by_key.values())
+    return file.model_copy(update={"changes": changes, "restarts": prepared.restarts})
 
 
 def _local_folder(out: str) -> Path:

@@ -1,7 +1,9 @@
 """The supervision of one site's processes, or of the coordinator's: `gossamer start`.
 
 The *main* process is the worker or the coordinator; the others are syncers. A process is restarted
-unless it has left an outcome (`cluster.outcome`), or has ended with exit code 0 or 2.
+unless it has left an outcome (`cluster.outcome`), or has ended with exit code 0 or 2. For a
+rollback or a change of settings each process ends with the message `RESTARTS`, and is started again
+with the settings of the next coordinator.
 """
 
 from __future__ import annotations
@@ -10,8 +12,8 @@ import asyncio
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,22 +21,31 @@ from typing import Any
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
-from gossamer.cluster.outcome import Outcome, clear_outcome, read_outcome
+from gossamer.cluster.outcome import RESTARTS, Outcome, clear_outcome, read_outcome
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.programs import NOT_ATTACHED
+from gossamer.launch.programs import NOT_ATTACHED, SiteProgram
 from gossamer.launch.reaper import REFUSED
-from gossamer.launch.site_file import explaining_refusal, read_site_file
-from gossamer.launch.site_programs import SiteOptions, SitePrograms
-from gossamer.launch.supervisor import DEATH_LINES, Child, EventSink, Supervisor, describe_exit
+from gossamer.launch.site_file import SiteFile, explaining_refusal, read_site_file
+from gossamer.launch.site_programs import SiteOptions, SitePrograms, following, prepared_of
+from gossamer.launch.supervisor import (
+    DEATH_LINES,
+    Child,
+    EventSink,
+    StartedProcess,
+    Supervisor,
+    describe_exit,
+)
 from gossamer.membership.protocol import Status
 from gossamer.notices import notify
 from gossamer.printing import printable
-from gossamer.utils.checkpoint_folders import FolderLock
+from gossamer.utils.checkpoint_folders import FolderLock, complete
 from gossamer.utils.files import write_atomically
+from gossamer.utils.run_files import worker_folder
 from gossamer.utils.signals import signals_call
 
 MAIN = 0
 POLL_S = 0.1
+LOOK_S = 1.0  # between two looks at the coordinator's file, or at a coordinator that restarts
 ASK_S = 20.0  # for which a finished site asks; a coordinator that starts with it needs about half
 LINGER_S = 10.0  # in which syncers end by themselves after `gossamer stop`; not after a drain
 GRACE_S = 120.0  # for saving, unless a user or a scheduler has asked, who can cut it short
@@ -78,21 +89,6 @@ def _claimed(site: SitePrograms) -> Iterator[None]:
         lock.release()
 
 
-class _WatchedChild:
-    """A `StartedProcess` whose end is judged before the supervisor sees it."""
-
-    def __init__(self, child: Child, judge: Callable[[Child, int], None]) -> None:
-        self._child = child
-        self._judge = judge
-        self.host = child.host
-        self.stop, self.kill, self.last_words = child.stop, child.kill, child.last_words
-
-    async def wait(self) -> int:
-        code = await self._child.wait()
-        self._judge(self._child, code)
-        return code
-
-
 class SiteSession:
     """Runs the processes of the site file at `path`, and shows their output."""
 
@@ -100,12 +96,15 @@ class SiteSession:
         self._path = path
         self._site = site
         programs = site.by_name()
-        self._names, self._programs = list(programs), list(programs.values())
+        self._names = list(programs)
         self._is_coordinator = site.file.worker is None
-        restarts = site.file.restarts if site.options.restarts is None else site.options.restarts
         self._supervisor = Supervisor(
-            self._start, range(len(programs)), restarts=restarts, emit=self._on_event
+            self._start, range(len(programs)), restarts=0, emit=self._on_event, on_end=self._on_end
         )
+        self._started_with: dict[int, str] = {}  # by process: the fingerprint of the run's settings
+        self._overrides: set[str] = set()  # that were printed
+        self._wanted = site.file  # the coordinator's file, with the settings of its next restart
+        self._former: SiteFile | None = None  # and with those before its last one
         self._outcome: Outcome | None = None  # of the main process
         self._failure: Exception | None = None  # the first
         self._held: dict[int, str] = {}  # by process: an error that this command may end with
@@ -121,11 +120,8 @@ class SiteSession:
             f"starting {', '.join(self._names)}; files: {self._site.folder}",
             severity="info",
         )
-        for change in self._site.file.changes or ():
-            text = f"{self._path} overrides the recipe: {printable(change)}"
-            notify("setting_overridden", text, severity="info")
         self._running = asyncio.create_task(self._supervisor.run())
-        tasks = [self._running, asyncio.create_task(self._pass_revocations_on())]
+        tasks = [self._running, asyncio.create_task(self._follow_file())]
         try:
             # Schedulers repeat their signal, which must not cut the saving short.
             with signals_call(self._interrupt, aborts=os.isatty(0)):
@@ -139,8 +135,16 @@ class SiteSession:
         if self._failure is not None:
             raise self._failure
         if self._outcome is None or self._outcome.ending == "stopped":
-            raise Interrupted(f"{self._site.file.name} was stopped; {_CONTINUES}")
+            raise Interrupted(f"{self._site.file.name} was stopped{self._on_disk()}; {_CONTINUES}")
         return self._outcome
+
+    def _on_disk(self) -> str:
+        """Return a clause with the newest round that this site has saved."""
+        if self._site.file.worker is None:
+            return ""
+        folder = worker_folder(self._site.folder, self._site.file.worker)
+        saved = complete(folder)
+        return f"; {f'round {max(saved)}' if saved else 'no round'} is on disk in {folder}"
 
     async def _earlier_end(self) -> Outcome | None:
         """Return how this site's run has ended, unless it has more rounds. Raises `RunFailed`."""
@@ -216,33 +220,98 @@ class SiteSession:
 
     # -------------------------------------------------------------------------------- the processes
 
-    async def _start(self, number: int, emit: EventSink) -> _WatchedChild:
+    def _program(self, number: int) -> SiteProgram:
+        return self._site.by_name()[self._names[number]]
+
+    async def _start(self, number: int, emit: EventSink) -> Child:
         """Start a process once the coordinator answers: no model is loaded for a refusal."""
+        site, prepared = self._site, None
         if number != MAIN:
             await self._has_begun.wait()
-            if self._is_coordinator:
-                await self._await_own_coordinator()
-        elif not self._is_coordinator:
-            await self._status()
+        if not self._is_coordinator:
+            prepared = (await self._status()).prepared
+        elif number != MAIN:
+            await self._await_own_coordinator()
+            prepared = prepared_of(site.file)
+        if prepared is not None:
+            if prepared.stop and number in self._started_with:  # it came between two attempts
+                self._outcome = self._outcome or (Outcome("stopped") if number == MAIN else None)
+                await asyncio.wait([self._running])
+            self._started_with[number] = prepared.fingerprint
+            site.file = following(site.file, prepared)
+        self._tell_overrides(prepared.changes if prepared else ())
+        given = site.options.restarts
+        self._supervisor.restarts = site.file.restarts if given is None else given
         with suppress(OSError):  # a full disk, on which the mark of an earlier start stays
             write_atomically(self._site.folder / _RUN_NAME, f"{self._site.file.run}\n")
-        program = self._programs[number]
+        program = self._program(number)
         assert program.outcome is not None
         clear_outcome(program.outcome)
         child = await Child.start(program, partial(emit, number))
         self._has_begun.set()
-        return _WatchedChild(child, partial(self._judge, number))
+        return child
+
+    def _tell_overrides(self, of_run: tuple[str, ...]) -> None:
+        """Print the changes to the recipe that are new, and those of the run that are not taken."""
+        own = self._site.file.changes or ()
+        for change in sorted({*own, *of_run} - self._overrides):
+            if change in own:
+                text = f"`gossamer prepare` overrides the recipe: {printable(change)}"
+                notify("setting_overridden", text, severity="info")
+            elif not change.startswith("run.track"):  # the coordinator feeds the trackers
+                notify(
+                    "setting_unused",
+                    f"a site takes {printable(change)} only from its own file; copy the new "
+                    f"{self._path.name} here, and repeat this command",
+                )
+        self._overrides = {*own, *of_run}
 
     def _outcome_of(self, number: int) -> Outcome | None:
-        path = self._programs[number].outcome
+        path = self._program(number).outcome
         return None if path is None else read_outcome(path)
 
-    def _judge(self, number: int, child: Child, code: int) -> None:
-        """Note what the end of a process means for the site, and prevent a useless restart."""
-        name, outcome = self._names[number], self._outcome_of(number)
+    async def _on_end(self, number: int, child: StartedProcess, code: int) -> bool:
+        """Return whether a process is started again at once; else note what its end means."""
+        outcome = self._outcome_of(number)
         was_asked = self._is_interrupted or self._is_ending
         if outcome is None and code == REFUSED and not was_asked:
             outcome = Outcome("refused", child.last_words().removeprefix("error: "))
+        if outcome is None or was_asked or not await self._restarts(number, outcome):
+            self._judge(number, child, code, outcome)
+            return False
+        self._held.pop(number, None)
+        notify("site_starts", f"starting {self._names[number]} again", severity="info")
+        return True
+
+    async def _restarts(self, number: int, outcome: Outcome) -> bool:
+        """Return whether a process has ended for a rollback or a change of settings."""
+        site, is_refused = self._site, outcome.ending == "refused"
+        if self._is_coordinator and number == MAIN:
+            if outcome.message == RESTARTS:
+                self._former = site.file if site.file != self._wanted else None
+                site.file = self._wanted
+            elif is_refused and self._former is not None:
+                notify(
+                    "setting_unused",
+                    f"the run keeps its former settings; correct those in {self._path} with "
+                    f"`gossamer prepare`: {outcome.message}",
+                )
+                site.file = self._wanted = self._former
+                self._former = None
+                return True
+        elif is_refused and number in self._started_with:  # they may have changed while it loaded
+            status = await self._status_if_there()
+            prepared = status.prepared if status else None
+            return prepared is not None and prepared.fingerprint != self._started_with[number]
+        elif outcome == ("finished", RESTARTS):
+            return (await self._status()).phase != "ended"
+        return outcome.message == RESTARTS
+
+    def _judge(
+        self, number: int, child: StartedProcess, code: int, outcome: Outcome | None
+    ) -> None:
+        """Note what the end of a process means for the site, and prevent a useless restart."""
+        name, was_asked = self._names[number], self._is_interrupted or self._is_ending
         if outcome is not None or was_asked:
             self._supervisor.release(number)
         if number == MAIN and outcome is not None and outcome.ending != "refused":
@@ -287,13 +356,13 @@ class SiteSession:
             notify("process_died", f"{name} {DEATH_LINES[kind].format(**fields)}")
         elif kind == "given_up" and self._failure is None:
             line = DEATH_LINES[kind].format(**fields)
-            log = self._programs[number].log
+            log = self._program(number).log
             self._failure = RunFailed(f"{name} {line}; see {log}; {_CONTINUES}")
 
     # ------------------------------------------------------------------------------ the coordinator
 
-    async def _status(self, gives_up_s: float | None = None) -> Status:
-        """Wait for the coordinator. Raises `ConfigError` for a refusal, and `RunFailed`."""
+    @asynccontextmanager
+    async def _client(self, gives_up_s: float | None = None) -> AsyncIterator[Client]:
         site = self._site
         client = Client(
             site.coordinator,
@@ -303,17 +372,29 @@ class SiteSession:
         )
         try:
             with explaining_refusal(self._path, site.coordinator):
-                return await client.status()
+                yield client
         finally:
             await client.close()
 
-    async def _continues(self) -> bool | None:
-        """Return whether the run has rounds to train; None if its coordinator does not answer."""
+    async def _status(self, gives_up_s: float | None = None) -> Status:
+        """Wait for the coordinator, and through its restart. Raises `ConfigError`, `RunFailed`."""
+        while True:
+            async with self._client(gives_up_s) as client, asyncio.timeout(gives_up_s):
+                status = await client.status()
+            if status.prepared is None or status.prepared.stop != "restart":
+                return status
+            await asyncio.sleep(LOOK_S)
+
+    async def _status_if_there(self) -> Status | None:
         try:
-            async with asyncio.timeout(ASK_S):
-                return (await self._status(ASK_S)).phase != "ended"
+            return await self._status(ASK_S)
         except (TimeoutError, ConfigError):  # another run may have the address by now
             return None
+
+    async def _continues(self) -> bool | None:
+        """Return whether the run has rounds to train; None if its coordinator does not answer."""
+        status = await self._status_if_there()
+        return None if status is None else status.phase != "ended"
 
     async def _await_own_coordinator(self) -> None:
         """Wait until a syncer is needed; for ever if the coordinator's run has ended before."""
@@ -321,20 +402,37 @@ class SiteSession:
         while await dial(address, ASK_S) != "accepted" or not await self._continues():
             await asyncio.wait([self._running], timeout=2 * POLL_S)
 
-    async def _pass_revocations_on(self) -> None:
-        """Give a running coordinator the revocations in a new version of its file."""
+    async def _ask_for_restart(self) -> None:
+        """Have the run save and restart, unless it is stopping already."""
+        with suppress(TimeoutError):  # the next look asks again
+            async with self._client(ASK_S) as client, asyncio.timeout(ASK_S):
+                running = (await client.status()).prepared
+                if running and not running.stop and running != prepared_of(self._wanted):
+                    await client.drain(None, restarts=True)
+
+    async def _follow_file(self) -> None:
+        """Give a running coordinator the settings and revocations in a new version of its file."""
         known, trouble = self._site.file.certificates.get(REVOKED_FILE), ""
+        seen = prepared_of(self._site.file)
         while self._is_coordinator:
-            await asyncio.sleep(1.0)
+            await asyncio.sleep(LOOK_S)
             try:
                 file = read_site_file(self._path, may_be_expired=True)
                 if (listed := file.certificates.get(REVOKED_FILE)) and listed != known:
                     write_atomically(self._site.certificates / REVOKED_FILE, listed)
                     known = listed
+                if file.run == self._site.file.run and prepared_of(file) != seen:
+                    seen = prepared_of(file)
+                    new = {key: getattr(file, key) for key in ("settings", "changes", "restarts")}
+                    self._wanted = self._site.file.model_copy(update=new)
+                    text = f"{self._path} has new settings; the run saves and restarts with them"
+                    notify("setting_overridden", text, severity="info")
+                if self._wanted != self._site.file:
+                    await self._ask_for_restart()
             except (ConfigError, OSError) as error:  # perhaps only while it is being copied
                 if str(error) != trouble:
                     trouble = str(error)
                     notify(
                         "revocations_unreadable",
-                        f"the run continues, but sees no new revocation: {error}",
+                        f"the run continues, but sees no new revocation or setting: {error}",
                     )

@@ -78,6 +78,8 @@ class Supervisor:
         restarts: how often in a row a worker that has died is started again.
         emit: called with the workers' events, and with "started", "died" and "given_up".
         name: returns the name of a peer id, for messages.
+        on_end: gets each process that has ended, and its exit code. If it returns True, the
+            process is started again at once, which does not count as a restart.
     """
 
     def __init__(
@@ -89,11 +91,13 @@ class Supervisor:
         emit: EventSink,
         pauses_s: Sequence[float] = PAUSES_S,
         name: Callable[[int], str] = "worker {}".format,
+        on_end: Callable[[int, StartedProcess, int], Awaitable[bool]] | None = None,
     ) -> None:
+        self._on_end = on_end
         self._name = name
         self._starter = starter
         self._emit = emit
-        self._restarts = restarts
+        self.restarts = restarts
         self._pauses_s = pauses_s
         self.workers = {worker: SupervisedWorker() for worker in workers}
         self._processes: dict[int, StartedProcess] = {}
@@ -173,6 +177,8 @@ class Supervisor:
                 code = await process.wait()
             finally:
                 del self._processes[worker]
+            if self._on_end is not None and await self._on_end(worker, process, code):
+                continue
             if code == 0 or record.is_released:
                 record.state = "finished"
                 return
@@ -187,14 +193,14 @@ class Supervisor:
             if code == -signal.SIGKILL:
                 last_words += " (Linux kills a process when memory runs out)"
             died = dict(Died(exit=describe_exit(code), last_words=last_words))
-            if record.restarts >= self._restarts:
+            if record.restarts >= self.restarts:
                 record.state = "given up"
                 self._emit(worker, "given_up", died)
                 return
             pause_s = self._pauses_s[min(record.restarts, len(self._pauses_s) - 1)]
             record.state = "pausing"
             record.restarts = record.restarts + 1
-            left = self._restarts - record.restarts
+            left = self.restarts - record.restarts
             self._emit(worker, "died", {**died, "pause_s": pause_s, "restarts_left": left})
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)

@@ -180,6 +180,7 @@ class RollbackReply(Message):
     possible: Kept
     rollbacks: tuple[Rollback, ...]
     continues: bool = False  # the run had waited for this decision, and nothing is stopped
+    restarts: bool = False  # see `DismissRequest`
 
 
 class JoinRequest(Message):
@@ -380,6 +381,7 @@ class View(Message):
     entries: tuple[Entry, ...]
     losses: tuple[Loss, ...]  # the newest few
     leaving: tuple[Index, ...] = ()  # being drained: each ends before its first round out
+    restarting: tuple[Index, ...] = ()  # those of them that their supervisors start again
     has_long_rounds: bool = False  # at a stop: gossip workers end after their present one
     overdue: tuple[Index, ...] = ()  # whose lease is over, and who are kept all the same
     # Names whose certificates were revoked, each with the edition that is valid.
@@ -689,6 +691,7 @@ class DismissRequest(Message):
     """A request to drain one worker, which may come back later, or to stop all processes."""
 
     worker: Index | None  # None: all
+    restarts: bool = False  # `gossamer start` then starts all of them again
 
 
 class Dismissed(Message):
@@ -778,6 +781,15 @@ class HeldOutLoss(Message):
     replica: bool
 
 
+class Prepared(Message):
+    """The present settings of a prepared run, which each `gossamer start` follows."""
+
+    fingerprint: Identity  # of all that `gossamer prepare` was given
+    changes: tuple[str, ...]  # this and the next as in a site file
+    restarts: Counter
+    stop: Literal["", "stop", "restart"] = ""  # that is under way
+
+
 class Status(Message):
     """The status of the whole run, as `gossamer status` shows it."""
 
@@ -806,6 +818,7 @@ class Status(Message):
     former_defaults: dict[str, bool | int] = Field(default_factory=dict)  # `migrations.defaults`
     task: dict[str, Any] | None = None  # of the run's configuration; see `migrations.tasks`
     platforms: dict[Short, tuple[Index, ...]] = Field(default_factory=dict)  # with their peer ids
+    prepared: Prepared | None = None  # None: `gossamer start` does not run the coordinator
 
 
 class SettingsRequest(Message):

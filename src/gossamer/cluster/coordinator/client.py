@@ -188,6 +188,11 @@ class Client:
             proxy=self.proxy,
         )
 
+    @property
+    def is_restarting(self) -> bool:
+        """Return whether this process is to end only so that its supervisor starts it again."""
+        return bool(self.me and self._view and self.me.worker in self._view.restarting)
+
     async def close(self) -> None:
         """Close the connection."""
         await self._channel.close()
@@ -469,12 +474,12 @@ class Client:
             if cause == "out_of_sync":
                 self._follows.clear()
 
-    async def drain(self, worker: int | None) -> int:
+    async def drain(self, worker: int | None, *, restarts: bool = False) -> int:
         """Drain a worker, or all if None; return the first round without them.
 
         Raises as `join` does.
         """
-        request = DismissRequest(worker=worker)
+        request = DismissRequest(worker=worker, restarts=restarts)
         return (await self._call_with_retries("Dismiss", request, Dismissed, idle=True)).round
 
     async def roll_back(self, request: RollbackRequest) -> RollbackReply:

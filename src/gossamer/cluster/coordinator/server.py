@@ -48,6 +48,7 @@ from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
+from gossamer.cluster.coordinator.restarts import Restart
 from gossamer.cluster.coordinator.run_settings import settings_to_share
 from gossamer.cluster.coordinator.state_copies import StateCopies
 from gossamer.cluster.coordinator.step_offsets import StepOffsets
@@ -65,6 +66,7 @@ from gossamer.cluster.net.certs import (
 from gossamer.cluster.net.channels import caller_of, common_name_of, connections_of, new_server
 from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.revocations import REVOKED, newer_editions
+from gossamer.cluster.outcome import RESTARTS
 from gossamer.cluster.progress_lines import position_of, showing_progress
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
@@ -118,7 +120,7 @@ from gossamer.membership.protocol import (
     encode,
 )
 from gossamer.membership.rollback import decide, end_wait
-from gossamer.membership.spec import EventRefused, Ping
+from gossamer.membership.spec import STOPPING, EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import Notes, ages_of, note_of, status_of, view_of
 from gossamer.methods.auto_outer import outer_note
@@ -209,7 +211,7 @@ class Coordinator:
         self._relaying: Relaying | None = None  # without certificates all are on this machine
         if credentials is not None:
             self._relaying = Relaying(self._plan, lambda: self.membership.seats, self._gate)
-        self._data = DataLedger()
+        self._data, self._restart = DataLedger(), Restart(settings.prepared)
         self._adviser = Adviser(settings.method, settings.workers)
         self._disagreement = Disagreement()
         self._start_digests: dict[int, str] = {}  # by peer id
@@ -389,6 +391,7 @@ class Coordinator:
         status = status_of(self.membership, now, events)
         status = status.model_copy(update={"measure_every": self.settings.measure_every})
         status = status.model_copy(update=self._of_history())
+        status = status.model_copy(update={"prepared": self._restart.status(self.membership)})
         status = status.model_copy(update={"note": self._waits_for()})
         if not self._has_length and status.phase == "ended":  # its programs may ask for more
             status = status.model_copy(update={"phase": "gathering"})
@@ -516,6 +519,7 @@ class Coordinator:
         # Those of lost processes count too: the others may have taken their weights.
         starts = {self._start_digests.get(peer.worker) for peer in view.peers}
         has_one_start = len(starts) == 1 and all(starts)
+        view = view.model_copy(update={"restarting": tuple(sorted(self._restart.peers))})
         view = view.model_copy(update={"agreement": self._declarations.agreed})
         view = view.model_copy(update={"evaluated_every": self.settings.evaluated_every})
         return view.model_copy(update={"editions": editions, "has_one_start": has_one_start})
@@ -678,6 +682,8 @@ class Coordinator:
 
     async def _declare(self, request: Declaration, context: Any) -> Declared:
         self._certified(context, request.worker)
+        if self._restart.peers:
+            raise EventRefused(STOPPING, RESTARTS, permanent=True)
         declarations = self._declarations
         agreement = declarations.answer(request, self.membership, self.settings)
         if request.stage == Stage.START:
@@ -929,7 +935,9 @@ class Coordinator:
             if request.worker is None:
                 check_may_stop(context)
             self._certified(context, request.worker)
+        before = set(self.membership.leaving)
         first = drain(self.membership, request.worker, self._clock.now())
+        self._restart.note(request, self.membership.leaving - before)
         self._emit("leaving", dict(Leaving(worker=request.worker, round=first)))
         return Dismissed(round=first)
 
@@ -943,7 +951,7 @@ class Coordinator:
         reply = end_wait(membership, request, inner_steps, self._clock.now())
         if reply is None:
             reply = decide(membership, request, inner_steps)  # a refusal stops nothing
-            stop = await self._drain(DismissRequest(worker=None), context)
+            stop = await self._drain(DismissRequest(worker=None, restarts=True), context)
             membership.has_long_rounds = False  # the rollback counts on the round that is planned
             if membership.phase == "running":
                 reply = decide(membership, request, inner_steps, stops_at=stop.round)
@@ -951,7 +959,7 @@ class Coordinator:
         if reply.rollbacks:
             with contextlib.suppress(OSError):  # saving the store says what is wrong with the disk
                 write_beside_store(self._store.path, membership.run_id, reply.rollbacks)
-        return reply
+        return reply.model_copy(update={"restarts": bool(self._restart.peers)})
 
     async def _status(self, request: StatusRequest, context: Any) -> Status:
         return self.status()

@@ -24,7 +24,7 @@ from gossamer.cluster.job import StepEngine, Work, spec_of
 from gossamer.cluster.net.addresses import advertised, with_port_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
-from gossamer.cluster.outcome import report_outcome
+from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome
 from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
 from gossamer.cluster.process.keeping import Keeper
 from gossamer.cluster.process.logged import LoggedValues
@@ -233,14 +233,16 @@ class Process(Participant):
             report_outcome("refused", str(error))
             raise
         except Interrupted as error:
-            if not self._saves_and_ends:  # torchrun also sends a signal when another rank dies
+            if self._client.is_restarting:
+                report_outcome("stopped", RESTARTS)
+            elif not self._saves_and_ends:  # torchrun also sends a signal when another rank dies
                 report_outcome("stopped", str(error))
             raise
         except RunFailed as error:
             if self.summary is not None:
                 report_outcome("spoilt", str(error))
             raise
-        report_outcome("finished")
+        report_outcome("finished", RESTARTS if self._client.is_restarting else "")
 
     async def _take_part_in_one_run(self) -> dict[str, Any]:
         """Return the summary. Raises as `run` does, and `OtherRun` if there is another run to join.
@@ -303,6 +305,8 @@ class Process(Participant):
                 f"the run is rolled back to round {view.rollbacks[-1].to_round}, from which the "
                 f"same command continues"
             ]
+        if self._client.is_restarting and is_supervised():
+            stop.__notes__ = [RESTARTS]
 
     def hangs(self) -> bool:
         """Return whether training is still running after a wait of a deadline (none if evicted)."""
