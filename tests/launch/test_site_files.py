@@ -14,6 +14,7 @@ from gossamer.cluster.net import certs
 from gossamer.launch.site_file import read_site_file
 from gossamer.launch.site_programs import SiteOptions, SitePrograms
 from gossamer.utils.checkpoint_folders import FolderLock
+from gossamer.utils.fingerprint import fingerprint
 from harnesses.command_line import folder, gossamer
 
 __all__ = ["folder", "gossamer"]
@@ -77,8 +78,9 @@ def test_preparing_again_loses_nothing(gossamer: Any) -> None:
 @pytest.mark.parametrize(
     ("work", "site", "stops"),
     [
-        ("--method=gasloc", 2, True),
-        ("recipe.toml", 2, True),
+        ("--method=gasloc", 2, False),
+        ("recipe.toml", 2, False),
+        ("--method=local_sgd", 2, True),
         ("--method=decoupled_diloco", 3, False),
     ],
 )
@@ -88,6 +90,62 @@ def test_a_further_site_gets_a_file(gossamer: Any, work: str, site: int, stops: 
         out = gossamer(*AGAIN, "--add-site").out
         assert f"start site-{index}.json" in out and ("restarts" in out) == stops
         assert read_site_file(Path(f"run/site-{index}.json")).worker == index
+
+
+def test_a_range_of_workers_gets_one_file(gossamer: Any) -> None:
+    line = (*NEW, "--method=decoupled_diloco:syncers=1", "--workers=2:4", "--bucket=s3://b/run")
+    assert gossamer(*line, "--json").json["files"] == ["coordinator.json", "site.json"]
+    old = read_site_file(Path("run/site.json"))
+    assert list(old.places) == [0, 1, 3, 4]
+    assert not {"ca-key.pem", "coordinator-key.pem", "syncer-0-key.pem"} & set(old.certificates)
+    assert sorted(old.at(3).certificates) == ["ca.pem", "worker-3-key.pem", "worker-3.pem"]
+    assert "--workers 2:5" in gossamer(*AGAIN, "--add-site").error_line
+    assert "site.json" in gossamer(*AGAIN, "--revoke=1").error_line
+    assert gossamer(*AGAIN, "--workers=2:3", "--revoke=run/site.json").code == 0
+    coordinator = read_site_file(Path("run/coordinator.json"))
+    revoked = json.loads(coordinator.certificates["revoked.json"])["editions"]
+    assert {f"{name}-key.pem" for name in revoked} == {n for n in old.certificates if "key" in n}
+    assert coordinator.bucket == old.at(3).bucket == "s3://b/run"
+
+
+@pytest.mark.parametrize(
+    ("options", "fact"),
+    [
+        ("--workers=3:2", "2:8"),
+        ("--workers=2:", "2:8"),
+        ("--workers=2:99999", "max_workers"),
+        (f"--workers=2:4 --method={AT_SITES}", "cannot grow"),
+        ("--bucket=folder", "s3://"),
+        ("--bucket=sftp://me:hunter2@localhost/run", "environment"),
+    ],
+)
+def test_a_bad_range_or_bucket_writes_nothing(gossamer: Any, options: str, fact: str) -> None:
+    line = gossamer(*NEW, "--method=diloco", *options.split()).error_line
+    assert fact in line and "hunter2" not in line and not Path("run").exists()
+
+
+@pytest.mark.parametrize(
+    ("line", "fact"),
+    [
+        ("relay run/site-0.json --listen 127.0.0.1:0", "--relay"),
+        ("relay --listen 127.0.0.1:0", "--certs"),
+        ("start run/relay.json", "gossamer relay"),
+        ("probe run/site-1.json --workers 2", "site 0 listens"),
+        ("probe run/coordinator.json --workers 2", "not the file of site 0"),
+    ],
+)
+def test_a_file_of_another_role_is_refused(gossamer: Any, line: str, fact: str) -> None:
+    gossamer(*NEW, "--method=diloco", "--relay")
+    assert fact in gossamer(*line.split()).error_line
+
+
+def test_a_file_of_version_1_opens(gossamer: Any) -> None:
+    gossamer(*NEW, "--method=diloco")
+    file = read_site_file(SITE)
+    old = file.model_dump(mode="json", exclude={"places", "is_relay", "bucket"})
+    header = {"format": "gossamer site file", "version": 1, "checksum": fingerprint(old)}
+    SITE.write_text(json.dumps(header | old))
+    assert read_site_file(SITE) == file
 
 
 def test_a_run_that_cannot_grow_says_what_to_do(gossamer: Any) -> None:
@@ -102,7 +160,7 @@ def test_a_run_that_cannot_grow_says_what_to_do(gossamer: Any) -> None:
         (lambda text: "", "damaged"),
         (lambda text: text.replace("127.0.0.1:1", "127.0.0.1:2"), "damaged"),
         (lambda text: text.replace('"worker": 1', '"worker": NaN'), "damaged"),
-        (lambda text: text.replace('"version": 1', '"version": 2'), "another version"),
+        (lambda text: text.replace('"version": 2', '"version": 3'), "another version"),
         (lambda text: '{"hidden_size": 8}', "not a site file"),
         (lambda text: "[train]", "not a site file"),
     ],

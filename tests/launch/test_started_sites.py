@@ -180,6 +180,25 @@ def test_a_rollback_and_new_settings_are_one_command_each(
     assert "has died" not in log + machines.end(COORDINATOR, 130)
 
 
+def test_a_spare_continues_a_killed_machines_work(gossamer: Any, machines: Machines) -> None:
+    run = ("--method=diloco:inner_steps=2", "--workers=1:1", "--rounds=100000", "--out=run")
+    gossamer("prepare", *run, "--coordinator", machines.address)
+    machines.start(COORDINATOR)
+    Path("crash").touch()  # after which there is a checkpoint
+    for copy, line in ("a.json", "resumes"), ("b.json", "as a spare"):
+        Path(copy).write_bytes(Path("run/site.json").read_bytes())
+        machines.start(copy, *program())
+        machines.await_line(copy, line)
+    assert "spare machines: 1" in gossamer("status", "run/site.json").out
+    machines.processes["a.json"].kill()
+    machines.await_line("b.json", "resumes")
+    machines.start("a.json", *program())
+    machines.await_line("a.json", "as a spare")
+    assert gossamer("stop", "run/site.json").code == 0
+    assert "starting worker" not in machines.end("a.json", 130)
+    assert "is site 0" in machines.end("b.json", 130)
+
+
 def prepare(gossamer: Any, address: str) -> None:
     gossamer("prepare", "recipe.toml", "--workers=1", "--out=run", "--coordinator", address)
 

@@ -108,10 +108,10 @@ def _check_issued(folder: Path, names: list[str], stated: dict[str, int]) -> Non
         role, _, number = name.partition("-")
         index = int(number or 0)
         files = (re.fullmatch(rf"{role}-?(\d*)\.pem", path.name) for path in folder.iterdir())
-        count = max([stated[role], *(int(file[1] or 0) + 1 for file in files if file)])
+        count = max([stated.get(role, 0), *(int(file[1] or 0) + 1 for file in files if file)])
         if index >= count:
             known = f"the last is {role}-{count - 1}" if count else f"it has no {role}'s"
-            more = {"worker": "", "syncer": " --syncers N", "relay": " --relay"}[role]
+            more = {"syncer": " --syncers N", "relay": " --relay"}.get(role, "")
             raise ConfigError(
                 f"--revoke {name}: {folder} has no such certificate ({known}), so nothing was "
                 f"revoked; check the name, or if its files were moved away, add the run's "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -9,6 +10,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption, print_json
 from gossamer.commands.processes import require_cluster_extra
+from gossamer.errors import ConfigError
 from gossamer.utils.files import refuse_url
 from gossamer.utils.shell import gossamer_command, print_note
 
@@ -23,11 +25,27 @@ MethodOption = Annotated[
     ),
 ]
 RevokeOption = Annotated[
-    list[int] | None,
+    list[str] | None,
     typer.Option(
         metavar="SITE",
-        help="Revoke the earlier files of the site with this index, and write a new one. "
-        "Repeatable.",
+        help="Revoke the earlier files of the site with this index, or of this name, such as "
+        "site.json, and write a new one. Repeatable.",
+    ),
+]
+WorkersOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="N|MIN:MAX",
+        help="Number of sites, each with its own file. With MIN:MAX all machines share one "
+        "site.json: the run begins with MIN and grows to MAX, and further ones wait as spares.",
+    ),
+]
+BucketOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="URL",
+        help="Where all machines keep the run's state, such as s3://bucket/run, so that each can "
+        "be replaced. They need its keys in their environment.",
     ),
 ]
 
@@ -41,7 +59,7 @@ def prepare(
         typer.Option(metavar="HOST:PORT", help="Address at which all sites reach the coordinator."),
     ] = None,
     method: MethodOption = None,
-    workers: Annotated[int | None, typer.Option(metavar="N", help="Number of sites.")] = None,
+    workers: WorkersOption = None,
     rounds: Annotated[
         int | None,
         typer.Option(
@@ -50,6 +68,10 @@ def prepare(
     ] = None,
     add_site: Annotated[
         bool, typer.Option("--add-site", help="Write the file of one more site.")
+    ] = False,
+    bucket: BucketOption = None,
+    relay: Annotated[
+        bool, typer.Option("--relay", help="Also write relay.json, for `gossamer relay`.")
     ] = False,
     revoke: RevokeOption = None,
     changes: SetOption = None,
@@ -65,7 +87,7 @@ def prepare(
 
         gossamer prepare my.toml --coordinator 10.0.0.1:7700 --out my-run
 
-        gossamer prepare --method gasloc --workers 3 --coordinator a.org:443 --out abc
+        gossamer prepare --method gasloc --workers 2:8 --coordinator a.org:443 --out ab
 
         gossamer prepare --out my-run --add-site
     """
@@ -73,10 +95,17 @@ def prepare(
     refuse_url(out)
     from gossamer.launch.preparation import prepare_run
 
-    named = {"recipe": recipe, "method": method, "workers": workers, "rounds": rounds}
+    named = {"recipe": recipe, "method": method, "rounds": rounds, **_sizes(workers)}
     given = {key: value for key, value in named.items() if value is not None}
     done = prepare_run(
-        out, given, changes or [], coordinator=coordinator, adds_site=add_site, revoked=revoke or []
+        out,
+        given,
+        changes or [],
+        coordinator=coordinator,
+        adds_site=add_site,
+        revoked=revoke or [],
+        bucket=bucket,
+        has_relay=relay,
     )
     if json:
         files = [f"{file.name}.json" for file in done.written]
@@ -84,8 +113,19 @@ def prepare(
     elif not done.written:
         print_note(f"the files in {out} are up to date")
     else:
-        only_adds = add_site and not (given or changes or coordinator or revoke)
+        only_adds = add_site and not (given or changes or coordinator or revoke or bucket or relay)
         _print_steps(out, done, only_adds=only_adds, revokes=bool(revoke))
+
+
+def _sizes(workers: str | None) -> dict[str, int]:
+    """Return the settings in the option --workers. Raises `ConfigError`."""
+    if workers is None:
+        return {}
+    with suppress(ValueError):
+        sizes = [int(part) for part in str(workers).split(":", 1)]
+        if 1 <= sizes[0] <= sizes[-1]:
+            return dict(zip(("workers", "max_workers"), sizes, strict=False))
+    raise ConfigError(f"--workers {workers}: give a number from 1, or a range such as 2:8")
 
 
 def _print_steps(out: Path, done: Preparation, *, only_adds: bool, revokes: bool) -> None:
@@ -110,6 +150,9 @@ def _print_steps(out: Path, done: Preparation, *, only_adds: bool, revokes: bool
     work = ["--", "python", "train.py"] if recipe is None else [Path(recipe).name]
     for file in files:
         words = [] if file.worker is None else work
-        typer.echo(f"    {gossamer_command('start', f'{file.name}.json', *words)}")
+        command = gossamer_command("start", f"{file.name}.json", *words)
+        if file.is_relay:
+            command = gossamer_command("relay", "relay.json", "--listen", "HOST:PORT")
+        typer.echo(f"    {command}" + "    # on each machine" * bool(file.places))
     if done.is_new:
         print_note(f"whoever has a file can take part; {out / 'certs'} stays with you")

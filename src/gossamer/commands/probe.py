@@ -23,6 +23,7 @@ from gossamer.utils.shell import gossamer_command, print_note
 if TYPE_CHECKING:
     from rich.table import Table
 
+    from gossamer.cluster.net.certs import Credentials
     from gossamer.cluster.probe import MeasuredLinks
     from gossamer.cluster.probe.findings import Finding
 
@@ -45,9 +46,14 @@ AdvertiseOption = Annotated[
         help="Address at which the other sites reach this one, if it is not that of --listen.",
     ),
 ]
+SiteFileArgument = Annotated[
+    Path | None,
+    typer.Argument(metavar="[FILE]", help="A site-N.json or site.json, in place of --certs."),
+]
 
 
 def probe(
+    file: SiteFileArgument = None,
     *,
     join: JoinOption = None,
     workers: Annotated[
@@ -85,20 +91,19 @@ def probe(
 
     Examples:
 
-        gossamer probe --workers 3 --listen 10.0.0.1:7700 --certs certs
+        gossamer probe site-0.json --workers 3 --listen 10.0.0.1:7700
 
         gossamer probe --join 10.0.0.1:7700 --listen 10.0.0.2:7701 --certs certs
     """
     require_cluster_extra()
     from gossamer.cluster.net.sockets import allow_many_sockets
     from gossamer.cluster.probe import Probe
-    from gossamer.deployment import credentials_of
 
     if (join is None) == (workers is None):
         raise ConfigError(
             "give --workers N at the site that listens, and --join HOST:PORT at the others"
         )
-    index = _own_index(index, certs, is_leader=join is None)
+    index, credentials = _identity(file, index, certs, is_leader=join is None)
     check_ending("--out", out, ".toml")  # by which the option --link of a plan tells it from a rate
     if out.is_dir():
         raise ConfigError(f"--out {str(out)!r} is a folder; name a file, such as links.toml")
@@ -109,11 +114,11 @@ def probe(
         data_port=data_port,
         proxy=proxy,
         tell=print_note,
-        credentials=credentials_of(certs, f"worker-{index}"),
+        credentials=credentials,
     )
     allow_many_sockets()
     if join is None:
-        measured = asyncio.run(site.lead(workers or 0, partial(_print_join_command, certs)))
+        measured = asyncio.run(site.lead(workers or 0, partial(_print_join_command, file, certs)))
     else:
         measured = asyncio.run(site.follow(join))
     measured.check()
@@ -125,6 +130,28 @@ def probe(
 
     stdout_console().print(_table(measured), "", _limits_table(measured))
     print_note(f'written: {out}; for a plan: --link {out}; in a recipe: network = "{out}"')
+
+
+def _identity(
+    file: Path | None, index: int | None, certs: Path | None, *, is_leader: bool
+) -> tuple[int, Credentials | None]:
+    """Return this site's index and credentials. Raises `ConfigError`."""
+    from gossamer.deployment import credentials_of
+    from gossamer.launch.site_file import read_site_file
+
+    if file is None:
+        index = _own_index(index, certs, is_leader=is_leader)
+        return index, credentials_of(certs, f"worker-{index}")
+    if certs is not None:
+        raise ConfigError(f"--certs: {file} holds its own certificates; leave it out")
+    content = read_site_file(file)
+    index = content.worker if index is None else index
+    if index is None or f"worker-{index}.pem" not in content.certificates:
+        raise ConfigError(f"{file} is not the file of site {index or 0}; give that site's file")
+    if is_leader != (index == 0):
+        how = "--index 1, 2, ..." if content.places else "their own files"
+        raise ConfigError(f"{file}: site 0 listens (--workers), and the others --join with {how}")
+    return index, content.credentials(f"worker-{index}")
 
 
 def _own_index(index: int | None, certs: Path | None, *, is_leader: bool) -> int:
@@ -144,8 +171,11 @@ def _own_index(index: int | None, certs: Path | None, *, is_leader: bool) -> int
     return index
 
 
-def _print_join_command(certs: Path | None, address: str) -> None:
-    if certs is None:
+def _print_join_command(file: Path | None, certs: Path | None, address: str) -> None:
+    if file is not None:
+        command = gossamer_command("probe", "FILE", "--join", address, "--listen", "HOST:PORT")
+        command += " (if they accept connections), and for a shared file --index 1, 2, ..."
+    elif certs is None:
         command = gossamer_command("probe", "--join", address, "--index", "1") + " (or 2, 3, ...)"
     else:
         command = gossamer_command("probe", "--join", address, "--certs", str(certs))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -16,16 +16,29 @@ from gossamer.utils.files import SCHEMA_VERSION
 from gossamer.utils.shell import print_note
 from gossamer.utils.signals import signals_call
 
+if TYPE_CHECKING:
+    from gossamer.cluster.net.certs import Credentials
+
+RelayFileArgument = Annotated[
+    Path | None,
+    typer.Argument(
+        metavar="[FILE]", help="The relay.json of `gossamer prepare --relay`, or a site.json."
+    ),
+]
+
 
 def relay(
+    file: RelayFileArgument = None,
     *,
-    join: Annotated[str, typer.Option(metavar="HOST:PORT", help="Address of the coordinator.")],
+    join: Annotated[
+        str | None, typer.Option(metavar="HOST:PORT", help="Address of the coordinator.")
+    ] = None,
     certs: Annotated[
-        Path,
+        Path | None,
         typer.Option(
             metavar="DIR", help="Folder with the relay's certificate (`gossamer certs --relay`)."
         ),
-    ],
+    ] = None,
     listen: Annotated[
         str,
         typer.Option(metavar="HOST:PORT", help="Address at which it listens; it may be port 443."),
@@ -41,22 +54,16 @@ def relay(
 
     Examples:
 
-        gossamer relay --join 10.0.0.1:443 --certs certs --listen 10.0.0.8:443
+        gossamer relay relay.json --listen 10.0.0.8:443
 
         gossamer relay --join hub:443 --certs certs --listen 0.0.0.0:443 --advertise relay:443
     """
     log_with_times()
     require_cluster_extra()
-    from gossamer.cluster.net.certs import RELAY_NAME, Credentials
     from gossamer.cluster.net.sockets import allow_many_sockets
     from gossamer.cluster.relay_process import serve_relay
 
-    if certs.is_dir() and not (certs / f"{RELAY_NAME}.pem").exists():
-        raise ConfigError(
-            f"{certs} has no {RELAY_NAME}.pem; make it with `gossamer certs --out DIR --workers N "
-            f"--extend --relay` where ca-key.pem is, and copy it here with {RELAY_NAME}-key.pem"
-        )
-    credentials = Credentials.load(certs, RELAY_NAME)
+    coordinator, credentials = _access(file, join, certs)
     allow_many_sockets()
 
     def print_address(address: str) -> None:
@@ -68,7 +75,7 @@ def relay(
     async def work() -> None:
         serving = asyncio.create_task(
             serve_relay(
-                join,
+                coordinator,
                 listen=listen,
                 advertise=advertise,
                 credentials=credentials,
@@ -87,3 +94,26 @@ def relay(
 
     asyncio.run(work())
     print_note("the run has ended")
+
+
+def _access(file: Path | None, join: str | None, certs: Path | None) -> tuple[str, Credentials]:
+    """Return the coordinator's address and the relay's credentials. Raises `ConfigError`."""
+    from gossamer.cluster.net.certs import RELAY_NAME, Credentials
+    from gossamer.launch.site_file import read_site_file
+
+    if file is not None and certs is None:
+        content = read_site_file(file)
+        if f"{RELAY_NAME}.pem" not in content.certificates:
+            raise ConfigError(
+                f"{file} has no certificate of a relay; give the relay.json that `gossamer prepare "
+                f"--out DIR --relay` writes"
+            )
+        return join or content.coordinator, content.credentials(RELAY_NAME)
+    if file is not None or join is None or certs is None:
+        raise ConfigError("give either a file of `gossamer prepare`, or --join and --certs")
+    if certs.is_dir() and not (certs / f"{RELAY_NAME}.pem").exists():
+        raise ConfigError(
+            f"{certs} has no {RELAY_NAME}.pem; make it with `gossamer certs --out DIR --workers N "
+            f"--extend --relay` where ca-key.pem is, and copy it here with {RELAY_NAME}-key.pem"
+        )
+    return join, Credentials.load(certs, RELAY_NAME)

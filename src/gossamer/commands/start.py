@@ -30,7 +30,7 @@ from gossamer.commands.processes import (
 from gossamer.utils.shell import gossamer_command, print_note
 
 FileArgument = Annotated[
-    Path, typer.Argument(metavar="FILE", help="This site's site-N.json, or coordinator.json.")
+    Path, typer.Argument(metavar="FILE", help="A site.json, site-N.json or coordinator.json.")
 ]
 OutOption = Annotated[
     str | None,

@@ -105,6 +105,8 @@ def _headlines(answer: dict[str, Any]) -> list[str]:
     if answer["round"] >= 0:
         members = ", ".join(str(worker) for worker in answer["members"])
         headline += f": round {answer['round']} of {answer['num_rounds']}, with workers {members}"
+    if answer["spares"]:
+        headline += f"; spare machines: {answer['spares']}"
     return [headline, *([f"waits: {answer['note']}"] if answer["note"] else [])]
 
 

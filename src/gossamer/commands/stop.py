@@ -24,7 +24,7 @@ def stop(
 
     Their exit code is 130. The run can be resumed without losing a step. If rounds take 5 s or
     more, each gossip worker ends after its own current round, and one round may be repeated. If the
-    run uses certificates, this command needs the coordinator's.
+    run uses certificates, this command needs the coordinator's, or a shared site.json.
 
     Examples:
 

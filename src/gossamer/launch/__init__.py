@@ -6,7 +6,8 @@ that die, and `reaper` leaves no process of a user's program behind. `session` j
 coordinator; `recipe_session` and `program_session` are its two kinds.
 
 Between machines, `preparation` writes a `site_file` for each, and there `site_session` supervises
-its `site_programs`: `gossamer prepare` and `gossamer start`. `slurm` signals the tasks of `srun`.
+its `site_programs`: `gossamer prepare` and `gossamer start`. With a file that all machines share,
+`places` first leases one of the run's places. `slurm` signals the tasks of `srun`.
 
 May import `report`, `deployment`, `recipe` and the layers below them.
 """

@@ -7,11 +7,18 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossamer.cluster.changes import changes_between, check_changes
 from gossamer.cluster.net.addresses import check_dialable
-from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue, revoke, worker_name
+from gossamer.cluster.net.certs import (
+    COORDINATOR,
+    RELAY_NAME,
+    SITES_NAME,
+    Credentials,
+    issue,
+    revoke,
+)
 from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.deployment import job_of
@@ -19,11 +26,15 @@ from gossamer.errors import ConfigError
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.launch.site_file import (
     COORDINATOR_FILE,
+    SHARED_FILE,
     PreparedSettings,
     SiteFile,
     check_names_no_code,
+    files_of,
+    holders_at,
     read_site_file,
 )
+from gossamer.membership.spec import NEWCOMERS_MAX
 from gossamer.recipe.loading import (
     Recipe,
     find_recipe,
@@ -34,12 +45,22 @@ from gossamer.recipe.loading import (
 from gossamer.recipe.runtime_support import of_the_coordinator
 from gossamer.recipe.validation import prepare
 from gossamer.utils.checkpoint_folders import FolderLock
+from gossamer.utils.urls import without_secrets
 
 _REPLACED = {
     "cluster.coordinator": "give --coordinator",
     "cluster.certificates": "the files hold the certificates",
     "cluster.listen": "give --listen to `gossamer start`",
 }
+
+_Places = Mapping[int | None, list[int]]  # the syncers by site; under None the coordinator's
+
+
+class _Content(NamedTuple):
+    """The names of a file's certificates, and the fields in which it differs from the others."""
+
+    holders: list[str]
+    fields: Mapping[str, Any]
 
 
 @dataclass(frozen=True)
@@ -64,13 +85,17 @@ def prepare_run(
     *,
     coordinator: str | None,
     adds_site: bool = False,
-    revoked: Sequence[int] = (),
+    revoked: Sequence[int | str] = (),
+    bucket: str | None = None,
+    has_relay: bool = False,
 ) -> Preparation:
     """Prepare a run, or change the one in `folder` and renew its certificates.
 
     Args:
-        given: those of "recipe", "method", "workers" and "rounds" that the user has named.
-        revoked: sites whose earlier files are to be refused.
+        given: those of "recipe", "method", "workers", "max_workers" and "rounds" that are named.
+        revoked: sites or file names whose earlier files are to be refused.
+        bucket: its URL; None: as before; empty: none.
+        has_relay: also write the file of `gossamer relay`.
 
     Raises `ConfigError`, before anything is written.
     """
@@ -82,28 +107,31 @@ def prepare_run(
     if coordinator is None:
         raise ConfigError("--coordinator is missing; give the HOST:PORT that all sites can dial")
     check_dialable(coordinator, "--coordinator")
+    if bucket:
+        _check_bucket(bucket)
+    elif bucket is None and former is not None:
+        bucket = former.bucket
     settings = _changed(kept or PreparedSettings(), given, changes)
     settings = _with_further_site(settings) if adds_site else settings
     recipe, configuration = _resolved(settings)
     needs_stop = False
     if kept is not None and kept != settings:
         needs_stop = _differs(folder, kept, recipe, configuration)
-    places = _syncers_by_site(recipe, settings.newcomers)
+    places = _syncers_by_site(recipe, _most_workers(recipe, settings))
     _check_supported(recipe, settings, has_site_syncers=bool(places[0]))
-    if unknown := [site for site in revoked if site not in places]:
-        known = ", ".join(str(site) for site in places if site is not None)
-        raise ConfigError(f"--revoke {unknown[0]}: the run has the sites {known}")
+    layout = _layout(folder, places, settings, has_relay=has_relay)
+    holders = [name for word in revoked for name in _revoked_holders(folder, layout, word)]
     common: dict[str, Any] = {"coordinator": coordinator, "restarts": recipe.cluster.restarts}
-    common |= {"changes": _changes_of_sites(settings)}
+    common |= {"changes": _changes_of_sites(settings), "bucket": bucket or None}
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         lock = FolderLock(folder)
     except OSError as error:
         raise ConfigError(f"--out {folder}: cannot write there: {error.strerror}") from None
     try:
-        name = _issue(folder, places, revoked)
+        name = _issue(folder, places, layout, holders)
         common["run"] = name if former is None else former.run
-        files = [_file_of(folder, site, places[site], settings, common) for site in places]
+        files = [_file_of(folder, content, common) for content in layout.values()]
         written = [file for file in files if file.write(folder)]
     finally:
         lock.release()
@@ -113,7 +141,7 @@ def prepare_run(
 def _former_file(folder: Path) -> SiteFile | None:
     """Return the coordinator's file of an earlier preparation. Raises `ConfigError`."""
     path = folder / COORDINATOR_FILE
-    has_files = path.exists() or any(folder.glob("site-*.json"))
+    has_files = path.exists() or any(folder.glob("site-*.json")) or (folder / SHARED_FILE).exists()
     if has_files and not (folder / "certs" / "ca-key.pem").is_file():
         raise ConfigError(
             f"{folder} has files of a run, but not its certs/ca-key.pem; change that run where it "
@@ -131,6 +159,13 @@ def _changed(
 ) -> PreparedSettings:
     """Return the settings with the user's options; a later KEY=VALUE replaces an earlier one."""
     update = dict(given)
+    if "max_workers" in update or (settings.is_shared and "workers" in update):
+        changes = [*changes, f"cluster.max_workers={update.pop('max_workers', update['workers'])}"]
+        update |= {"is_shared": True, "newcomers": 0}
+    elif settings.newcomers and "workers" in update:  # added sites become planned ones
+        with suppress(ConfigError):  # the former recipe is gone
+            more = max(0, update["workers"] - _resolved(settings)[0].train.workers)
+            update["newcomers"] = max(0, settings.newcomers - more)
     if "recipe" in update:
         path = find_recipe(update["recipe"])
         update["recipe"] = path.stem if path in shipped_recipes().values() else str(path.absolute())
@@ -193,7 +228,12 @@ def _check_supported(recipe: Recipe, settings: PreparedSettings, *, has_site_syn
 def _with_further_site(settings: PreparedSettings) -> PreparedSettings:
     recipe, _ = _resolved(settings)
     method, workers = recipe.method, recipe.train.workers
-    if method.takes_newcomers:
+    if settings.is_shared:
+        raise ConfigError(
+            f"--add-site: all sites of this run share {SHARED_FILE}; start another machine with "
+            f"it. For one more place give --workers {workers}:{_most_workers(recipe, settings) + 1}"
+        )
+    if method.takes_newcomers and (method.num_syncers or not recipe.train.batch_sizes):
         return settings.model_copy(update={"newcomers": settings.newcomers + 1})
     if method.num_syncers or recipe.train.batch_sizes:
         why = f"these syncers of {method.name}" if method.num_syncers else "train.batch_sizes"
@@ -205,10 +245,23 @@ def _with_further_site(settings: PreparedSettings) -> PreparedSettings:
     return _changed(settings, {"workers": workers + 1}, ())
 
 
-def _syncers_by_site(recipe: Recipe, newcomers: int) -> dict[int | None, list[int]]:
+def _most_workers(recipe: Recipe, settings: PreparedSettings) -> int:
+    """Return the number of sites that the files are for. Raises `ConfigError`."""
+    workers, limit = recipe.train.workers, recipe.cluster.max_workers
+    most = workers + settings.newcomers
+    if limit is not None and not most <= limit <= workers + NEWCOMERS_MAX:
+        raise ConfigError(
+            f"cluster.max_workers (MAX of --workers): a run of {most} sites needs {most} to "
+            f"{workers + NEWCOMERS_MAX}; got {limit}"
+        )
+    recipe.method.check_growth(workers, limit or most)
+    return (limit or most) if settings.is_shared else most
+
+
+def _syncers_by_site(recipe: Recipe, most: int) -> _Places:
     """Return the syncers that run at each site, and under None those beside the coordinator."""
     workers, syncers = recipe.train.workers, recipe.method.num_syncers
-    sites = [*range(workers), *range(workers + syncers, workers + syncers + newcomers)]
+    sites = [*range(workers), *range(workers + syncers, most + syncers)]
     beside = recipe.method.places_beside(workers) if syncers > 1 else ()
     if beside and syncers > workers:
         raise ConfigError(f"method.syncers: at most {workers}, one at each site; got {syncers}")
@@ -226,38 +279,74 @@ def _changes_of_sites(settings: PreparedSettings) -> tuple[str, ...] | None:
     return tuple(change for change in settings.changes if not of_the_coordinator([change]))
 
 
-def _holders(site: int | None, syncers: Sequence[int]) -> list[str]:
-    """Return the names of the certificates in a site's file."""
-    return [COORDINATOR if site is None else worker_name(site), *(f"syncer-{i}" for i in syncers)]
+def _check_bucket(url: str) -> None:
+    """Raise `ConfigError` for a URL that a site file cannot hold."""
+    shown = without_secrets(url)
+    if not re.fullmatch(r"[\w+.:-]+://.+", url) or "{run}" in url:
+        raise ConfigError(f"--bucket {shown}: give a URL such as s3://bucket/run, without {{run}}")
+    if shown != url:
+        raise ConfigError(
+            f"--bucket {shown}: the files hold no password, token or query; leave it out, and give "
+            f"it in each machine's environment, such as AWS_SECRET_ACCESS_KEY"
+        )
 
 
-def _issue(folder: Path, places: Mapping[int | None, list[int]], revoked: Sequence[int]) -> str:
+def _layout(
+    folder: Path, places: _Places, settings: PreparedSettings, *, has_relay: bool
+) -> dict[str, _Content]:
+    """Return the content of each file, by the word that `--revoke` takes for it."""
+    sites = {site: syncers for site, syncers in places.items() if site is not None}
+    own = {"worker": None, "syncers": places[None], "settings": settings}
+    files = {COORDINATOR: _Content(holders_at(None, places[None]), own)}
+    if settings.is_shared:
+        # Also the indices that syncers have in the run, as a probe counts its sites without gaps.
+        names = [n for i in range(max(sites) + 1) for n in holders_at(i, sites.get(i, ()))]
+        own = {"worker": 0, "syncers": (), "places": sites}
+        files["site"] = _Content([SITES_NAME, RELAY_NAME, *names], own)
+    else:
+        for site, syncers in sites.items():
+            own = {"worker": site, "syncers": syncers}
+            files[str(site)] = _Content(holders_at(site, syncers), own)
+    if has_relay or (folder / f"{RELAY_NAME}.json").exists():
+        own = {"worker": None, "syncers": (), "is_relay": True}
+        files[RELAY_NAME] = _Content([RELAY_NAME], own)
+    return files
+
+
+def _revoked_holders(folder: Path, files: Mapping[str, _Content], given: int | str) -> list[str]:
+    """Return the certificates of the file that `--revoke` names. Raises `ConfigError`."""
+    word = Path(str(given)).name.removesuffix(".json").removeprefix("site-")
+    known = [name for name in files if name != COORDINATOR]
+    if word not in known:
+        names = ", ".join(name if name.isdigit() else f"{name}.json" for name in known)
+        raise ConfigError(f"--revoke {given}: the run has the sites {names}")
+    # An earlier shared file may have had more places.
+    earlier = (folder / "certs").glob("worker-*[0-9].pem") if word == "site" else ()
+    return [*files[word].holders, *sorted(path.stem for path in earlier)]
+
+
+def _issue(
+    folder: Path, places: _Places, files: Mapping[str, _Content], revoked: Sequence[str]
+) -> str:
     """Issue, renew and revoke certificates, and return a name for the run."""
     certs = folder / "certs"
-    workers = 1 + max(site or 0 for site in places)
-    syncers = sum(map(len, places.values()))
-    issue(certs, workers, num_syncers=syncers, extend=any(certs.glob("*.pem")))
+    issue(
+        certs,
+        1 + max(site or 0 for site in places),
+        num_syncers=sum(map(len, places.values())),
+        extend=any(certs.glob("*.pem")),
+        relay=any(RELAY_NAME in content.holders for content in files.values()),
+        sites="site" in files,
+    )
     if revoked:
-        revoke(certs, [name for site in revoked for name in _holders(site, places[site])])
+        revoke(certs, revoked)
     stem = re.sub(r"\W+", "-", folder.resolve().name, flags=re.ASCII).strip("-") or "run"
     return f"{stem}-{Credentials.load(certs, COORDINATOR).authority[:8]}"
 
 
-def _file_of(
-    folder: Path,
-    site: int | None,
-    syncers: Sequence[int],
-    settings: PreparedSettings,
-    common: Mapping[str, Any],
-) -> SiteFile:
-    certs = folder / "certs"
-    names = [f"{holder}{end}" for holder in _holders(site, syncers) for end in (".pem", "-key.pem")]
-    if site is None and (certs / REVOKED_FILE).is_file():
+def _file_of(folder: Path, content: _Content, common: Mapping[str, Any]) -> SiteFile:
+    certs, names = folder / "certs", files_of(content.holders)
+    if COORDINATOR in content.holders and (certs / REVOKED_FILE).is_file():
         names.append(REVOKED_FILE)
-    return SiteFile(
-        worker=site,
-        syncers=tuple(syncers),
-        settings=settings if site is None else None,
-        certificates={name: (certs / name).read_text("utf-8") for name in ("ca.pem", *names)},
-        **common,
-    )
+    certificates = {name: (certs / name).read_text("utf-8") for name in names}
+    return SiteFile(certificates=certificates, **content.fields, **common)

@@ -7,7 +7,7 @@ not forgery, and is taken of the content, so that other indentation or line ends
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -15,7 +15,14 @@ from typing import Annotated, Any
 from pydantic import BaseModel, ConfigDict, Field
 
 from gossamer.cluster.net import expiry
-from gossamer.cluster.net.certs import COORDINATOR, Credentials, identity_of, worker_name
+from gossamer.cluster.net.certs import (
+    COORDINATOR,
+    RELAY_NAME,
+    SITES_NAME,
+    Credentials,
+    identity_of,
+    worker_name,
+)
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.errors import ConfigError, UnknownVersion
 from gossamer.recipe.overrides import apply_overrides
@@ -23,6 +30,7 @@ from gossamer.utils.files import write_atomically
 from gossamer.utils.fingerprint import fingerprint
 
 COORDINATOR_FILE = "coordinator.json"
+SHARED_FILE = "site.json"
 STORE_FILE = "coordinator.sqlite"
 _FORMAT = "gossamer site file"
 _VERSIONS = (1, 2)  # 2 adds fields that have defaults
@@ -38,6 +46,7 @@ class PreparedSettings(BaseModel):
         recipe: an absolute path, or the name of an included recipe; None for programs.
         method, workers, rounds: the settings of a run of programs.
         newcomers: sites that were added beyond the planned workers.
+        is_shared: one file serves all sites, up to `cluster.max_workers`.
     """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -48,6 +57,7 @@ class PreparedSettings(BaseModel):
     rounds: int | None = None
     changes: tuple[str, ...] = ()
     newcomers: int = 0
+    is_shared: bool = False
 
 
 class SiteFile(BaseModel):
@@ -56,10 +66,11 @@ class SiteFile(BaseModel):
     Args:
         run: the prepared run's name, which no other has.
         coordinator: its address, HOST:PORT.
-        worker: the site's index; None in the coordinator's file.
+        worker: the site's index; None in the coordinator's and the relay's file, 0 in a shared one.
         syncers: the indices of those that run here.
         changes: KEY=VALUE to apply to the site's recipe; None: the sites run programs.
         restarts: how often in a row a process that dies is restarted.
+        places: in a file that all sites share, the syncers that run with each worker.
         bucket: the URL that holds the run's checkpoints and the coordinator's store.
         certificates: the text of each file of a `--certs` folder, by name.
     """
@@ -73,24 +84,35 @@ class SiteFile(BaseModel):
     changes: tuple[str, ...] | None
     restarts: int
     settings: PreparedSettings | None = None
+    places: dict[int, tuple[int, ...]] = Field(default_factory=dict)
+    is_relay: bool = False
     bucket: str | None = None
     certificates: dict[_FileName, str] = Field(repr=False)
 
     @property
     def name(self) -> str:
         """Return the name of the file without its suffix, and of its folder in `--out`."""
-        return COORDINATOR if self.worker is None else f"site-{self.worker}"
+        if self.worker is None:
+            return RELAY_NAME if self.is_relay else COORDINATOR
+        return "site" if self.places else f"site-{self.worker}"
+
+    def at(self, place: int) -> SiteFile:
+        """Return the numbered file of one of a shared file's places."""
+        syncers = self.places[place]
+        own = {name: self.certificates[name] for name in files_of(holders_at(place, syncers))}
+        update = {"worker": place, "syncers": syncers, "places": {}, "certificates": own}
+        return self.model_copy(update=update)
 
     @property
     def default_folder(self) -> Path:
         """Return the run's folder if `--out` names none."""
         return Path("runs", self.run)
 
-    def credentials(self) -> Credentials:
-        """Return those of the site's worker, or of the coordinator."""
-        name = COORDINATOR if self.worker is None else worker_name(self.worker)
-        files = ("ca.pem", f"{name}.pem", f"{name}-key.pem")
-        ca, certificate, key = (self.certificates[file].encode() for file in files)
+    def credentials(self, name: str | None = None) -> Credentials:
+        """Return those of this name, by default the file's own. Raises `KeyError`."""
+        own = self.name if self.worker is None else worker_name(self.worker)
+        name = name or (SITES_NAME if self.places else own)
+        ca, certificate, key = (self.certificates[file].encode() for file in files_of([name]))
         return Credentials(name, ca, certificate, key)
 
     def write(self, folder: Path) -> bool:
@@ -115,6 +137,16 @@ class SiteFile(BaseModel):
         finally:
             for name in self.certificates:
                 (folder / name).unlink(missing_ok=True)
+
+
+def holders_at(site: int | None, syncers: Sequence[int]) -> list[str]:
+    """Return the names of the certificates at a site; for None, at the coordinator."""
+    return [COORDINATOR if site is None else worker_name(site), *(f"syncer-{i}" for i in syncers)]
+
+
+def files_of(holders: Sequence[str]) -> list[str]:
+    """Return the files of a `--certs` folder that the holders of these certificates need."""
+    return ["ca.pem", *(f"{holder}{end}" for holder in holders for end in (".pem", "-key.pem"))]
 
 
 @contextmanager
@@ -187,11 +219,14 @@ def check_names_no_code(changes: tuple[str, ...]) -> None:
 def _public_certificates(file: SiteFile) -> list[bytes]:
     own = file.credentials()
     syncers = (file.certificates[f"syncer-{index}.pem"].encode() for index in file.syncers)
-    return [own.ca, own.certificate, *syncers]
+    of_places = (pem for place in file.places for pem in _public_certificates(file.at(place)))
+    return [own.ca, own.certificate, *syncers, *of_places]
 
 
 def _checked_content(path: Path) -> dict[str, Any]:
-    wanted = f"give a site-N.json or {COORDINATOR_FILE} that `gossamer prepare` has written"
+    wanted = (
+        f"give a site.json, site-N.json or {COORDINATOR_FILE} that `gossamer prepare` has written"
+    )
     try:
         with path.open("rb") as file:
             data = file.read(_BYTES_MAX)

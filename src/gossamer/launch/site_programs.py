@@ -196,6 +196,8 @@ def _local_folder(out: str) -> Path:
 
 def _check_work(path: Path, file: SiteFile, options: SiteOptions) -> None:
     """Raise `ConfigError` unless the recipe or the program is what the file needs."""
+    if file.is_relay:
+        raise ConfigError(f"{path} is a relay's file; give it to `gossamer relay`")
     if options.attach and not options.words:
         raise ConfigError("--attach is for a site's program, whose command follows `--`")
     if options.node_rank and not options.words:

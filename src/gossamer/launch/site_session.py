@@ -23,6 +23,7 @@ from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.outcome import RESTARTS, Outcome, clear_outcome, read_outcome
 from gossamer.errors import ConfigError, Interrupted, RunFailed
+from gossamer.launch.places import Tenant
 from gossamer.launch.programs import NOT_ATTACHED, SiteProgram
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.site_file import SiteFile, explaining_refusal, read_site_file
@@ -59,9 +60,18 @@ def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]
 
     Raises `ConfigError` if one is refused, `RunFailed` if one keeps failing, and `Interrupted`.
     """
-    site = SitePrograms(path, read_site_file(path), options)
+    file = read_site_file(path)
+    if file.places:
+        tenant = Tenant(path, file, options)
+        outcome = asyncio.run(tenant.run(partial(_run_site, path)))
+        return tenant.site, outcome
+    site = SitePrograms(path, file, options)
+    return site, asyncio.run(_run_site(path, site))
+
+
+async def _run_site(path: Path, site: SitePrograms) -> Outcome:
     with _claimed(site), site.file.unpacked(site.certificates):
-        return site, asyncio.run(SiteSession(path, site).run())
+        return await SiteSession(path, site).run()
 
 
 @contextmanager

@@ -220,6 +220,26 @@ class Reserved(Message):
     step_offset: int = 0  # see `cluster.changes.step_offset`
 
 
+class PlaceRequest(Message):
+    """A request to give, renew or end the lease of a machine with the shared `site.json`."""
+
+    machine: Identity  # new at each start
+    last: Index  # the highest place that its file has a certificate for
+    former: tuple[Index, ...] = ()  # places whose state is on its disk, the best first
+    held: Index | None = None
+    leaves: bool = False
+    first_nodes: tuple[Identity, ...] | None = None  # of a further node: whose place it shares
+
+
+class Place(Message):
+    """A machine's worker index, or the reason why it has none."""
+
+    worker: Index | None = None
+    note: Text = ""
+    is_spare: bool = False
+    ending: Literal["", "finished", "stopped"] = ""  # of the run
+
+
 class SiteData(Message):
     """A site's prepared loader."""
 
@@ -804,6 +824,7 @@ class Status(Message):
     deadline_s: Seconds
     keepalive_s: Seconds
     workers: tuple[WorkerStatus, ...]
+    spares: Counter = 0  # machines that wait for a free place
     events: tuple[Event, ...] = ()  # the newest few, oldest first
     incidents: tuple[Event, ...] = ()  # the same, of the whole history
     problems: tuple[Event, ...] = ()  # the newest warning of each process and code, with "count"
@@ -872,6 +893,8 @@ KINDS: dict[str, type[Message]] = {
     "reserved": Reserved,
     "declare": Declaration,
     "declared": Declared,
+    "ask_place": PlaceRequest,
+    "place": Place,
     "join": JoinRequest,
     "joined": JoinReply,
     "watch": WatchRequest,

@@ -53,6 +53,8 @@ from gossamer.membership.protocol import (
     MalformedMessage,
     Message,
     Mixing,
+    Place,
+    PlaceRequest,
     ProgressReport,
     ReassignRequest,
     Refusal,
@@ -212,6 +214,15 @@ class Client:
         """
         request = ReserveRequest(worker=worker, address=address)
         return await self._call_with_retries("Reserve", request, Reserved, patience_s, idle=True)
+
+    async def lease(self, request: PlaceRequest) -> Place | None:
+        """Send a `PlaceRequest`, without retries; None: no answer. Raises `ConfigError`."""
+        try:
+            return await self._call("Lease", request, Place)
+        except _Away as error:
+            if request.held is None and not request.leaves:  # otherwise its worker says so
+                self._note_unreachable(str(error))
+            return None
 
     async def declare(self, own: Declaration) -> Declared:
         """Wait for the sites' agreement. Raises as `join` does, and `Interrupted` after a stop."""

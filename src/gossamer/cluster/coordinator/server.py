@@ -46,6 +46,7 @@ from gossamer.cluster.coordinator.disagreement import Disagreement
 from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
+from gossamer.cluster.coordinator.place_leases import SPARES_MAX, PlaceLeases
 from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.restarts import Restart
@@ -58,6 +59,7 @@ from gossamer.cluster.net.addresses import dial, split_address
 from gossamer.cluster.net.certs import (
     COORDINATOR,
     RELAY_NAME,
+    SITES_NAME,
     Credentials,
     peer_id_of,
     peer_name,
@@ -98,6 +100,8 @@ from gossamer.membership.protocol import (
     JoinRequest,
     LeaveRequest,
     Message,
+    Place,
+    PlaceRequest,
     Reached,
     ReassignRequest,
     Report,
@@ -162,6 +166,7 @@ class Coordinator:
     """
 
     _told_interval = -1  # rounds between checkpoints, as last printed
+    _places: PlaceLeases | None = None  # from the start on
 
     def __init__(
         self,
@@ -321,7 +326,9 @@ class Coordinator:
 
     async def start(self) -> str:
         """Listen, and return the address. Raises `ConfigError` if that is impossible."""
+        self._places = PlaceLeases(self._clock.now())
         most = connections_of(self._plan.num_peers)
+        most += SPARES_MAX if self._plan.founding.max_workers else 0
         if self._relaying is not None:
             most += relay_connections(self._plan.num_peers)
         server, address = new_server(
@@ -398,6 +405,8 @@ class Coordinator:
         if self._expiry not in status.note:  # its warning soon leaves the newest events
             note = "; ".join(filter(None, (status.note, self._expiry)))
             status = status.model_copy(update={"note": note})
+        if self._places is not None:
+            status = status.model_copy(update={"spares": self._places.spares(now)})
         kept = {"outer": self.settings.outer, "former_defaults": self.settings.former_defaults}
         platforms: dict[str, tuple[int, ...]] = {}
         for peer_id, platform in sorted(self._platforms.items()):
@@ -624,6 +633,7 @@ class Coordinator:
 
     def _handlers(self) -> grpc.GenericRpcHandler:
         unary = {
+            "Lease": (PlaceRequest, self._lease),
             "Reserve": (ReserveRequest, self._reserve),
             "Declare": (Declaration, self._declare),
             "Join": (JoinRequest, self._join),
@@ -666,6 +676,16 @@ class Coordinator:
             return encode(reply)
 
         return answer
+
+    async def _lease(self, request: PlaceRequest, context: Any) -> Place:
+        if self._places is None or common_name_of(context) != SITES_NAME:
+            raise EventRefused("identity", "only a site.json can ask for a place", permanent=True)
+        if request.held is None and not request.leaves and not self._restart.peers:
+            if self.ended.is_set() and self.membership.phase == "ended":
+                return Place(ending="finished")
+            if self.membership.is_stopping:
+                return Place(ending="stopped")
+        return self._places.answer(request, self.membership, self._clock.now())
 
     async def _reserve(self, request: ReserveRequest, context: Any) -> Reserved:
         worker = self._certified(context, request.worker)
@@ -929,9 +949,9 @@ class Coordinator:
     async def _drain(self, request: DismissRequest, context: Any) -> Dismissed:
         """Drain one worker, or all processes.
 
-        With certificates this needs the coordinator's, or for one worker that worker's own.
+        With certificates this needs the coordinator's, that of all sites, or the worker's own.
         """
-        if self._credentials is not None and common_name_of(context) != COORDINATOR:
+        if self._credentials and common_name_of(context) not in (COORDINATOR, SITES_NAME):
             if request.worker is None:
                 check_may_stop(context)
             self._certified(context, request.worker)

@@ -41,9 +41,10 @@ from gossamer.utils.text_files import read_text
 
 COORDINATOR = "coordinator"
 RELAY_NAME = "relay"
+SITES_NAME = "sites"  # of the owner of all sites, whose machines ask for places
 VALID_FOR = timedelta(days=365)
 _CLOCK_SKEW = timedelta(hours=1)
-_REVOCABLE = re.compile(r"(worker|syncer)-(0|[1-9][0-9]*)|relay")
+_REVOCABLE = re.compile(r"(worker|syncer)-(0|[1-9][0-9]*)|relay|sites")
 _HOST = re.compile(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
 
 
@@ -100,6 +101,7 @@ def issue(
     extend: bool = False,
     num_syncers: int = 0,
     relay: bool = False,
+    sites: bool = False,
 ) -> list[Path]:
     """Write an authority, and a certificate for the coordinator, each worker and each syncer.
 
@@ -110,6 +112,7 @@ def issue(
         hosts: further names and addresses to put into every certificate.
         num_syncers: certificates for syncers 0 .. num_syncers - 1.
         relay: a certificate for `gossamer relay`; one that is there is renewed in any case.
+        sites: a certificate for a shared `site.json`.
         extend: keep the keys and certificates that are there, write the missing ones, and renew
             certificates that end soon. Renewed and old ones trust each other, so that the machines
             of a run can get them one after the other.
@@ -127,6 +130,7 @@ def issue(
     alternatives = [_alternative(host) for host in hosts]
     present = sorted(p.name for p in folder.glob("*.pem")) if folder.is_dir() else []
     names += [RELAY_NAME] if relay or f"{RELAY_NAME}.pem" in present else []
+    names += [SITES_NAME] if sites else []
     if present and not extend:
         raise ConfigError(
             f"{folder} holds certificates already ({present[0]}, ...); give an empty folder, or "
