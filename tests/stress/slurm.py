@@ -10,11 +10,14 @@ Its three nodes are network namespaces, and their GPUs are only counted. The cas
                coordinator reaches its time limit, and that site is cancelled and submitted again.
     one_job    A recipe with a syncer, in one job. A worker raises; the job reaches its time limit;
                it is cancelled, and resumes when it is submitted again on other nodes.
+    array      Four tasks of a job array share one site.json for two or three sites. The spare takes
+               over from a task that saves and queues again, which then is the spare until the end.
 """
 
 from __future__ import annotations
 
 import argparse
+import copy
 import os
 import re
 import stat
@@ -105,6 +108,12 @@ class Job:
     def __init__(self, options: str, script: str, *arguments: str) -> None:
         path = EXAMPLES / "slurm" / script
         self.id = call("sbatch", "--parsable", *options.split(), path, *arguments)
+
+    def task(self, index: int) -> Job:
+        """Return one task of this array."""
+        task = copy.copy(self)
+        task.id = f"{self.id}_{index}"
+        return task
 
     @property
     def log(self) -> str:
@@ -221,6 +230,35 @@ def one_job() -> None:
     finish(job)
 
 
+def array() -> None:
+    run = "--method factored_gossip:inner_steps=4,outer=auto --workers 2:3 --rounds 100"
+    call("gossamer", "prepare", *run.split(), "--coordinator", "node3:7700", "--out", "files")
+    coordinator = Job("--nodelist=node3", "coordinator.sbatch", "files/coordinator.json")
+    options = "--array=0-3 --nodes=1 --gpus-per-node=1 --cpus-per-task=4 --mem=8G"
+    job = Job(options, "site.sbatch", "files/site.json", "train.py")
+    tasks = [job.task(index) for index in range(4)]
+
+    def places_of(task: Job) -> list[int]:
+        return [int(place) for place in re.findall(r"this machine is site (\d)", task.log)]
+
+    wait_until(lambda: all(map(trains, range(3))), "three sites train")
+    require(sorted(map(places_of, tasks)) == [[], [0], [1], [2]], "each has its own place")
+    spare = min(tasks, key=places_of)
+    require("waits as a spare" in spare.log, "the fourth task says that it is a spare")
+    leaver = next(filter(places_of, reversed(tasks)))  # the last task has the array's own job id
+    (place,) = places_of(leaver)
+    before = checkpoints(place)
+    call("scancel", "--batch", "--signal=USR1", leaver.id)  # as before its time limit
+    returns(place, 1)
+    require(checkpoints(place) - before, f"task {leaver.id} has saved")
+    require(places_of(spare) == [place], f"the spare has become site {place}")
+    wait_until(lambda: "waits as a spare" in leaver.log, "the requeued task is the spare")
+    require(sum(int(task.field("Restarts")) for task in tasks) == 1, "no other task was requeued")
+    finish(*tasks, coordinator)
+    require_one_model()
+    require(text_of("model-2") == text_of("model-0"), "the added site has that model too")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("cases", nargs="*", metavar="CASE")
@@ -228,7 +266,7 @@ def main() -> None:
     isolate("slurmctld", "slurmd", "munged")
     with named_nodes(NODES) as nodes:
         start_slurm(nodes)
-        run_cases({case.__name__: case for case in (sites, syncers, one_job)}, chosen)
+        run_cases({case.__name__: case for case in (sites, syncers, one_job, array)}, chosen)
 
 
 if __name__ == "__main__":
