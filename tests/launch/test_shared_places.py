@@ -150,7 +150,12 @@ def test_machines_and_their_nodes_find_their_places(
 
     async def main() -> None:
         settings = CoordinatorSettings(
-            listen=address, workers=2, rounds=3, configuration=RECIPE, store=Path("store.sqlite")
+            listen=address,
+            workers=2,
+            rounds=3,
+            deadline=60.0,
+            configuration=RECIPE,
+            store=Path("store.sqlite"),
         )
         credentials = read_site_file(Path("run/coordinator.json")).credentials()
         coordinator = Coordinator(settings, credentials=credentials, clock=clock)
