@@ -6,8 +6,9 @@
 
 A system is a method or "torchft" (its streaming DiLoCo), optionally followed by @WORKERS and
 @MILLIONS of parameters. Rounds have 24 steps, which sleep. The systems run in turn, and a figure is
-the median of the runs' median rounds, so it leaves out a checkpoint that most rounds do not have.
-With --minutes each system runs once, and the table shows what the checkpoints add. "Sent" counts
+the median of the runs' median rounds. These short runs stand for the rounds between checkpoints,
+and save none, as the first would fill them. With --minutes each system runs once, with the default
+checkpoints, and the table shows what they add. "Sent" counts
 all traffic on loopback, to show that no system has skipped an exchange. Needs Linux.
 """
 
@@ -72,6 +73,11 @@ class System(NamedTuple):
         return cls(method, int(workers or 2), round(float(size or millions) * 1e6))
 
 
+def warm_rounds(system: System) -> int:
+    """Return the rounds that open connections and fill new memory; a syncer then catches up."""
+    return 1 + system.method.startswith("decoupled")
+
+
 def commands(system: System, folder: Path, arguments: argparse.Namespace) -> list[list[str]]:
     step_s = arguments.step_s * system.workers / 2  # all workers share this machine's cores
     worker = [round_worker.__file__, json.dumps([system.parameters, step_s, str(folder)])]
@@ -85,6 +91,8 @@ def commands(system: System, folder: Path, arguments: argparse.Namespace) -> lis
     steps = f"{',' if ':' in system.method else ':'}inner_steps={round_worker.INNER_STEPS}"
     launch = ["-m", "gossamer", "launch", "--method", system.method + steps, "--rounds", "10000"]
     launch += ["--workers", str(system.workers), "--out", str(folder / "run")]
+    if not arguments.minutes:
+        launch += ["--set", "cluster.checkpoint_every=0"]
     return [[sys.executable, *launch, "--", sys.executable, *worker]]
 
 
@@ -129,7 +137,7 @@ def rounds_of(system: System, arguments: argparse.Namespace) -> list[Figures]:
         ]
         totals: list[Figures] = []
         while (
-            len(totals) < arguments.rounds + 2
+            len(totals) < warm_rounds(system) + arguments.rounds + 1
             or totals[-1]["round_s"] - totals[0]["round_s"] < 60 * arguments.minutes
         ):
             if any(process.poll() is not None for process in processes):
@@ -156,7 +164,7 @@ def checkpoint_costs(rounds: list[Figures]) -> Figures:
 
 def measure(system: System, arguments: argparse.Namespace) -> Figures:
     rounds = rounds_of(system, arguments)
-    figures = medians(rounds[1:])  # the first opens connections, and fills new memory
+    figures = medians(rounds[warm_rounds(system) :])
     if figures["syncer_cpu_s"]:
         bare_s = bare_syncer.round_cpu_s(system.parameters, system.workers)
         figures["bare_syncers"] = figures["syncer_cpu_s"] / bare_s
@@ -180,9 +188,9 @@ def main() -> None:
     parser.add_argument("systems", nargs="*", help=f"default: {' '.join(SYSTEMS)}")
     parser.add_argument("--millions", type=float, default=100, help="millions of parameters")
     parser.add_argument("--runs", type=int, default=3)
-    parser.add_argument("--rounds", type=int, default=3, help="in each run, after a first one")
+    parser.add_argument("--rounds", type=int, default=3, help="in each run, after warming up")
     parser.add_argument("--minutes", type=float, default=0, help="of one long run")
-    parser.add_argument("--step-s", type=float, default=0.125, help="with two workers")
+    parser.add_argument("--step-s", type=float, default=0.25, help="with two workers")
     parser.add_argument("--torchft", metavar="PYTHON", help="an interpreter that has torchft 0.2")
     arguments = parser.parse_args()
     names = arguments.systems or [s for s in SYSTEMS if s != "torchft" or arguments.torchft]
