@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 import torch
 
+from gossamer.comm.syncers.overlap import OPEN_VALUES_MAX
 from gossamer.membership.checkpoint_plan import OLDER_KEPT, SMALL_MODEL_BYTES, rounds_between
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method
@@ -74,8 +75,12 @@ def site_state(question: Question, method: Method, sizes: Mapping[str, float]) -
     """Return the part of `replica_bytes` that a site keeps in host memory, and its checkpoint."""
     held = sizes["parameters"] + sizes[_STATE]
     saved = 0 if question.checkpoint_every == 0 else held + sizes["optimizer state"]
-    is_gossip = method.name.startswith(("gasloc", "factored_gossip"))
-    vectors = method.temporary_vectors(question.num_sites) if is_gossip else 0
+    vectors = 0.0
+    if method.makes_own_steps or method.name.startswith(("gasloc", "factored_gossip")):
+        vectors = method.temporary_vectors(question.num_sites)
+    elif merges_fragments(method):  # a learner keeps each answer until its update has come
+        awaited = OPEN_VALUES_MAX / question.num_sites / question.num_trained
+        vectors = 2 * min(1.0, awaited + 1 / min(PAPER_FRAGMENTS, method.inner_steps))
     return StateBytes(held, saved, reused=vectors * sizes["parameters"])
 
 

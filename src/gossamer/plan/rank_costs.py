@@ -56,7 +56,7 @@ class StateBytes:
     Args:
         held: bytes that stay in host memory.
         saved: bytes that a checkpoint copies.
-        reused: bytes of the payloads and other vectors that gossip keeps between rounds.
+        reused: bytes of the payloads and other vectors that a method keeps beside its state.
     """
 
     held: float
