@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossamer.errors import ConfigError
-from gossamer.methods import METHODS
+from gossamer.methods import METHODS, Method
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 from gossamer.settings import Scope, keys_with
@@ -25,11 +25,8 @@ Each process records its own, as a replay needs them.
 """
 
 _RECIPE_KEYS = {"deadline_s": "network.deadline", "keepalive_s": "network.keepalive"}
-_OF_METHODS = (
-    key
-    for kind in (OuterMethod, *METHODS.values())
-    for key in keys_with(Scope.CHANGEABLE, kind, "method.")
-)
+_KINDS: tuple[type[Method], ...] = (OuterMethod, *METHODS.values())
+_OF_METHODS = (key for kind in _KINDS for key in keys_with(Scope.CHANGEABLE, kind, "method."))
 # By name, so that a method that redeclares a setting, or a user's own, has the same rule.
 MAY_CHANGE = (
     *dict.fromkeys(_OF_METHODS),

@@ -1,7 +1,7 @@
 """The planner's constants for costs beside training: pauses, merges, host memory and disk.
 
 A site has one rank for each GPU, and each rank works on its own share of the model with one core.
-The constants are measured on a CPU, with `benchmarks/pause.py` and `benchmarks/site_memory.py`.
+The constants are measured on a CPU, with the benchmarks `pause`, `round_costs` and `site_memory`.
 """
 
 from __future__ import annotations
@@ -17,18 +17,16 @@ CODEC_PAUSE_FACTOR = 1.3
 """The factor on that time with a codec."""
 
 METHOD_PAUSE_FACTORS = {
-    "decoupled_diloco": 0.4,
-    "GlobalM1": 0.4,
-    "gasloc": 1.15,
-    "factored_gossip": 1.15,
+    "decoupled_diloco": 0.35,
+    "GlobalM1": 0.3,
 }
 """The pause of a preset or a method, as a multiple of DiLoCo's; 1 for all others."""
 
-SYNCER_S_PER_PARAMETER = {2: 2.1 / 96e6, 4: 3.25 / 96e6}
+SYNCER_S_PER_PARAMETER = {2: 2.4 / 100e6, 4: 4.1 / 100e6}
 """A syncer's CPU seconds to receive, merge and send the model once, with 2 and with 4 learners."""
 
-SYNCER_DISK_COPIES = 2
-"""A syncer's disk space, as a multiple of its state."""
+SYNCER_DISK_COPIES = 6
+"""A syncer's disk space, as a multiple of its state: the rounds that sites keep, and the newest."""
 
 DISK_BYTES_PER_S = 1e9
 """The rate at which each machine of a site is assumed to write a checkpoint."""
