@@ -6,14 +6,17 @@ It tells the exit code of each rank. A frozen one is left to the caller.
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import psutil
 import torch
 import torch.distributed as dist
 
@@ -27,9 +30,26 @@ sys.path.append(str(Path(__file__).parents[1]))  # as a program it has only its 
 
 from harnesses.site_programs import build, spread, start, tell
 
+KEYBOARD_INTERRUPT = 99  # an exit code
+
+
+def family() -> list[int]:
+    return [os.getpid(), *(child.pid for child in psutil.Process().children(recursive=True))]
+
+
+def interrupt(run: Any, batches: Any) -> None:
+    while not run._watchdog._is_unsaved():  # known to other ranks after a heartbeat
+        time.sleep(0.01)
+    subprocess.run(f"kill -INT {' '.join(map(str, family()))}", shell=True, check=True)
+
+
+def interrupt_twice(run: Any, batches: Any) -> None:
+    signal.raise_signal(signal.SIGINT)
+    signal.raise_signal(signal.SIGINT)
+
 
 def terminate(run: Any, batches: Any) -> None:
-    for pid in 2 * [os.getpid(), *(worker.pid for worker in batches._workers)]:
+    for pid in 2 * family():
         os.system(f"kill -TERM {pid}")  # not from the loader's parent
 
 
@@ -65,6 +85,8 @@ def main(site: dict[str, Any], attempt: int) -> None:
     watchdog.PATIENCE_S = site.get("patience_s", 60.0), 60.0
     if site.get("apart"):  # as on two machines
         channels.tempfile = Mock(TemporaryDirectory=Mock(side_effect=OSError))
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a background job ignores it
+    multiprocessing.set_executable(Path(sys.prefix, "bin", "python"))  # no stand-in
     dist.init_process_group("gloo")
     model = spread(build(0), site["strategy"])
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -72,7 +94,9 @@ def main(site: dict[str, Any], attempt: int) -> None:
         site["address"], method=build_method(*site["method"]), model=model, optimizer=optimizer,
         worker=0, site=dist.group.WORLD, folder=site["folder"], checkpoint_every=3,
     )  # fmt: skip
-    loader = torch.utils.data.DataLoader(torch.randn(99, 6), 2, num_workers=1)
+    loader = torch.utils.data.DataLoader(
+        torch.randn(99, 6), 2, num_workers=1, multiprocessing_context=site.get("loader")
+    )
     try:
         with run:
             batches = iter(loader)
@@ -83,12 +107,14 @@ def main(site: dict[str, Any], attempt: int) -> None:
                 if run.steps_completed == site["step"]:
                     if dist.get_rank() in site["ranks"]:
                         globals()[site["event"]](run, batches)
-                    awaits_signal = site["event"] == "terminate" and run._process is not None
+                    awaits_signal = site["event"] in ("terminate", "interrupt") and run._process
                     while awaits_signal and not run._process._saves_and_ends:
                         time.sleep(0.01)
                 run.step(loss, num_samples=2)
     except Interrupted:
         os._exit(130)
+    except KeyboardInterrupt:
+        os._exit(KEYBOARD_INTERRUPT)
 
 
 if __name__ == "__main__":

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 from harnesses.polling import wait_until
@@ -14,6 +17,18 @@ PATIENCE_S = 60.0
 
 # Starts a process in a session of its own, as torchrun does, says its id, and then goes on.
 LAUNCHER = "setsid sleep 1000 & echo $!; "
+# Says its parent's id when it is connected, and saves for longer than its wrapper would wait.
+JOINED = """
+import os, pathlib, signal, time
+from gossamer.utils.signal_relay import follow_relay
+
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+follow_relay()
+print(os.getppid(), flush=True)
+signal.sigwait([signal.SIGTERM])
+time.sleep(1.5)
+pathlib.Path("saved").touch()
+"""
 
 
 def keeper(folder: Path, *words: str) -> subprocess.Popen[str]:
@@ -50,3 +65,24 @@ def test_nothing_of_a_program_stays(tmp_path: Path, how: str) -> None:
             process.stdin.close()
         assert process.wait(PATIENCE_S) == -9
     wait_until(lambda: not left.exists())
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("script", "signalled"),
+    [
+        ("{}; sleep 1000", "keeper"),
+        ("{}; sleep 1000", "wrapper"),
+        ("trap 'kill -KILL $!; exit' TERM; setsid {} & wait", "keeper"),
+    ],
+    ids=["a script", "a script that a scheduler ends", "an impatient torchrun"],
+)
+def test_a_wrapper_does_not_cut_saving_short(tmp_path: Path, script: str, signalled: str) -> None:
+    (tmp_path / "joined.py").write_text(JOINED)
+    with keeper(tmp_path, "sh", "-c", script.format(f"'{sys.executable}' joined.py")) as process:
+        assert process.stdout is not None
+        wrapper = int(process.stdout.readline())
+        wait_until(lambda: psutil.Process(process.pid).num_threads() == 4)  # with the connection's
+        os.kill(wrapper if signalled == "wrapper" else process.pid, signal.SIGTERM)
+        process.wait(PATIENCE_S)
+    assert (tmp_path / "saved").exists()

@@ -6,6 +6,9 @@ The reaper exits as the program does. It kills the program when the other end of
 closed, which happens when the launcher asks for that or dies. Programs that start processes in
 sessions of their own, as torchrun does, leave them running when they are killed; on Linux the
 reaper inherits such processes, and kills them.
+
+A signal goes to the processes that have joined the run, and to the program only when they have
+saved and ended; see `utils.signal_relay`.
 """
 
 from __future__ import annotations
@@ -22,15 +25,22 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from gossamer.launch.slurm import signal_tasks
+from gossamer.utils.signal_relay import RELAY_VARIABLE, SignalRelay
 
 REFUSED = 2  # the exit code of a process that would be refused again
 PAUSE_S = 0.01  # between two checks for processes that are being killed
+WRAPPER_S = 1.0  # in which a wrapper may pass on the last output and exit code of joined processes
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36  # linux/prctl.h
 
 
 def main(directory: str, *words: str) -> int:
     """Run the program in the directory, and return its exit code."""
+    with contextlib.closing(SignalRelay()) as relay:
+        return _run(directory, words, relay)
+
+
+def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
     control = _process_control()
     control(PR_SET_CHILD_SUBREAPER, 1)
 
@@ -41,6 +51,7 @@ def main(directory: str, *words: str) -> int:
         child = subprocess.Popen(
             words,
             cwd=directory,
+            env={**os.environ, RELAY_VARIABLE: relay.name},
             stdin=subprocess.DEVNULL,
             start_new_session=True,
             preexec_fn=end_with_reaper,  # noqa: PLW1509  (there are no threads yet)
@@ -49,18 +60,37 @@ def main(directory: str, *words: str) -> int:
         sys.stderr.write(f"error: cannot start {words[0]!r} in {directory}: {error}\n")
         return REFUSED
 
-    def forward(number: int, _: object) -> None:
-        if Path(words[0]).name != "srun" or not signal_tasks(child.pid, number):
+    def pass_on(number: int) -> None:
+        has_joined = bool(relay.joined)
+        relay.send(number)
+        await_joined()
+        time.sleep(WRAPPER_S * has_joined)
+        is_srun = Path(words[0]).name == "srun"
+        if child.returncode is None and not (is_srun and signal_tasks(child.pid, number)):
             _send(child.pid, number)
 
+    def await_joined() -> None:
+        while relay.joined and launcher.is_alive():
+            time.sleep(PAUSE_S)
+
+    launcher = threading.Thread(target=_wait_for_launcher, args=(child.pid,), daemon=True)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, forward)
-    threading.Thread(target=_wait_for_launcher, args=(child.pid,), daemon=True).start()
+        signal.signal(number, lambda received, _: _in_thread(pass_on, received))
+    launcher.start()
+    _in_thread(relay.serve)
     code = child.wait()
+    if not relay.sent and code in (-signal.SIGTERM, 128 + signal.SIGTERM):
+        relay.send(signal.SIGTERM)  # a scheduler signals all processes, a wrapper perhaps first
+    if relay.sent:
+        await_joined()
     while rest := _kill_descendants(child.pid):
         _reap(rest)
         time.sleep(PAUSE_S)
     return code
+
+
+def _in_thread(call: Callable[..., None], *arguments: int) -> None:
+    threading.Thread(target=call, args=arguments, daemon=True).start()
 
 
 def _process_control() -> Callable[[int, int], object]:

@@ -21,6 +21,7 @@ from gossamer.methods import build_method
 from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
 from harnesses import ending_site, warm_python
 from harnesses.joining import PATIENCE_S, coordinator, with_syncers
+from harnesses.tiers import scheduled
 
 DILOCO = "diloco", {"inner_steps": 2}
 DECOUPLED = "decoupled_diloco", {"inner_steps": 2, "fragments": 2}
@@ -67,6 +68,26 @@ def test_a_learner_saves_when_all_its_processes_are_signalled(tmp_path: Path) ->
         codes, saved, said = run_site(tmp_path, address, event="terminate", **site)
         assert (codes, saved) == ([130, 130], 5), said
         assert run_site(tmp_path, address, event="hang", step=0, **site)[:2] == ([0, 0], 9)
+
+
+@pytest.mark.parametrize("loader", ["forkserver", *scheduled("spawn")])
+def test_loader_processes_outlive_the_signal(tmp_path: Path, loader: str) -> None:
+    with served(tmp_path) as address:
+        site = {"size": 1, "ranks": [0], "loader": loader}
+        codes, saved, said = run_site(tmp_path, address, event="terminate", **site)
+    assert (codes, saved) == ([130], 5), said
+
+
+@pytest.mark.parametrize(
+    ("event", "size", "kept"), [("interrupt", 2, 5), ("interrupt_twice", 1, 3)]
+)
+def test_ctrl_c_saves_unless_repeated_and_names_the_round_on_disk(
+    tmp_path: Path, event: str, size: int, kept: int
+) -> None:
+    with served(tmp_path) as address:
+        codes, saved, said = run_site(tmp_path, address, event=event, size=size, ranks=[size - 1])
+    assert (codes, saved) == (size * [ending_site.KEYBOARD_INTERRUPT], kept), said
+    assert f"of round {kept} in" in said or f"after {kept} rounds; saved in" in said
 
 
 @pytest.mark.parametrize(("size", "step"), [(2, 8), (1, 6)], ids=["too long", "nothing unsaved"])

@@ -25,12 +25,16 @@ class Heartbeat(NamedTuple):
         position: a stack sample of its training loop.
         allowed_s: from rank 0: how long it may be silent from now on.
         end: from rank 0: all end now, with this exit code (a signal's is negative) and message.
+        is_unsaved: from rank 0: the site has completed rounds that are not on disk.
+        is_interrupted: it has deferred a Ctrl-C until they are.
     """
 
     signal: int = 0
     position: Position = Position()
     allowed_s: float = FIRST_STEP_S
     end: tuple[int, str] | None = None
+    is_unsaved: bool = False
+    is_interrupted: bool = False
 
 
 class Heartbeats:

@@ -72,7 +72,7 @@ from gossamer.cluster.process.logged import checked_values
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.storage.remote import Home
-from gossamer.errors import ConfigError
+from gossamer.errors import ConfigError, Interrupted
 from gossamer.membership.settings import Interval, StateOn
 from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
@@ -83,6 +83,7 @@ from gossamer.training.norm_statistics import STALE, gathers_statistics
 from gossamer.utils import grpc_environment
 from gossamer.utils.debug_log import start_debug_log
 from gossamer.utils.forks import forget_loop, note_loop
+from gossamer.utils.loader_signals import shield_loaders
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -203,6 +204,7 @@ def join(
     check_evaluate(evaluate)
     if trains_alone(address, worker):
         return _alone(given)
+    shield_loaders()
     listener = _begin_reporting(events)
     if method is not None:
         check_method(method, master_weights, rejoin_moments)
@@ -845,6 +847,10 @@ class Run(Registration):
 
     def _raise_failure(self) -> None:
         assert self._own.outcome is not None
+        if self._watchdog.is_interrupted:
+            with contextlib.suppress(Interrupted):
+                self._own.outcome.raise_error()
+            raise KeyboardInterrupt
         self._own.outcome.raise_error()
 
     def _leave(self, error: BaseException | None = None) -> None:
@@ -854,6 +860,9 @@ class Run(Registration):
             error: the exception of the user's program, which is reported to the others.
         """
         self._watchdog.is_leaving = True
+        is_aborted = (
+            isinstance(error or sys.exception(), KeyboardInterrupt) and not self._own.outcome
+        )
         forget_loop(self)
         self._at_exit.pop_all()  # it would keep the model in memory until the program ends
         if self._result is not None and not self._result.done():
@@ -863,6 +872,8 @@ class Run(Registration):
                 self._loop.call_soon_threadsafe(self._stop, error)
             self._own.end(EndOfPart())
         self._thread.shutdown(wait=True)
+        if is_aborted and self._process is not None:
+            notify("interrupted", f"interrupted: {self._process.stop_note()}", severity="info")
         if self._holder is not None:  # still open if the run was refused before its worker began
             self._holder.close()
         if not self._has_left and self._site.is_leader:

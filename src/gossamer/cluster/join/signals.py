@@ -1,13 +1,12 @@
-"""Catches SIGTERM and SIGHUP in a user's program, so that its `watchdog` can act on them."""
+"""Catches SIGTERM, SIGHUP and Ctrl-C in a user's program, for its `watchdog` to act on."""
 
 from __future__ import annotations
 
 import ctypes
 import os
 import signal
-import sys
 import threading
-import traceback
+from collections.abc import Callable
 from contextlib import suppress
 from types import FrameType
 from typing import ClassVar, NoReturn
@@ -21,14 +20,19 @@ class CaughtSignals:
 
     Python runs a handler only when the main thread is between two instructions, and that thread may
     wait in a collective for good. Other threads learn of the signal from Python's wakeup pipe.
+
+    Args:
+        defers_interrupt: returns whether a first Ctrl-C shall only set `is_interrupted`.
     """
 
     active: ClassVar[CaughtSignals | None] = None
 
-    def __init__(self) -> None:
+    def __init__(self, defers_interrupt: Callable[[], bool] = bool) -> None:
         is_main = threading.current_thread() is threading.main_thread()
         self.taken = [n for n in _ENDING if is_main and signal.getsignal(n) == signal.SIG_DFL]
         self._received = 0
+        self._defers_interrupt = defers_interrupt
+        self.is_interrupted = False
         if not self.taken:
             return
         CaughtSignals.active = self
@@ -39,6 +43,8 @@ class CaughtSignals:
             signal.set_wakeup_fd(other)  # an event loop's
         for number in self.taken:
             signal.signal(number, self._handle)
+        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            signal.signal(signal.SIGINT, self._handle_interrupt)
 
     def received(self) -> int:
         """Return the first signal that has come, or 0. Schedulers send theirs several times."""
@@ -51,6 +57,7 @@ class CaughtSignals:
     def close(self) -> None:
         """Restore the default handlers, unless the program has installed its own since."""
         taken, self.taken = self.taken, []
+        self._defers_interrupt = bool
         if CaughtSignals.active is self:
             CaughtSignals.active = None
         if not taken or threading.current_thread() is not threading.main_thread():
@@ -58,6 +65,8 @@ class CaughtSignals:
         for number in taken:
             if signal.getsignal(number) == self._handle:
                 signal.signal(number, signal.SIG_DFL)
+        if signal.getsignal(signal.SIGINT) == self._handle_interrupt:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
         if (other := signal.set_wakeup_fd(-1)) != self._pipe[1]:
             signal.set_wakeup_fd(other)
         for end in self._pipe:
@@ -67,6 +76,11 @@ class CaughtSignals:
         if not self.taken:  # closed by a thread that cannot restore handlers
             die_by(number)
         self._received = self._received or number
+
+    def _handle_interrupt(self, number: int, frame: FrameType | None) -> None:
+        if self.is_interrupted or not self._defers_interrupt():
+            raise KeyboardInterrupt
+        self.is_interrupted = True
 
 
 def die_by(number: int) -> NoReturn:
@@ -91,22 +105,7 @@ def _after_fork() -> None:
 def _in_forked_child() -> None:
     if CaughtSignals.active is not None:
         CaughtSignals.active.close()
-        callers = (frame.f_code.co_qualname for frame, _ in traceback.walk_stack(sys._getframe()))
-        if hasattr(signal, "sigwaitinfo") and any("DataLoaderIter." in name for name in callers):
-            threading.Thread(target=_obey_parent_only, args=[os.getppid()], daemon=True).start()
-            return
     _after_fork()
-
-
-def _obey_parent_only(parent: int) -> None:
-    """Keep a data loader's process alive for the round that its parent completes and saves.
-
-    torchrun and Slurm signal it too, and PyTorch would then raise an error in the training loop.
-    It ends by itself when its parent has.
-    """
-    while signal.sigwaitinfo(_ENDING).si_pid != parent and os.getppid() == parent:
-        pass
-    os._exit(0)
 
 
 os.register_at_fork(

@@ -24,6 +24,7 @@ from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.errors import Interrupted, RunFailed
 from gossamer.membership.records import OWN_WORK_PATIENCE_S
 from gossamer.notices import notify
+from gossamer.utils.signal_relay import follow_relay
 from gossamer.utils.signals import grace_period_s
 
 PATIENCE_S = 10.0, 60.0  # an evicted site may stall for a deadline more, within these limits
@@ -67,8 +68,10 @@ class RankWatchdog:
         self._signalled_s = self._ended_s = self._still_s = 0.0  # for how long
         self._positions: dict[int, Position] = {}
         self._closed = threading.Event()
-        self._signals = CaughtSignals()
         self._beats = Heartbeats({}, self._exit)
+        self._follows_interrupt = False
+        self._signals = CaughtSignals(self._is_unsaved)
+        follow_relay()
         self._thread = threading.Thread(
             target=copy_context().run, args=[self._watch], name="gossamer-watchdog", daemon=True
         )
@@ -109,12 +112,21 @@ class RankWatchdog:
             if beats.heard:
                 beats.count(BEAT_S)
                 position = position_of(self.loop_thread, self._engine.steps_here)
-                beats.own = Heartbeat(number, position, self._allowed_s())
+                beats.own = Heartbeat(
+                    number,
+                    position,
+                    self._allowed_s(),
+                    is_unsaved=self._is_unsaved(),
+                    is_interrupted=self.is_interrupted,
+                )
                 if hang := self._silence() or self._standstill():
                     print_stacks()
                     self._fail(_FAILED, hang)
             if number := max([number, *(beat.signal for beat in beats.heard.values())]):
                 self._follow_signal(number)
+            elif self.is_interrupted and self._network and not self._follows_interrupt:
+                self._follows_interrupt = True
+                self._network.call(self._save_at_interrupt, self._network.process)
 
     @property
     def _trains(self) -> bool:
@@ -147,6 +159,26 @@ class RankWatchdog:
         has_ended = self._ended_s > (0.0 if self.ends_program else NOTICE_S)
         if has_ended or (self._signalled_s > self._grace_s + ANSWER_S and not process.is_saving):
             self._exit(-number, f"interrupted: {process.stop_note()}")
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Return whether any rank has deferred a Ctrl-C, which the training loop has to raise."""
+        return (
+            any(each.is_interrupted for each in self._beats.heard.values())
+            or self._signals.is_interrupted
+        )
+
+    def _is_unsaved(self) -> bool:
+        if self._network is None:
+            return self._trains and self._beats.heard.get(0, Heartbeat()).is_unsaved
+        return self._trains and self._network.process._is_unsaved
+
+    def _save_at_interrupt(self, process: UserWorkerProcess) -> None:
+        if process.end_after_round():
+            notify("interrupt_deferred", "Ctrl-C again ends at once, unsaved", severity="info")
+        elif self._trains:  # the round was saved meanwhile
+            self._signals.is_interrupted = True
+            os.kill(os.getpid(), signal.SIGINT)
 
     def _stop_within_round(self) -> None:
         if self._network is not None:
