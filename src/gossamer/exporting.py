@@ -31,7 +31,9 @@ from gossamer.cluster.export import (
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.cluster.storage.selection import (
     Selection,
+    newest_in,
     read_label,
+    result_in,
     select_models,
     worker_folders_of,
 )
@@ -51,10 +53,15 @@ from gossamer.training.engine import Engine
 from gossamer.training.norm_statistics import NO_DATA, NUM_BATCHES, STALE
 from gossamer.training.task import Prepares
 from gossamer.utils.checkpoint_folders import complete, newest_whole, written_atomically
-from gossamer.utils.run_files import FINAL, WORKER_GLOB, WORKER_PREFIX
+from gossamer.utils.run_files import (
+    DELIVERED,
+    DELIVERED_RECIPE,
+    PROGRAM_MODEL,
+    WORKER_GLOB,
+    WORKER_PREFIX,
+)
 from gossamer.utils.stored_tensors import StoredTensors
 
-PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
 _OF_THE_DATA = ("data", "all_files", "column", "answers_only", "hub_subset", "hub_split")
 _SHIPPED_DATA_WILL_DO = ("text", "causal_lm")  # their models do not depend on the data
 _OF_THE_TASK = ("workers", "rounds", "batch_size", "accumulate", "sequence_length")  # in [train]
@@ -86,8 +93,10 @@ def export_run(folder: Path, out: Path, recipe: Path | None = None) -> Exported:
     if not folder.is_dir():
         raise ConfigError(f"no folder {str(folder)!r}; give the folder of a run")
     check_is_new(out)
+    if (folder / DELIVERED).is_dir():  # of all sites, while those beside it may be only some
+        folder = max((folder / DELIVERED, folder), key=newest_in)
     if worker_folders_of(folder):
-        return _export_workers(folder, out, recipe)
+        return export_selected(select_models(folder, result=result_in(folder)), out, recipe)
     if not complete(folder):
         _refuse_runs_in(folder)
     run = RunFolder(folder)
@@ -113,12 +122,10 @@ def _refuse_runs_in(folder: Path) -> None:
 # ------------------------------------------------------------------------------ runs of processes
 
 
-def _export_workers(folder: Path, out: Path, recipe: Path | None) -> Exported:
-    workers = worker_folders_of(folder).values()
-    has_models = any((worker / PROGRAM_MODEL).is_dir() for worker in workers)
-    selection = select_models(folder, result=PROGRAM_MODEL if has_models else FINAL)
+def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exported:
+    """Write the average of models in workers' folders; see `export_run`."""
     paths = list(selection.paths.values())
-    if has_models and selection.is_final:
+    if paths[0].name == PROGRAM_MODEL:
         _refuse_recipe(recipe)
         _merge_folders(paths, out)
         return Exported(selection, _statistics_note(out))
@@ -336,7 +343,10 @@ def _engine_of(run: RunFolder, recipe: Path | None, worker: Path | None = None) 
         return _build(read_toml(file), file.parent)
     advice = "give the run's recipe with --recipe FILE"
     stored = None if worker is None else settings_in(worker)
-    if stored is not None and stored.recipe is not None:
+    delivered = run.path / DELIVERED_RECIPE
+    if delivered.is_file() and (given := json.loads(delivered.read_bytes())):
+        tables = given
+    elif stored is not None and stored.recipe is not None:
         tables = stored.recipe
     elif run.has_begun:
         tables = read_toml(run.path / "config.toml")

@@ -77,6 +77,7 @@ LAYERS = {
         {"plan", "report", "deployment"},
         {"launch", "reproduce"},
         {"experiments", "exporting"},
+        {"fetching"},
         {"runs", "subset_choice"},
         {"commands", "integrations", "torchtitan"},
         {"cli"},

@@ -159,9 +159,9 @@ def test_a_folder_without_settings_asks_for_the_recipe(gossamer: Command, run: R
 
 
 @pytest.mark.parametrize("more", [(), ("--out", "model")])
-def test_a_url_is_named_as_the_folder(gossamer: Command, more: tuple[str, ...]) -> None:
+def test_a_url_without_a_run_is_named(gossamer: Command, more: tuple[str, ...]) -> None:
     line = gossamer("export", "file:///nowhere/run", *more).error_line
-    assert "FOLDER 'file:/nowhere/run': a folder of this machine is needed" in line
+    assert "file:///nowhere/run has no result" in line
 
 
 def test_a_simulation_gives_the_model_of_its_newest_round(gossamer: Command, run: Run) -> None:

@@ -75,6 +75,11 @@ class ClusterSettings(FoundingSettings):
         "connections are not encrypted, and work within one machine only",
         examples=["certs"],
     )
+    deliver_model: Annotated[bool, Scope.PROGRAMS] = Field(
+        default=True,
+        description="with `gossamer start`: when the run finishes or is stopped, the sites send "
+        "its model to the coordinator, unless it is in their bucket",
+    )
     restarts: int = Field(
         default=5,
         ge=0,

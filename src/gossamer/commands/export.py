@@ -2,28 +2,32 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from gossamer.commands.options import JsonOption, print_json
+from gossamer.commands.processes import ProxyOption, require_cluster_extra
+from gossamer.errors import ConfigError
 from gossamer.utils.shell import print_note
 
 
 def export(
     folder: Annotated[
-        Path,
+        str,
         typer.Argument(
-            metavar="FOLDER",
-            help="Folder of a run, finished or not; copy the worker-NNN of other machines to it.",
+            metavar="RUN",
+            help="A run, finished or not: its folder, its coordinator.json, or its bucket's URL.",
         ),
     ],
     *,
     out: Annotated[
         Path | None,
         typer.Option(
-            metavar="DIR", help="New or empty folder for the model; default: FOLDER/export."
+            metavar="DIR",
+            help="New or empty folder for the model; default: export, in RUN if that is a folder.",
         ),
     ] = None,
     recipe: Annotated[
@@ -34,6 +38,7 @@ def export(
             "moved, or an earlier release has not saved their paths.",
         ),
     ] = None,
+    proxy: ProxyOption = None,
     json: JsonOption = False,
 ) -> None:
     """Write the newest model of a run: the average of its workers, all from the same round.
@@ -46,15 +51,29 @@ def export(
 
         gossamer export runs/cluster
 
-        gossamer export runs/gathered --out model
+        gossamer export coordinator.json --out model
+
+        gossamer export s3://bucket/run --out model
     """
     from gossamer.exporting import export_run
     from gossamer.utils.files import SCHEMA_VERSION, refuse_url
 
-    refuse_url(folder, "FOLDER")
-    out = out or folder / "export"
+    path, is_url = Path(folder), "://" in str(folder)
+    is_file = not is_url and not path.is_dir() and (path.suffix == ".json" or path.is_file())
+    out = out or (Path() if is_url or is_file else path) / "export"
     refuse_url(out)
-    exported = export_run(folder, out, recipe)
+    if proxy is not None and not is_file:
+        raise ConfigError("--proxy is for the way to a coordinator; give its file, or leave it out")
+    if is_url or is_file:
+        require_cluster_extra()
+        from gossamer.fetching import export_prepared, export_url
+
+        fetch = (
+            partial(export_url, folder) if is_url else partial(export_prepared, path, proxy=proxy)
+        )
+        exported = fetch(out, recipe)
+    else:
+        exported = export_run(path, out, recipe)
     selection = exported.selection
     if json:
         print_json(

@@ -38,6 +38,7 @@ from gossamer.utils.shell import gossamer_command, needs_extra, print_note
 from gossamer.utils.signals import grace_period_s, signals_call
 
 if TYPE_CHECKING:
+    from gossamer.cluster.coordinator.collector import ModelCollector
     from gossamer.cluster.job import Work
     from gossamer.cluster.net.channels import ProcessLink
     from gossamer.cluster.process.base import Events, Process
@@ -215,10 +216,20 @@ def coordinator(
         serve, settings, credentials=credentials, listener=listener, on_start=print_address
     )
     serving = partial(serving, metrics=metrics, show_progress=print_progress)
+    if credentials is not None and is_supervised():
+        serving = partial(serving, models=_collector_of(loaded, store, has_task=recipe is not None))
     status = asyncio.run(_until_signal(serving))
     if json:
         print_json(status.model_dump(mode="json"))
     _report_end(status, store, begin_again=begin_again)
+
+
+def _collector_of(recipe: Recipe, store: Path, *, has_task: bool) -> ModelCollector:
+    from gossamer.cluster.coordinator.collector import ModelCollector
+    from gossamer.recipe.loading import recipe_tables
+
+    tables = recipe_tables(recipe) if has_task else None
+    return ModelCollector(store.parent, tables, collects=recipe.cluster.deliver_model)
 
 
 async def _until_signal(serving: Callable[..., Awaitable[Status]]) -> Status:

@@ -27,6 +27,7 @@ from gossamer.commands.processes import (
     log_with_times,
     require_cluster_extra,
 )
+from gossamer.utils.run_files import DELIVERED, SUMMARY
 from gossamer.utils.shell import gossamer_command, print_note
 
 FileArgument = Annotated[
@@ -145,7 +146,9 @@ def start(
     if outcome.ending == "late":
         print_note(outcome.message)
     elif site.file.worker is None:
-        print_note("the run has finished, and its model is at the sites")
+        has_model = site.file.bucket or any(site.folder.glob(f"{DELIVERED}/*/{SUMMARY}"))
+        export = f"; write its model with: {gossamer_command('export', file)}"
+        print_note(f"the run has finished{export if has_model else '; its model is at the sites'}")
     else:
         export = _export_command(site.folder)
         print_note(f"{site.file.name} has finished; write its model with: {export}")

@@ -172,6 +172,24 @@ def explaining_refusal(path: Path, address: str) -> Iterator[None]:
         ) from None
 
 
+def note_start(path: Path, file: SiteFile, folder: Path) -> None:
+    """Record a run's folder beside its site file, for `started_in`, unless that is read-only."""
+    with suppress(OSError):
+        _folder_note(path, file).write_text(str(folder.absolute()), "utf-8")
+
+
+def started_in(path: Path, file: SiteFile) -> Path:
+    """Return the folder with which a site file was last started here, or else its default one."""
+    with suppress(OSError):
+        if (folder := Path(_folder_note(path, file).read_text("utf-8"))).is_dir():
+            return folder
+    return file.default_folder
+
+
+def _folder_note(path: Path, file: SiteFile) -> Path:
+    return path.with_name(f".{file.run}.{file.name}.folder")
+
+
 def names_site_file(argument: str) -> bool:
     """Return whether a command's argument is meant as a site file, not as a store or an address."""
     path = Path(argument)

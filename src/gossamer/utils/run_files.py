@@ -7,6 +7,7 @@ RUN/worker-NNN/final.safetensors    the worker's model after the last round
 RUN/worker-NNN/summary.json         the figures of the finished worker
 RUN/syncer-NNN/                     a syncer's checkpoints and summary
 RUN/syncer-NNN/round-NNNNNN/        a merge that it keeps for rollbacks
+RUN/delivered/worker-NNN/           at the coordinator: the models of a finished or stopped run
 RUN/*/rollbacks.json                the run's rollbacks; abandoned-generation-N/ has what they undid
 
 Stored runs have these names, so a change needs a migration.
@@ -18,6 +19,9 @@ from pathlib import Path
 
 SUMMARY = "summary.json"
 FINAL = "final.safetensors"
+PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
+DELIVERED = "delivered"
+DELIVERED_RECIPE = "recipe-1.json"  # beside fetched workers' folders; the number is its version
 
 WORKER_PREFIX = "worker-"
 SYNCER_PREFIX = "syncer-"

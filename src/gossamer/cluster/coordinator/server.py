@@ -41,6 +41,7 @@ from gossamer.cluster.coordinator.admission import (
 from gossamer.cluster.coordinator.adviser import Adviser
 from gossamer.cluster.coordinator.client import AWAY_PATIENCE_S, FORGOTTEN, SERVICE
 from gossamer.cluster.coordinator.clock import Clock
+from gossamer.cluster.coordinator.collector import ModelCollector
 from gossamer.cluster.coordinator.declarations import Declarations
 from gossamer.cluster.coordinator.disagreement import Disagreement
 from gossamer.cluster.coordinator.gate import Gate
@@ -324,7 +325,7 @@ class Coordinator:
 
     # -------------------------------------------------------------------------------- start and end
 
-    async def start(self) -> str:
+    async def start(self, models: ModelCollector | None = None) -> str:
         """Listen, and return the address. Raises `ConfigError` if that is impossible."""
         self._places = PlaceLeases(self._clock.now())
         most = connections_of(self._plan.num_peers)
@@ -344,6 +345,9 @@ class Coordinator:
         )
         if self._relaying is not None:
             server.add_generic_rpc_handlers((self._relaying.relay.handlers(),))
+        if models is not None:
+            handlers = models.handlers(lambda: self.membership, self._admit)
+            server.add_generic_rpc_handlers((handlers,))
         self._revoke(self._listed_at_start)
         self._commit()
         self.failed = asyncio.get_running_loop().create_future()
@@ -1056,6 +1060,7 @@ async def serve(
     metrics: str | None = None,
     awaits_leaving: bool = False,
     show_progress: Callable[[str], None] | None = None,
+    models: ModelCollector | None = None,
 ) -> Status:
     """Coordinate one run until it has ended, or `stop` is set.
 
@@ -1068,15 +1073,17 @@ async def serve(
         awaits_leaving: after `stop`, answer workers that have got the same signal until they have
             left, so that the store has the run as stopped.
         show_progress: takes the progress lines.
+        models: serves exports, and fetches the model at the end.
 
     Returns the last status. Raises `ConfigError` or `CheckpointError`.
     """
     coordinator = Coordinator(settings, credentials=credentials, listener=listener)
     stop = stop or asyncio.Event()
     try:
-        address = await coordinator.start()
+        address = await coordinator.start(models)
         if on_start is not None:
             on_start(address)
+        waits: list[asyncio.Future[Any]]
         waits = [asyncio.ensure_future(event.wait()) for event in (coordinator.ended, stop)]
         assert coordinator.failed is not None
         try:
@@ -1086,6 +1093,9 @@ async def serve(
                 if coordinator.failed.done():
                     coordinator.failed.result()
                 if coordinator.ended.is_set():
+                    if models is not None:
+                        waits.append(models.collect())
+                        await asyncio.wait(waits[1:], return_when="FIRST_COMPLETED")
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(linger_s):
                             await stop.wait()

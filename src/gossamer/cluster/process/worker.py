@@ -14,7 +14,7 @@ import math
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,12 +22,14 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.cluster.changes import Changes, step_offset
+from gossamer.cluster.coordinator.collector import SiteHello
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.outcome import is_supervised
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
+from gossamer.cluster.process.delivery import ModelDelivery
 from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.norm_board import StatusNormBoard
 from gossamer.cluster.process.save_schedule import SaveSchedule
@@ -103,6 +105,8 @@ class WorkerProcess(Process, Worker):
     _checkpoints: WorkerCheckpoints | None = None
     _rollbacks: tuple[Rollback, ...] = ()  # that have led to its generation
     _saver: Saver | None = None  # of those checkpoints
+    _delivery: ModelDelivery | None = None  # of the models in its folder
+    _is_drained = False  # by the coordinator, not by a signal
     _evaluator: Evaluator  # of the method's present run
     _asks_to_end: str | None = None  # the reason, until the coordinator has it
     _boundary_step = 0  # steps completed at the last boundary
@@ -247,6 +251,7 @@ class WorkerProcess(Process, Worker):
 
     def cause_of(self, error: BaseException) -> LeaveCause:
         is_within_round = self._ends_when_written and isinstance(error, Interrupted)
+        self._is_drained = isinstance(error, Interrupted) and not self._saves_and_ends
         return "stopped" if is_within_round else super().cause_of(error)
 
     async def _leave_folder(self) -> None:
@@ -255,6 +260,24 @@ class WorkerProcess(Process, Worker):
                 await self._saver.close()
         finally:
             await super()._leave_folder()
+            await self._deliver()
+
+    async def _join(self) -> None:
+        await super()._join()
+        if self._delivery is None and self.root and self._link.credentials and is_supervised():
+            differ = self.has_own_replica and not self._ends_with_average
+            need = self._model_bytes * (self.job.training.workers if differ else 1)
+            url = "" if self._copies is None else self._copies.url.replace(f"/{self.root.name}", "")
+            hello = SiteHello(need_bytes=need, url=url)
+            self._delivery = ModelDelivery(self.root, self._link, hello)
+
+    async def _deliver(self) -> None:
+        """Let the coordinator fetch the model after the run's end or stop, but not at a signal."""
+        delivery, self._delivery = self._delivery, None
+        if delivery is not None:
+            async with aclosing(delivery):
+                if self.summary is not None or self._is_drained:
+                    await delivery.finish(is_copied=bool(self._copies and self._copies.is_complete))
 
     async def _close(self) -> None:
         self._end_training()

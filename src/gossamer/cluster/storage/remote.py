@@ -152,10 +152,15 @@ class UrlCopy:
                 "upload_slow", f"still copying to {self.url}; this process ends when that is done"
             )
 
+    @property
+    def is_complete(self) -> bool:
+        """Return whether the last copy has succeeded; for use after `settle`."""
+        return self._next is None or self._next.exception() is None
+
     def _finish(self) -> None:
         """Wait for the last copy. No later one makes up for it, so a failed one is repeated."""
         for pause_s in LAST_PAUSES_S:
-            if self._next is None or self._next.exception() is None:
+            if self.is_complete:
                 break
             time.sleep(pause_s)
             self.push()

@@ -9,7 +9,7 @@ exports and for the launcher's final model.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
-from gossamer.utils.run_files import FINAL, WORKER_GLOB, WORKER_PREFIX, worker_name
+from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, WORKER_GLOB, WORKER_PREFIX, worker_name
 
 
 @dataclass(frozen=True)
@@ -86,7 +86,26 @@ def worker_folders_of(run: Path) -> dict[int, Path]:
     return {}
 
 
-def select_models(run: Path, *, result: str | None = FINAL, run_id: str | None = None) -> Selection:
+def result_in(run: Path) -> str:
+    """Return the name of the trained model in the workers' folders of a run."""
+    has_models = any((own / PROGRAM_MODEL).is_dir() for own in worker_folders_of(run).values())
+    return PROGRAM_MODEL if has_models else FINAL
+
+
+def newest_in(run: Path) -> tuple[int, ...]:
+    """Return a key that is highest for the folder with a run's newest model; empty without any."""
+    folders, result = worker_folders_of(run).items(), result_in(run)
+    models = (model for worker, own in folders for model in _saved_in(own, worker, result))
+    return max(((m.generation or 0, m.rounds or 0, m.is_final) for m in models), default=())
+
+
+def select_models(
+    run: Path,
+    *,
+    result: str | None = FINAL,
+    run_id: str | None = None,
+    is_valid: Callable[[SavedModel], bool] | None = None,
+) -> Selection:
     """Return the models in the workers' folders that make up the newest model of their run.
 
     These are of the newest generation. If its newest round is the last of the run, they are the
@@ -96,13 +115,14 @@ def select_models(run: Path, *, result: str | None = FINAL, run_id: str | None =
     Args:
         result: the name of the trained model in a worker's folder; None: only checkpoints count.
         run_id: the id of the run; None: the folders must all be of one.
+        is_valid: fetches and checks a chosen model, if the folders have only its label.
 
     Raises `ConfigError` if there is no model, or if there are several runs.
     """
-    folders = worker_folders_of(run)
+    folders, is_valid = worker_folders_of(run), is_valid or _is_valid
     models = [m for worker, folder in folders.items() for m in _saved_in(folder, worker, result)]
     if run_id is None:
-        models = _of_one_run(run, models)
+        models = _of_one_run(run, models, is_valid)
     of_run = run_id or next((model.run_id for model in models if model.run_id), None)
     home = next((own.parent for own in folders.values()), run)
     stores = records_of_stores(home) if run_id is None else []
@@ -112,7 +132,7 @@ def select_models(run: Path, *, result: str | None = FINAL, run_id: str | None =
     verified: set[SavedModel] = set()  # membership tests only
     while chosen := _choose([m for m in models if run_id is None or m.run_id in (run_id, None)]):
         # Only now, as reading all checkpoints of a large model takes minutes.
-        damaged = [model for model in chosen if model not in verified and not _is_valid(model)]
+        damaged = [model for model in chosen if model not in verified and not is_valid(model)]
         if not damaged:
             paths = {model.worker: model.path for model in chosen}
             left_out = {
@@ -206,7 +226,9 @@ def _is_valid(model: SavedModel) -> bool:
     return True
 
 
-def _of_one_run(run: Path, models: list[SavedModel]) -> list[SavedModel]:
+def _of_one_run(
+    run: Path, models: list[SavedModel], is_valid: Callable[[SavedModel], bool]
+) -> list[SavedModel]:
     """Return the models. Raises `ConfigError` if they are of several runs."""
 
     def workers_by_run(models: Iterable[SavedModel]) -> dict[str, set[int]]:
@@ -217,7 +239,7 @@ def _of_one_run(run: Path, models: list[SavedModel]) -> list[SavedModel]:
         return found
 
     if len(workers_by_run(models)) > 1:
-        models = [model for model in models if _is_valid(model)]  # the damage may be in an id
+        models = [model for model in models if is_valid(model)]  # the damage may be in an id
     if len(runs := workers_by_run(models)) > 1:
         each = "; ".join(
             f"run {run_id[:8]} in {', '.join(map(worker_name, sorted(workers)))}"

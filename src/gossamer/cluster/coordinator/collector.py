@@ -1,0 +1,260 @@
+"""The coordinator's access to the sites' models: for `gossamer export`, and at the end of a run.
+
+Each worker holds a stream open (`cluster.process.delivery`), so no site has to be dialled. On it
+the coordinator sends `FileRequest`s, its own or those of an export, and gets the answers in order.
+A frame begins with a byte for its kind. A worker that is about to end waits for `RELEASE`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from gossamer.cluster.coordinator.admission import certified_peer
+from gossamer.cluster.net.certs import COORDINATOR, Credentials
+from gossamer.cluster.net.channels import common_name_of, open_channel
+from gossamer.cluster.storage.mirror import SiteMirror, lack_of_room
+from gossamer.cluster.storage.model_files import FileRequest
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.membership.lineage import last_generation
+from gossamer.membership.protocol import MAX_MESSAGE_BYTES, Counter, Message, Text
+from gossamer.membership.spec import KEEPALIVE_S, EventRefused
+from gossamer.membership.state_machine import Membership
+from gossamer.notices import notify
+from gossamer.printing import printable
+from gossamer.utils.checkpoint_folders import remove, written_atomically
+from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE
+
+MODELS = "gossamer.Models"
+HELLO, REQUEST, ANSWER, FAILURE, RELEASE = b"h", b"q", b"a", b"f", b"r"
+RECONNECT_S = 30.0  # for which either end waits for the other
+_LIST_S, _ANSWER_S = 60.0, 3600.0  # a site reads a whole checkpoint before it describes it
+_POLL_S = 0.05
+
+
+class SiteHello(Message):
+    """A worker's state, sent at each connection and when it is about to end.
+
+    Args:
+        need_bytes: the size of all workers' final models that differ.
+        url: the run's URL, unless the worker's last copy to it has failed.
+    """
+
+    need_bytes: Counter
+    url: Text = ""
+    is_ending: bool = False
+
+
+@dataclass
+class _SiteStream:
+    hello: SiteHello
+    frames: asyncio.Queue[bytes] = field(default_factory=asyncio.Queue)
+    answers: deque[asyncio.Future[bytes]] = field(default_factory=deque)
+
+
+def models_channel(
+    address: str, credentials: Credentials | None, proxy: str | None
+) -> grpc.aio.Channel:
+    """Return a separate channel to the coordinator, so that no report waits behind a model."""
+    sizes: dict[str, Any] = {"largest_bytes": MAX_MESSAGE_BYTES, "carries_payload": True}
+    return open_channel(address, COORDINATOR, credentials, KEEPALIVE_S, proxy=proxy, **sizes)
+
+
+class ModelCollector:
+    """The service `MODELS`.
+
+    Args:
+        run: the coordinator's folder.
+        recipe: the tables that build the model; a site's might name code. None for programs.
+        collects: see `cluster.deliver_model`.
+    """
+
+    def __init__(self, run: Path, recipe: Mapping[str, Any] | None, *, collects: bool) -> None:
+        self._folder = run / DELIVERED
+        self._recipe = recipe and dict(recipe)
+        self._collects = collects
+        self._sites: dict[int, _SiteStream] = {}
+        self._seen: set[int] = set()  # workers that are waited for if their stream breaks
+        self._has_served = False
+        self._collecting: asyncio.Task[bytes] | None = None
+
+    def handlers(
+        self, membership: Callable[[], Membership], admit: Callable[[Any], None]
+    ) -> grpc.GenericRpcHandler:
+        """Return the handlers; `admit` raises `EventRefused` for a revoked caller."""
+        self._membership, self._admit = membership, admit
+        handlers: dict[str, Any] = {
+            "Serve": grpc.stream_stream_rpc_method_handler(self._serve),
+            "Fetch": grpc.unary_unary_rpc_method_handler(self._fetch),
+        }
+        return grpc.method_handlers_generic_handler(MODELS, handlers)
+
+    async def _fetch(self, data: bytes, context: Any) -> bytes:
+        """Pass an export's request on; answer an empty one with the workers and the recipe."""
+        if common_name_of(context) != COORDINATOR:
+            text = "only the coordinator's certificate can fetch the model"
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, text)
+        if not data:
+            return ANSWER + json.dumps([sorted(self._sites), self._recipe]).encode()
+        try:
+            return ANSWER + await self._ask(FileRequest.model_validate_json(data))
+        except (CheckpointError, ValueError) as error:
+            return FAILURE + str(error).encode()
+
+    async def _ask(self, request: FileRequest) -> bytes:
+        """Return a worker's answer; ask again if its stream breaks. Raises `CheckpointError`."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LIST_S if request.action == "list" else _ANSWER_S):
+                while await self._is_connected(request.worker):
+                    site = self._sites[request.worker]
+                    site.answers.append(answer := asyncio.get_running_loop().create_future())
+                    site.frames.put_nowait(REQUEST + request.model_dump_json().encode())
+                    if frame := await answer:
+                        return content_of(frame)
+        raise CheckpointError(f"worker {request.worker} does not answer")
+
+    async def _is_connected(self, worker: int) -> bool:
+        """Return whether a worker has a stream, after a wait if that has only just broken."""
+        for _ in range(round(RECONNECT_S / _POLL_S)):
+            if worker in self._sites or worker not in self._seen:
+                return worker in self._sites
+            await asyncio.sleep(_POLL_S)
+        self._seen.discard(worker)
+        return False
+
+    async def _serve(self, frames: Any, context: Any) -> None:
+        async def write() -> None:
+            while True:
+                await context.write(await site.frames.get())
+
+        site, worker = _SiteStream(SiteHello(need_bytes=0)), None
+        writing = asyncio.create_task(write())
+        try:
+            async for frame in frames:
+                self._admit(context)
+                if frame[:1] == HELLO:
+                    worker = certified_peer(context, None, self._membership().plan)
+                    site.hello = SiteHello.model_validate_json(frame[1:])
+                    self._greet(worker, site)
+                elif not (answer := site.answers.popleft()).done():
+                    answer.set_result(frame)
+        except (EventRefused, ValueError, IndexError) as error:
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, str(error)[:500])
+        finally:
+            if not writing.cancel() and not writing.cancelled():
+                writing.exception()  # of the broken stream
+            if worker is not None and self._sites.get(worker) is site:
+                del self._sites[worker]
+            for answer in site.answers:
+                if not answer.done():
+                    answer.set_result(b"")
+
+    def _greet(self, worker: int, site: _SiteStream) -> None:
+        if not self._has_served:
+            self._has_served = True
+            self._announce(site.hello)
+        self._seen.add(worker)
+        self._sites[worker] = site
+        if not site.hello.is_ending:
+            return
+        if worker not in self._holders():
+            self._seen.discard(worker)
+            site.frames.put_nowait(RELEASE)
+            return
+
+        def release(collected: asyncio.Task[bytes]) -> None:
+            if not collected.cancelled():
+                site.frames.put_nowait(RELEASE + collected.result())
+
+        self.collect().add_done_callback(release)
+
+    def _announce(self, hello: SiteHello) -> None:
+        """Say where the final model will be."""
+        where = f"be in {printable(hello.url) or self._folder}"
+        if not hello.url and not self._collects:
+            where = "stay at the sites, as cluster.deliver_model is off"
+        elif not hello.url and (lack := lack_of_room(self._folder.parent, hello.need_bytes)):
+            text = f"the final model will stay at the sites unless you make room: it {lack}"
+            notify("no_room_for_model", text)
+            return
+        notify("model_destination", f"the final model will {where}", severity="info")
+
+    def _holders(self) -> list[int]:
+        """Return the workers whose models are wanted: finished ones, and those of a stop."""
+        run = self._membership()
+        if not self._collects or last_generation(run.rollbacks) > run.generation:
+            return []
+        return [
+            own.worker
+            for own in run.seats
+            if own.role == "worker"
+            and (own.phase == "finished" or (run.is_stopping and own.cause == "drained"))
+        ]
+
+    def collect(self) -> asyncio.Task[bytes]:
+        """Return the one task that fetches the model once all workers have left; it gives errors."""
+        if self._collecting is None:
+            self._collecting = asyncio.create_task(self._collect())
+        return self._collecting
+
+    async def _collect(self) -> bytes:
+        while any(own.alive and own.role == "worker" for own in self._membership().seats):
+            await asyncio.sleep(_POLL_S)
+        holders = self._holders()
+        hellos = await asyncio.gather(*map(self._last_hello, holders))
+        urls = {worker: own.url for worker, own in zip(holders, hellos, strict=True) if own}
+        has_ended = self._membership().phase == "ended"
+        try:
+            if len(set(urls.values())) == 1 and (url := min(urls.values())):
+                notify("model_delivered", f"the model is in {printable(url)}", severity="info")
+            elif urls:
+                await self._store(holders if has_ended else list(urls), is_final=has_ended)
+            elif holders and has_ended and self._has_served:
+                raise CheckpointError("no site that has finished answers")
+        except (CheckpointError, ConfigError, OSError) as error:
+            if has_ended or not isinstance(error, ConfigError):  # else stopped before a checkpoint
+                notify("model_not_delivered", not_delivered(error), severity="error")
+                return str(error).encode()
+        return b""
+
+    async def _last_hello(self, worker: int) -> SiteHello | None:
+        """Wait until a worker has written and uploaded everything; None if it is gone."""
+        while await self._is_connected(worker):
+            if (hello := self._sites[worker].hello).is_ending:
+                return hello
+            await asyncio.sleep(_POLL_S)
+        return None
+
+    async def _store(self, workers: list[int], *, is_final: bool) -> None:
+        for left_over in self._folder.parent.glob(f".{DELIVERED}.*.partial"):
+            remove(left_over)
+        with written_atomically(self._folder) as folder:
+            selection = await SiteMirror(folder, self._ask, workers).fetch()
+            (folder / DELIVERED_RECIPE).write_text(json.dumps(self._recipe), "utf-8")
+        lines = "; ".join([selection.used_line(), *selection.left_out_lines()])
+        notify("model_delivered", f"{self._folder} has the model of {lines}", severity="info")
+        if is_final and not selection.is_final:
+            raise CheckpointError("only a checkpoint has arrived")
+
+
+def content_of(frame: bytes) -> bytes:
+    """Return the content of an answer. Raises `CheckpointError` for a failure."""
+    if frame[:1] != ANSWER:
+        raise CheckpointError(printable(frame[1:500].decode(errors="replace")))
+    return frame[1:]
+
+
+def not_delivered(reason: object) -> str:
+    """Return the line that both ends print if a run's model has stayed at the sites."""
+    return (
+        f"the model was not delivered to the coordinator ({reason}); keep the sites' folders, and "
+        f"write it there with `gossamer export FOLDER`"
+    )

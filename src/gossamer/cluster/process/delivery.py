@@ -1,0 +1,105 @@
+"""A worker's stream on which the coordinator reads its model; see `coordinator.collector`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from gossamer.cluster.coordinator import collector
+from gossamer.cluster.coordinator.collector import ANSWER, FAILURE, HELLO, RELEASE, SiteHello
+from gossamer.cluster.net.channels import ProcessLink, cancellable
+from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
+from gossamer.notices import notify
+from gossamer.printing import printable
+
+_LISTINGS_MAX = 4
+_LISTING_S = 6 * 3600.0  # after which the files of an export that was killed are closed
+_PAUSE_S = 0.5
+_QUIET_S = 5.0
+
+
+class ModelDelivery:
+    """Serves the models in a worker's folder in the background, until `aclose`."""
+
+    def __init__(self, root: Path, link: ProcessLink, hello: SiteHello) -> None:
+        self._root = root
+        self._hello = hello
+        self._channel = collector.models_channel(link.coordinator, link.credentials, link.proxy)
+        self._listings: dict[str, ModelFiles] = {}
+        self._thread = ThreadPoolExecutor(1, "gossamer-delivery")
+        self._call: Any = None
+        self._writing = asyncio.Lock()
+        self._serving = asyncio.create_task(self._serve())
+
+    async def finish(self, *, is_copied: bool) -> None:
+        """Wait until the coordinator has the model or does not want it; warn of a failure."""
+        url = self._hello.url if is_copied else ""
+        self._hello = self._hello.model_copy(update={"is_ending": True, "url": url})
+        if self._call is not None:
+            await self._write(HELLO + self._hello.model_dump_json().encode())
+        if not (await asyncio.wait([self._serving], timeout=_QUIET_S))[0]:
+            text = "this worker ends when the others have, and the coordinator has the model"
+            notify("delivering_model", text, severity="info")
+        if (failure := await self._serving) and not url:
+            notify("model_not_delivered", collector.not_delivered(failure), severity="error")
+
+    async def aclose(self) -> None:
+        """Close the stream and the files."""
+        self._serving.cancel()
+        await asyncio.wait([self._serving])
+        await self._channel.close()
+        for files in list(self._listings.values()):
+            files.close()
+        self._thread.shutdown(wait=False)
+
+    async def _write(self, frame: bytes) -> None:
+        async with self._writing:
+            with suppress(grpc.RpcError, asyncio.InvalidStateError), cancellable():
+                await self._call.write(frame)  # the next read tells why it has failed
+
+    async def _serve(self) -> str:
+        """Answer until released, and return why the model was not delivered, if so."""
+        loop, heard_s = asyncio.get_running_loop(), time.monotonic()
+        while not self._hello.is_ending or time.monotonic() < heard_s + collector.RECONNECT_S:
+            self._call = self._channel.stream_stream(f"/{collector.MODELS}/Serve")()
+            await self._write(HELLO + self._hello.model_dump_json().encode())
+            was_connected = self._channel.get_state() is grpc.ChannelConnectivity.READY
+            with suppress(grpc.RpcError), cancellable():
+                while frame := await self._call.read():
+                    if frame[:1] == RELEASE:
+                        return printable(frame[1:].decode(errors="replace"))
+                    answer = await loop.run_in_executor(self._thread, self._answer, frame[1:], loop)
+                    await self._write(answer)
+            code = await self._call.code()
+            if code is grpc.StatusCode.UNIMPLEMENTED:  # a coordinator without `gossamer start`
+                return ""
+            if code is grpc.StatusCode.PERMISSION_DENIED:
+                return printable(await self._call.details())
+            if was_connected or not self._hello.is_ending:
+                heard_s = time.monotonic()
+            await asyncio.sleep(_PAUSE_S)
+        return "it does not answer"
+
+    def _answer(self, data: bytes, loop: asyncio.AbstractEventLoop) -> bytes:
+        listings = self._listings
+        try:
+            request = FileRequest.model_validate_json(data)
+            if request.action == "close":
+                listings.pop(request.listing).close()
+                return ANSWER
+            if request.action == "list" and request.listing not in listings:
+                if len(listings) == _LISTINGS_MAX:
+                    listings.pop(next(iter(listings))).close()
+                files = listings[request.listing] = ModelFiles(self._root)
+                loop.call_soon_threadsafe(loop.call_later, _LISTING_S, files.close)
+            return ANSWER + listings[request.listing].answer(request)
+        except OSError as error:
+            return FAILURE + str(error).encode()
+        except (KeyError, ValueError):
+            return FAILURE + b"the worker no longer has this file"

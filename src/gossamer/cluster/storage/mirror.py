@@ -1,0 +1,223 @@
+"""Fetches the newest model of a run, from its sites or its bucket, into a run folder here.
+
+First come the small files that label the models. `select_models` chooses by them, as in any folder,
+and only the chosen models are fetched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+import shutil
+import uuid
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, TypeVar
+
+from pydantic import TypeAdapter, ValidationError
+
+from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
+from gossamer.cluster.storage.model_files import BLOCK_BYTES, FileRequest
+from gossamer.cluster.storage.selection import SavedModel, Selection, result_in, select_models
+from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.notices import notify
+from gossamer.utils.checkpoint_folders import STATE, complete, read_sealed, remove, seal
+from gossamer.utils.run_files import WORKER_GLOB, worker_name
+from gossamer.utils.units import format_bytes
+
+T = TypeVar("T")
+Ask = Callable[[FileRequest], Coroutine[Any, Any, bytes]]  # raises `CheckpointError`
+
+_WORKER = r"worker-[0-9]{3,9}"
+_PART = r"/(?!\.\.?(/|$))[^/\\\x00-\x1f\x7f-\x9f]{1,200}"  # of a path that stays in its folder
+_LABEL = re.compile(rf"{_WORKER}/(summary|rollbacks|round-[0-9]{{6,16}}/state)\.json")
+_CONTENT = re.compile(
+    rf"{_WORKER}/(final\.safetensors|(model|round-[0-9]{{6,16}})({_PART}){{1,8}})"
+)
+_BLOCKS_AHEAD = 16
+_TOLD_BYTES = 64 << 20  # a smaller file is fetched without a word
+_SPARE_BYTES = 64 << 20  # of the disk, for the coordinator's store
+
+
+class Mirror(ABC):
+    """A partial copy in `folder` of the workers' folders, which are elsewhere."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._names: list[str] = []
+
+    @abstractmethod
+    def _list(self) -> Iterable[str]:
+        """Return the paths of the files, as in a run's folder. They are not trusted."""
+
+    @abstractmethod
+    def get(self, name: str) -> None:
+        """Fetch a file. Raises `CheckpointError`, and `OSError` for this machine's disk."""
+
+    def _check(self, checkpoint: Path) -> None:
+        read_sealed(checkpoint)
+
+    def fetch_labels(self) -> None:
+        """Fetch what the choice of models depends on; results are empty until `fetch_models`."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        for name in self._list():
+            path = self.folder / name
+            if _LABEL.fullmatch(name):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                try:
+                    self.get(name)
+                except CheckpointError:  # replaced by a newer one, or its site has just left
+                    path.unlink(missing_ok=True)
+            elif _CONTENT.fullmatch(name):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.touch()
+                self._names.append(name)
+
+    def fetch_models(self) -> Selection:
+        """Fetch the newest models, and drop the others' labels. Raises as `select_models` does."""
+        selection = select_models(self.folder, result=result_in(self.folder), is_valid=self._fetch)
+        used = [own for path in selection.paths.values() for own in (path, path.parent)]
+        for worker in self.folder.glob(WORKER_GLOB):
+            for path in (*complete(worker).values(), *(worker / name for name in RESULTS[:-1])):
+                if path not in used:
+                    remove(path)
+        return selection
+
+    def _fetch(self, model: SavedModel) -> bool:
+        whole = model.path if model.is_final else model.path.parent
+        try:
+            for name in self._names:
+                if (self.folder / name).is_relative_to(whole):
+                    self.get(name)
+            if not model.is_final:
+                self._check(whole)
+        except CheckpointError as error:
+            which = f"worker {model.worker}'s model of round {model.rounds}"
+            notify("model_not_fetched", f"{which} is left out: {error}")
+            return False
+        return True
+
+
+class BucketMirror(Mirror):
+    """A mirror of the run at a URL. Raises `ConfigError` for a URL that cannot be used."""
+
+    def __init__(self, folder: Path, url: str) -> None:
+        super().__init__(folder)
+        self._store = UrlStore(url)
+
+    def _list(self) -> list[str]:
+        names = self._attempt(self._store.files)
+        records = (name for name in names if name.endswith(f".{ROLLBACKS}"))  # the coordinator's
+        if record := next(records, None):
+            self._attempt(lambda: self._store.get(record, self.folder / f"bucket.{ROLLBACKS}"))
+        return names
+
+    def get(self, name: str) -> None:
+        self._attempt(lambda: self._store.get(name, self.folder / name))
+
+    def _attempt(self, work: Callable[[], T]) -> T:
+        results: list[T] = []
+        thread = ThreadPoolExecutor(1)  # whose future holds the error, of whichever library
+        done = thread.submit(self._store.attempt, lambda: results.append(work()))
+        thread.shutdown(wait=False)
+        while not wait([done], timeout=30).done:
+            notify("download_slow", f"still reading {self._store.shown}", severity="info")
+        if isinstance(error := done.exception(), ConfigError):
+            raise error
+        if error is not None:
+            raise CheckpointError(
+                f"cannot read {self._store.shown} ({self._store.describe(error)})"
+            )
+        return results[0]
+
+
+class SiteMirror(Mirror):
+    """A mirror of running workers' `ModelFiles`. Files with equal checksums are fetched once."""
+
+    def __init__(self, folder: Path, ask: Ask, workers: Iterable[int]) -> None:
+        super().__init__(folder)
+        self._ask = ask
+        self._workers = {worker_name(worker): worker for worker in workers}
+        self._loop = asyncio.get_running_loop()
+        self._listing = uuid.uuid4().hex
+        self._by_digest: dict[str, Path] = {}
+        self._is_closed = False
+
+    async def fetch(self) -> Selection:
+        """Fetch labels and models in a thread. Raises as `fetch_models` does."""
+        try:
+            await asyncio.to_thread(self.fetch_labels)
+            return await asyncio.to_thread(self.fetch_models)
+        finally:
+            closing = [asyncio.wrap_future(self._send("close", name)) for name in self._workers]
+            self._is_closed = True
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.gather(*closing, return_exceptions=True), 2.0)
+
+    def _send(self, action: Any, path: str, offset: int = 0) -> Future[bytes]:
+        if self._is_closed:
+            raise InterruptedError
+        folder, _, name = path.partition("/")
+        worker, listing = self._workers[folder], self._listing
+        asked = FileRequest(action=action, worker=worker, listing=listing, name=name, offset=offset)
+        return asyncio.run_coroutine_threadsafe(self._ask(asked), self._loop)
+
+    def _list(self) -> Iterator[str]:
+        # All are asked at once, so that they have a round in common.
+        for folder, answer in [(name, self._send("list", name)) for name in self._workers]:
+            (self.folder / folder).mkdir(exist_ok=True)
+            try:
+                yield from (f"{folder}/{name}" for name in _parsed(answer, list[str]))
+            except CheckpointError as error:
+                notify("model_not_fetched", f"{folder} is left out: {error}")
+
+    def get(self, name: str) -> None:
+        path = self.folder / name
+        size, expected = _parsed(self._send("describe", name), tuple[int, str])
+        path.unlink(missing_ok=True)
+        with suppress(KeyError, OSError):  # new content, or a disk without links
+            path.hardlink_to(self._by_digest[expected])
+            return
+        if lack := lack_of_room(self.folder, size):
+            raise OSError(f"{name} {lack}")
+        if size > _TOLD_BYTES:
+            if _LABEL.fullmatch(name):  # which is read into memory
+                raise CheckpointError(f"{name} is too large")
+            notify("fetching_model", f"fetching {name}, {format_bytes(size)}", severity="info")
+        digest, ahead = hashlib.sha256(), deque[Future[bytes]]()
+        with path.open("wb") as file:
+            for offset in range(0, size, BLOCK_BYTES):
+                ahead.append(self._send("read", name, offset))
+                while len(ahead) > (_BLOCKS_AHEAD if offset + BLOCK_BYTES < size else 0):
+                    digest.update(block := ahead.popleft().result()[:BLOCK_BYTES])
+                    file.write(block)
+        if digest.hexdigest() != expected:
+            raise CheckpointError(f"{name} has arrived with a wrong checksum")
+        if path.name != STATE:
+            self._by_digest[expected] = path
+
+    def _check(self, checkpoint: Path) -> None:
+        """Seal the model anew, as it is only a part of the checkpoint that its site has checked."""
+        document = read_sealed(checkpoint, with_files=False)
+        (checkpoint / STATE).unlink()
+        seal(checkpoint, document)
+
+
+def _parsed(answer: Future[bytes], kind: type[T]) -> T:
+    try:
+        return TypeAdapter(kind).validate_json(answer.result())
+    except ValidationError:
+        raise CheckpointError("its answer is malformed") from None
+
+
+def lack_of_room(folder: Path, size: int) -> str | None:
+    """Return the needed and the free space in words, if `size` bytes do not fit into a folder."""
+    need, free = size + _SPARE_BYTES, shutil.disk_usage(folder).free
+    text = f"needs {format_bytes(need)}, and {format_bytes(free)} are free in {folder}"
+    return text if need > free else None

@@ -1,0 +1,114 @@
+"""The files of a worker's newest models, which it serves to the coordinator block by block.
+
+A listing opens the files, so training may remove them meanwhile. Of a checkpoint only the model is
+served: the states of the optimizers and the program stay at the site.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import zlib
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO, Literal
+
+from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.membership.protocol import Counter, Index, Message, Short
+from gossamer.membership.settings import CHECKPOINTS_KEPT
+from gossamer.utils.checkpoint_folders import STATE, complete
+from gossamer.utils.run_files import ROUND_PREFIX
+
+BLOCK_BYTES = 1 << 19
+_OF_MODEL = ("parameters", "buffers", "counters", "kept")
+
+
+class FileRequest(Message):
+    """A request to a worker, which can be repeated; `listing` names one reader's open files."""
+
+    action: Literal["list", "describe", "read", "close"]
+    worker: Index
+    listing: Short
+    name: str = ""
+    offset: Counter = 0
+
+
+class ModelFiles:
+    """The result and the newest checkpoints in a worker's folder, as they are now."""
+
+    def __init__(self, root: Path) -> None:
+        self._files: dict[str, BinaryIO] = {}
+        self._ranges: dict[str, list[tuple[BinaryIO, int, int]]] = {}  # file, start and size
+        self._described: dict[str, bytes] = {}
+        newest = list(complete(root).values())[-CHECKPOINTS_KEPT:]
+        paths = [folder / name for folder in newest for name in (WorkerCheckpoints.file, STATE)]
+        for name in (*RESULTS, ROLLBACKS):
+            paths += [root / name, *(root / name).rglob("*")]
+        for path in paths:
+            with suppress(FileNotFoundError, IsADirectoryError):
+                self._files[path.relative_to(root).as_posix()] = path.open("rb")
+
+    def close(self) -> None:
+        """Close the files, which frees the disk of those that were removed."""
+        for file in self._files.values():
+            file.close()
+
+    def answer(self, request: FileRequest) -> bytes:
+        """Return names, a size with a SHA-256, or a block; or raise an I/O, key or value error."""
+        if request.action == "list":
+            return json.dumps(list(self._files)).encode()
+        if request.action == "read":
+            return self._read(request.name, request.offset)
+        if request.name not in self._described:
+            self._described[request.name] = self._describe(request.name)
+        return self._described[request.name]
+
+    def _describe(self, name: str) -> bytes:
+        file = self._files[name]
+        self._ranges[name] = [(file, 0, file.seek(0, io.SEEK_END))]
+        if name.startswith(ROUND_PREFIX) and name.endswith(WorkerCheckpoints.file):
+            self._verify(name)
+            self._ranges[name] = _model_ranges(file)
+            for other in self._files.keys() - {name}:  # the reader has chosen
+                self._files[other].close()
+        digest, size = hashlib.sha256(), 0
+        while block := self._read(name, size):
+            digest.update(block)
+            size += len(block)
+        return json.dumps([size, digest.hexdigest()]).encode()
+
+    def _verify(self, name: str) -> None:
+        label, file = self._files[name.replace(WorkerCheckpoints.file, STATE)], self._files[name]
+        label.seek(0)
+        file.seek(0)
+        checksum = 0
+        while block := file.read(BLOCK_BYTES):
+            checksum = zlib.crc32(block, checksum)
+        if checksum != json.load(label)["files"][WorkerCheckpoints.file]:
+            raise OSError(f"{name} is damaged: its checksum is wrong")
+
+    def _read(self, name: str, offset: int) -> bytes:
+        block = b""
+        for file, start, size in self._ranges[name]:
+            if offset < size and len(block) < BLOCK_BYTES:
+                file.seek(start + offset)
+                block += file.read(min(size - offset, BLOCK_BYTES - len(block)))
+            offset = max(0, offset - size)
+        return block
+
+
+def _model_ranges(file: BinaryIO) -> list[tuple[BinaryIO, int, int]]:
+    """Return the ranges that make up a safetensors file with a checkpoint's model alone."""
+    file.seek(0)
+    stored = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+    header, ranges, size = {}, [], 0
+    for name, entry in stored.items():
+        if name.partition(".")[0] in _OF_MODEL:
+            start, end = entry["data_offsets"]
+            ranges.append((file, file.tell() + start, end - start))
+            header[name] = entry | {"data_offsets": [size, size := size + end - start]}
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    return [(io.BytesIO(len(text).to_bytes(8, "little") + text), 0, 8 + len(text)), *ranges]

@@ -1,0 +1,192 @@
+"""Exports the model of a run on other machines: from its sites, its coordinator or its bucket."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.coordinator.collector import MODELS, RECONNECT_S, content_of, models_channel
+from gossamer.cluster.export import check_is_new
+from gossamer.cluster.net.addresses import dial
+from gossamer.cluster.net.certs import COORDINATOR
+from gossamer.cluster.net.channels import cancellable
+from gossamer.cluster.storage.abandoned import ROLLBACKS
+from gossamer.cluster.storage.folder_settings import settings_in
+from gossamer.cluster.storage.mirror import BucketMirror, SiteMirror
+from gossamer.cluster.storage.model_files import FileRequest
+from gossamer.cluster.storage.selection import Selection, newest_in
+from gossamer.errors import CheckpointError, ConfigError
+from gossamer.exporting import Exported, export_run, export_selected
+from gossamer.launch.site_file import SiteFile, explaining_refusal, read_site_file, started_in
+from gossamer.recipe.loading import load_recipe, recipe_tables
+from gossamer.utils.metrics_file import METRICS
+from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE, worker_name
+from gossamer.utils.urls import without_secrets
+
+_ASK_S = 10.0
+_ATTEMPTS = 5  # a running run may replace its checkpoints in the bucket while they are read
+_PAUSE_S = 0.5
+
+
+def export_url(url: str, out: Path, recipe: Path | None = None) -> Exported:
+    """Write the newest model at a run's URL to `out`. Raises as `export_run` does."""
+    if exported := _export_bucket(url, out, recipe):
+        return exported
+    raise ConfigError(
+        f"{without_secrets(url)} has no result and no whole checkpoint in a worker-NNN; give the "
+        f"run's URL, once its first checkpoint is there"
+    )
+
+
+def export_prepared(
+    path: Path, out: Path, recipe: Path | None = None, proxy: str | None = None
+) -> Exported:
+    """Write the model of a site file's run: the sites', or else the newest here or in the bucket.
+
+    Raises as `export_run` does.
+    """
+    file = read_site_file(path, may_be_expired=True)
+    home, why = started_in(path, file), "only coordinator.json can ask the sites"
+    newest = max((home / DELIVERED, home), key=newest_in)
+    with _staging(out) as folder:
+        selection = None
+        if file.name == COORDINATOR:
+            selection, why = asyncio.run(_ask_sites(path, file, folder, proxy))
+        # Sites that wait for the run to resume may have old checkpoints.
+        if selection and (not why or newest_in(folder) >= newest_in(newest)):
+            newest = folder
+        if why and file.bucket:
+            own = _own_recipe(file) if recipe is None else None
+            exported = _export_bucket(file.bucket, out, recipe, own, home, newest_in(newest))
+            if exported is not None:
+                return _with_origin(exported, without_secrets(file.bucket), why)
+        if selection and newest == folder:
+            return export_selected(selection, out, recipe)
+    if not newest_in(newest):
+        places = " or ".join(filter(None, (str(home), without_secrets(file.bucket or ""))))
+        raise ConfigError(
+            f"{why}, and there is no model in {places}; export while the run trains, or give the "
+            f"folder or URL that was the --out of its coordinator or a site"
+        )
+    return _with_origin(export_run(newest, out, recipe), str(newest), why)
+
+
+def _with_origin(exported: Exported, origin: str, why: str) -> Exported:
+    note = f"this model is from {origin}"
+    note += "" if exported.selection.is_final else f", as {why}; the sites may have a newer one"
+    return replace(exported, note="\n".join(filter(None, (note, exported.note))))
+
+
+@contextmanager
+def _staging(out: Path) -> Iterator[Path]:
+    """Yield a temporary folder beside `out`: the system's may be small, or in memory."""
+    check_is_new(out)
+    near = next(folder for folder in out.absolute().parents if folder.is_dir())
+    with tempfile.TemporaryDirectory(prefix=".export-", dir=near) as folder:
+        yield Path(folder)
+
+
+async def _ask_sites(
+    path: Path, file: SiteFile, folder: Path, proxy: str | None
+) -> tuple[Selection | None, str]:
+    """Fetch the sites' models; return them, and why a newer one may be elsewhere, if so."""
+    address, credentials = file.coordinator, file.credentials()
+    away = f"no coordinator answers at {address}"
+    if proxy is None and await dial(address, _ASK_S) != "accepted":
+        return None, away
+    client = Client(address, credentials=credentials, gives_up_s=_ASK_S, proxy=proxy)
+    try:
+        with explaining_refusal(path, address):
+            status = await asyncio.wait_for(client.status(), _ASK_S)
+    except (TimeoutError, ConfigError) as error:  # another run may have the address by now
+        return None, str(error) or away
+    finally:
+        await client.close()
+    async with models_channel(address, credentials, client.proxy) as channel:
+        ask = partial(_ask, channel.unary_unary(f"/{MODELS}/Fetch"))
+        try:
+            workers, tables = json.loads(await ask(None))
+            (folder / DELIVERED_RECIPE).write_text(json.dumps(tables), "utf-8")
+            selection = await SiteMirror(folder, ask, workers).fetch()
+        except (CheckpointError, ConnectionError) as error:
+            return None, str(error)
+        except ConfigError:
+            return None, "no connected site has a checkpoint (see cluster.checkpoint_every)"
+    return selection, "" if status.phase == "running" else "the run does not train now"
+
+
+async def _ask(call: Any, request: FileRequest | None) -> bytes:
+    for _ in range(round(RECONNECT_S / _PAUSE_S)):
+        with suppress(grpc.RpcError), cancellable():
+            return content_of(await call(request.model_dump_json().encode() if request else b""))
+        await asyncio.sleep(_PAUSE_S)
+    raise ConnectionError("the coordinator has stopped answering")
+
+
+def _export_bucket(
+    url: str,
+    out: Path,
+    recipe: Path | None,
+    own: dict[str, Any] | None = None,
+    home: Path | None = None,
+    newer_than: Sequence[int] = (),
+) -> Exported | None:
+    """Export the model at a URL, unless it has none as new as `newer_than` (see `newest_in`).
+
+    Args:
+        own: the tables of this machine's recipe.
+        home: the coordinator's folder, which may record a rollback that no site has seen.
+    """
+    for attempts_left in reversed(range(_ATTEMPTS)):
+        with _staging(out) as folder:
+            mirror = BucketMirror(folder, url)
+            mirror.fetch_labels()
+            if not (newest := newest_in(folder)) or newest < tuple(newer_than):
+                return None
+            for record in home.glob(f"*.{ROLLBACKS}") if home else ():
+                shutil.copy(record, folder)
+            try:
+                selection = mirror.fetch_models()
+            except ConfigError as error:
+                if attempts_left:
+                    continue
+                raise ConfigError(str(error).replace(str(folder), without_secrets(url))) from None
+            if recipe is None:
+                tables = own or _recorded_recipe(mirror, min(selection.paths))
+                (folder / DELIVERED_RECIPE).write_text(json.dumps(tables), "utf-8")
+            return export_selected(selection, out, recipe)
+    return None
+
+
+def _own_recipe(file: SiteFile) -> dict[str, Any] | None:
+    """Return the tables of a prepared run's recipe, if this machine has it."""
+    with suppress(ConfigError):
+        if file.settings is not None and file.settings.recipe is not None:
+            recipe = load_recipe(Path(file.settings.recipe), list(file.settings.changes))
+            return recipe_tables(recipe)
+    return None
+
+
+def _recorded_recipe(mirror: BucketMirror, worker: int) -> dict[str, Any] | None:
+    """Return the recipe in a worker's journal. Raises `ConfigError` if it would run code here."""
+    with suppress(CheckpointError):  # a program's model needs none
+        mirror.get(f"{worker_name(worker)}/{METRICS}")
+    stored = settings_in(mirror.folder / worker_name(worker))
+    tables = {} if stored is None else stored.recipe or stored.configuration
+    if ":" in (name := str(tables.get("task", {}).get("name"))):
+        raise ConfigError(
+            f"the run's task is {name!r}, and no code is run that a bucket names; give the run's "
+            f"recipe with --recipe FILE"
+        )
+    return stored.recipe if stored else None
