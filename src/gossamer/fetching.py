@@ -68,7 +68,9 @@ def export_prepared(
             newest = folder
         if why and file.bucket:
             own = _own_recipe(file) if recipe is None else None
-            exported = _export_bucket(file.bucket, out, recipe, own, home, newest_in(newest))
+            exported = _export_bucket(
+                file.bucket, out, recipe, own=own, home=home, newer_than=newest_in(newest)
+            )
             if exported is not None:
                 return _with_origin(exported, without_secrets(file.bucket), why)
         if selection and newest == folder:
@@ -138,6 +140,7 @@ def _export_bucket(
     url: str,
     out: Path,
     recipe: Path | None,
+    *,
     own: dict[str, Any] | None = None,
     home: Path | None = None,
     newer_than: Sequence[int] = (),

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 import torch
-from harnesses.machines import Machines, machines
 from safetensors.torch import load_file
 
 from harnesses.command_line import folder, gossamer
 from harnesses.relays import closed_address
 from harnesses.tiers import scheduled
+from launch.test_started_sites import Machines, machines
 
 __all__ = ["folder", "gossamer", "machines"]
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]

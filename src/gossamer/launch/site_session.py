@@ -26,7 +26,7 @@ from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.places import Tenant
 from gossamer.launch.programs import NOT_ATTACHED, SiteProgram
 from gossamer.launch.reaper import REFUSED
-from gossamer.launch.site_file import SiteFile, explaining_refusal, read_site_file
+from gossamer.launch.site_file import SiteFile, explaining_refusal, note_start, read_site_file
 from gossamer.launch.site_programs import SiteOptions, SitePrograms, following, prepared_of
 from gossamer.launch.supervisor import (
     DEATH_LINES,
@@ -123,6 +123,7 @@ class SiteSession:
 
     async def run(self) -> Outcome:
         """Return the main process's outcome, "finished" or "late"; raises as `start_site` does."""
+        note_start(self._path, self._site.file, self._site.folder)
         if earlier := await self._earlier_end():
             return earlier
         notify(

@@ -167,7 +167,8 @@ class ModelCollector:
             return
         if worker not in self._holders():
             self._seen.discard(worker)
-            site.frames.put_nowait(RELEASE)
+            is_unheard = any(r.worker == worker and r.alive for r in self._membership().seats)
+            site.frames.put_nowait(RELEASE + b"it has missed this worker's end" * is_unheard)
             return
 
         def release(collected: asyncio.Task[bytes]) -> None:
@@ -200,7 +201,7 @@ class ModelCollector:
         ]
 
     def collect(self) -> asyncio.Task[bytes]:
-        """Return the one task that fetches the model once all workers have left; it gives errors."""
+        """Return the one task that fetches the model when all have left, and returns any error."""
         if self._collecting is None:
             self._collecting = asyncio.create_task(self._collect())
         return self._collecting
