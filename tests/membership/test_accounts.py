@@ -60,3 +60,19 @@ def test_rounds_after_the_checkpoint_that_a_run_goes_back_to_are_lost_once() -> 
         accounts.end(worker, "crash")
         accounts.go_back(1)
     assert accounts.total().goodput == 10 / 25
+
+
+def test_a_rollback_takes_no_more_time_than_the_lost_rounds_had() -> None:
+    accounts = Accounts(SYNCERS)
+
+    def note(peer_id: int, useful_s: float, rounds: int, round_s: float) -> None:
+        times = {"time_s": abs(useful_s), "useful_s": useful_s, "settled_s": useful_s}
+        effort = Effort(process="a", rounds=rounds, round_s=round_s, **times)
+        accounts.note(peer_id, effort, 0.0, is_founder=peer_id == 0)
+
+    note(0, 108.0, 100, 9.0)  # rounds of 1 s, and a slow last one
+    note(3, 0.0, 80, 0.0)  # a newcomer
+    note(3, 20.0, 100, 1.0)
+    note(SYNCERS[0], -32.0, 0, 0.0)  # a quarter is discarded
+    accounts.go_back(8)
+    assert [accounts.of(peer_id).useful_s for peer_id in (0, 3, SYNCERS[0])] == [8, 0, -2]

@@ -27,6 +27,7 @@ class _Account:
     since_s: float  # when the site's time began, plus the time for which it was drained
     earlier_s: float = 0.0  # useful time of the processes before, less rounds that were undone
     state: str = "running"  # or "finished", "lost", "drained"
+    first_round: int = 0  # that the site has trained
 
     @property
     def useful_s(self) -> float:
@@ -62,7 +63,9 @@ class Accounts:
             passed_s = effort.time_s if self._heard_at_s is None else now_s - self._heard_at_s
             began_s = max(0.0, self._time_s + passed_s - effort.time_s)
             fresh = _Account(effort, began_s, 0.0 if is_founder else began_s)
+            fresh.first_round = 0 if is_founder else effort.rounds
             if account is not None:
+                fresh.first_round = account.first_round
                 away_s = began_s - account.heard_s if account.state == "drained" else 0.0
                 fresh.since_s = account.since_s + away_s
                 fresh.earlier_s = account.useful_s
@@ -85,12 +88,25 @@ class Accounts:
             account.earlier_s += useful_s - account.useful_s  # its last steps stay lost
 
     def go_back(self, round_index: int) -> None:
-        """Count the rounds after `round_index` as lost, as the run begins again from there."""
-        for account in self._accounts.values():
+        """Count the rounds after `round_index` as lost, as the run begins again from there.
+
+        Only a site's last round has a known time; its earlier ones count alike. The syncers'
+        discards shrink in proportion, or those of the lost rounds would count twice.
+        """
+        sites = [own for peer_id, own in self._accounts.items() if peer_id not in self._syncers]
+        before_s = sum(account.useful_s for account in sites)
+        for account in sites:
             effort = account.effort
             if effort.rounds > round_index:
-                account.earlier_s -= (effort.rounds - round_index) * effort.round_s
-                account.effort = effort.model_copy(update={"rounds": round_index})
+                first = account.first_round = min(account.first_round, round_index)
+                rest_s = max(0.0, account.useful_s - effort.round_s)
+                round_s = rest_s / max(1, effort.rounds - 1 - first)
+                account.earlier_s += (round_index - first) * round_s - account.useful_s
+                kept = {"rounds": round_index, "round_s": round_s}
+                account.effort = effort.model_copy(update=kept)
+        share = sum(account.useful_s for account in sites) / before_s if before_s > 0 else 1.0
+        for syncer in filter(None, map(self._accounts.get, self._syncers)):
+            syncer.earlier_s -= (1 - share) * syncer.useful_s
 
     def of(self, peer_id: int) -> SiteTime:
         """Return a site's times; those of one that runs end at its newest report."""

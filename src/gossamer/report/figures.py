@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import numpy as np
 
+from gossamer.report.gaps import without_gaps
 from gossamer.report.plots import (
     DASHES,
     INK,
@@ -109,6 +110,10 @@ def loss_plots(records: Sequence[Record]) -> dict[str, Plot]:
         unit: Axis("samples", literal(unit) + " trained{}", _COUNT_UNITS),
         "bytes": Axis("bytes_sent", "sent by each worker ({})", BYTE_UNITS),
     }
+    # Runs that are compared keep their whole cost.
+    if len(records) == 1 and (closed := without_gaps(records[0])) is not None:
+        records, kept = [closed], ", without the rounds that were undone"
+        axes = {title: replace(axis, label=axis.label + kept) for title, axis in axes.items()}
     return {title: _loss_plot(records, title, axis) for title, axis in axes.items()}
 
 

@@ -52,7 +52,9 @@ class RunHistory:
     @property
     def label(self) -> str:
         """Return the run's name among others."""
-        return f"run {self._start['run_id'][:8]}"
+        method = dict(flat(self._start["configuration"])).get("method.name")
+        run = f"run {self._start['run_id'][:8]}"
+        return printable(f"{method} ({run})") if method else run
 
     @property
     def is_thinned(self) -> bool:
@@ -153,7 +155,13 @@ class RunHistory:
         }
         pairs = pairs_of_status(self.status) if self.status else ()
         record = Record(self.label, self.path, row, settings, self._state(row), timed, pairs)
-        return replace(record, is_thinned=self.is_thinned)
+        undone = [
+            {**event, "time_s": event["at_s"] - began_s}
+            for (kind, _), curve in self.series.items()
+            for event in curve
+            if kind == "boundary" and event["is_abandoned"]
+        ]
+        return replace(record, abandoned=undone, is_thinned=self.is_thinned)
 
     def _failure(self) -> str | None:
         """Return what has spoilt the run, unless it has gone back since."""

@@ -209,7 +209,9 @@ class ModelCollector:
     async def _collect(self) -> bytes:
         while any(own.alive and own.role == "worker" for own in self._membership().seats):
             await asyncio.sleep(_POLL_S)
-        holders = self._holders()
+        holders, seats = self._holders(), self._membership().seats
+        if self._sites:  # after a restart of the coordinator the others may be about to connect
+            self._seen.update(w for w in holders if seats[w].phase == "finished")
         hellos = await asyncio.gather(*map(self._last_hello, holders))
         urls = {worker: own.url for worker, own in zip(holders, hellos, strict=True) if own}
         has_ended = self._membership().phase == "ended"

@@ -1,0 +1,139 @@
+"""Models on their way from sites to the coordinator, over TLS within one process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from gossamer.cluster.coordinator import collector
+from gossamer.cluster.coordinator.collector import MODELS, ModelCollector, SiteHello, models_channel
+from gossamer.cluster.coordinator.server import Coordinator
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.delivery import ModelDelivery
+from gossamer.cluster.settings import CoordinatorSettings
+from gossamer.cluster.storage import mirror
+from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
+from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
+from gossamer.launch.site_file import read_site_file
+from harnesses.command_line import folder, gossamer
+
+__all__ = ["folder", "gossamer"]
+WEIGHTS = torch.arange(300_000.0)  # three blocks
+FILE = "round-000002/worker.safetensors"
+
+
+@pytest.fixture(autouse=True)
+def _two_sites(folder: Path, gossamer: Any) -> None:
+    gossamer("prepare", "--method=diloco", "--workers=2", "--out=run", "--coordinator=127.0.0.1:1")
+    for worker in range(2):
+        tensors = {"moments.first": WEIGHTS + worker, "parameters": WEIGHTS}
+        WorkerCheckpoints(Path(f"site-{worker}"), "a" * 32).write(Snapshot(2, tensors, {}))
+
+
+@asynccontextmanager
+async def serving(*, collects: bool = True) -> AsyncIterator[tuple[Coordinator, list[ProcessLink]]]:
+    names = "coordinator", "site-0", "site-1"
+    own, *keys = (read_site_file(Path(f"run/{name}.json")).credentials() for name in names)
+    settings = CoordinatorSettings(
+        store=Path("store"), workers=2, rounds=9, deadline=60, configuration={}
+    )
+    coordinator = Coordinator(settings, credentials=own)
+    try:
+        address = await coordinator.start(ModelCollector(Path(), None, collects=collects))
+        yield coordinator, [ProcessLink(address, credentials=key) for key in keys]
+    finally:
+        await coordinator.close(0.1)
+
+
+async def deliver(sites: list[ModelDelivery], *, collects: bool = True) -> None:
+    async with serving(collects=collects) as (coordinator, links), AsyncExitStack() as stack:
+        for worker, link in enumerate(links):
+            sites.append(ModelDelivery(Path(f"site-{worker}"), link, SiteHello(need_bytes=1)))
+            stack.push_async_callback(sites[-1].aclose)
+            coordinator.membership.seats[worker].phase = "finished"
+        async with asyncio.timeout(60):
+            await asyncio.gather(*(site.finish(is_copied=False) for site in sites))
+
+
+def test_weights_arrive_once_despite_pruning_a_cut_and_bad_names(
+    monkeypatch: pytest.MonkeyPatch, folder: Path
+) -> None:
+    answer, reads, sites = ModelFiles.answer, list[int](), list[ModelDelivery]()
+    bad = ["../../out", str(folder / "out"), "model/../../../out", "round-000002/../../../out"]
+
+    def disturbed(files: ModelFiles, request: FileRequest) -> bytes:
+        if request.action == "list":
+            shutil.rmtree(f"site-{request.worker}")
+            return json.dumps([*json.loads(answer(files, request)), *bad]).encode()
+        if (request.action, request.name) == ("read", FILE):
+            reads.append(request.worker)
+            if len(reads) == 2:
+                sites[0]._serving.get_loop().call_soon_threadsafe(
+                    asyncio.ensure_future, sites[0]._call.done_writing()
+                )
+        return answer(files, request)
+
+    monkeypatch.setattr(ModelFiles, "answer", disturbed)
+    asyncio.run(deliver(sites))
+    for worker in range(2):
+        found = load_file(f"delivered/worker-00{worker}/{FILE}")
+        assert list(found) == ["parameters"] and torch.equal(found["parameters"], WEIGHTS)
+    assert set(reads) == {0} and len(reads) > 3
+    assert not list(folder.rglob("out"))
+
+
+@pytest.mark.parametrize("where", ["disk", "way"])
+def test_a_damaged_model_is_left_out(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, where: str
+) -> None:
+    answer, path = ModelFiles.answer, Path("site-0", FILE)
+
+    def damaging(files: ModelFiles, request: FileRequest) -> bytes:
+        return answer(files, request)[:: -1 if request.offset and not request.worker else 1]
+
+    if where == "disk":
+        path.write_bytes(path.read_bytes()[:-1] + b"x")
+    else:
+        monkeypatch.setattr(ModelFiles, "answer", damaging)
+    asyncio.run(deliver([]))
+    (kept,) = Path("delivered").rglob("*.safetensors")
+    assert "worker-001" in kept.parts and torch.equal(load_file(kept)["parameters"], WEIGHTS)
+    assert "checksum" in caplog.text
+
+
+@pytest.mark.parametrize("collects", [True, False])
+def test_a_model_that_stays_at_the_sites_is_announced(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, collects: bool
+) -> None:
+    monkeypatch.setattr(mirror, "_SPARE_BYTES", 1 << 60)
+    asyncio.run(deliver([], collects=collects))
+    assert "will stay at the sites" in caplog.text and not list(Path().glob("*delivered*"))
+    assert ("was not delivered" in caplog.text) == collects
+
+
+def test_a_site_cannot_fetch_and_does_not_wait_for_ever(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def main() -> None:
+        async with serving() as (_, (link, _)):
+            channel = models_channel(link.coordinator, link.credentials, None)
+            with pytest.raises(grpc.RpcError, match="only the coordinator"):
+                await channel.unary_unary(f"/{MODELS}/Fetch")(b"")
+            await channel.close()
+        site = ModelDelivery(Path("site-0"), link, SiteHello(need_bytes=1))
+        await site.finish(is_copied=False)
+        await site.aclose()
+
+    monkeypatch.setattr(collector, "RECONNECT_S", 0.2)
+    asyncio.run(main())
+    assert "was not delivered" in caplog.text
