@@ -26,6 +26,7 @@ from gossamer.cluster.storage.model_files import FileRequest
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.protocol import MAX_MESSAGE_BYTES, Counter, Message, Text
+from gossamer.membership.records import LEFT_IN_ORDER
 from gossamer.membership.spec import KEEPALIVE_S, EventRefused
 from gossamer.membership.state_machine import Membership
 from gossamer.notices import notify
@@ -196,8 +197,9 @@ class ModelCollector:
         return [
             own.worker
             for own in run.seats
-            if own.role == "worker"
-            and (own.phase == "finished" or (run.is_stopping and own.cause == "drained"))
+            if (own.role, own.phase) == ("worker", "finished")
+            or (run.is_stopping and own.cause in LEFT_IN_ORDER and own.worker in self._sites)
+            if own.entry is None or own.entry.start != "over"
         ]
 
     def collect(self) -> asyncio.Task[bytes]:
@@ -209,9 +211,9 @@ class ModelCollector:
     async def _collect(self) -> bytes:
         while any(own.alive and own.role == "worker" for own in self._membership().seats):
             await asyncio.sleep(_POLL_S)
-        holders, seats = self._holders(), self._membership().seats
+        holders = self._holders()
         if self._sites:  # after a restart of the coordinator the others may be about to connect
-            self._seen.update(w for w in holders if seats[w].phase == "finished")
+            self._seen.update(holders)
         hellos = await asyncio.gather(*map(self._last_hello, holders))
         urls = {worker: own.url for worker, own in zip(holders, hellos, strict=True) if own}
         has_ended = self._membership().phase == "ended"

@@ -113,7 +113,7 @@ class BucketMirror(Mirror):
 
     def _list(self) -> list[str]:
         names = self._attempt(self._store.files)
-        records = (name for name in names if name.endswith(f".{ROLLBACKS}"))  # the coordinator's
+        records = (n for n in names if n.startswith("coordinator") and n.endswith(ROLLBACKS))
         if record := next(records, None):
             self._attempt(lambda: self._store.get(record, self.folder / f"bucket.{ROLLBACKS}"))
         return names
