@@ -11,6 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from gossamer.launch.site_file import read_site_file
 from harnesses.command_line import folder, gossamer
 from harnesses.relays import closed_address
 from harnesses.tiers import scheduled
@@ -106,13 +107,15 @@ def test_a_recipe_leaves_the_average_of_its_sites(
 ) -> None:
     recipe, url = Path("recipe.toml"), Path("bucket").absolute().as_uri()
     recipe.write_text(recipe.read_text().replace("diloco", method).partition("outer_")[0])
-    run = recipe, "--workers=2", "--out=run", *[f"--bucket={url}"] * has_bucket
+    run = recipe, "--workers=2", "--out=run"
     assert gossamer("prepare", *run, "--coordinator", machines.address).code == 0
+    file = read_site_file(Path(COORDINATOR))
+    file.model_copy(update={"bucket": url if has_bucket else None}).write(Path("run"))
     machines.start(COORDINATOR)
     for site in SITES:
-        machines.start(site, "recipe.toml", *["--out=sites"] * (not has_bucket))
-    for file in (*SITES, COORDINATOR):
-        machines.end(file, 0)
+        machines.start(site, "recipe.toml", "--out", url if has_bucket else "sites")
+    for name in (*SITES, COORDINATOR):
+        machines.end(name, 0)
     assert any(Path().rglob("delivered")) != has_bucket
     _, expected = exported(gossamer, "bucket" if has_bucket else "sites")
     shutil.rmtree("runs" if has_bucket else "sites")

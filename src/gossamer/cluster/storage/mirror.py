@@ -112,10 +112,9 @@ class BucketMirror(Mirror):
         self._store = UrlStore(url)
 
     def _list(self) -> list[str]:
-        names = self._attempt(self._store.files)
-        records = (n for n in names if n.startswith("coordinator") and n.endswith(ROLLBACKS))
-        if record := next(records, None):
-            self._attempt(lambda: self._store.get(record, self.folder / f"bucket.{ROLLBACKS}"))
+        names = self._attempt(self._store.all_files)
+        if ROLLBACKS in names:  # the coordinator's, which no site may have seen
+            self.get(ROLLBACKS)
         return names
 
     def get(self, name: str) -> None:

@@ -81,7 +81,7 @@ class UrlStore:
         self._system.invalidate_cache()
         return self._list(f"{self._root}/{folder}".rstrip("/"))
 
-    def files(self) -> list[str]:
+    def all_files(self) -> list[str]:
         """Return the names of all files, in subfolders too. Raises as `names` does."""
         paths = self._system.find(self._root) if self.names() else ()
         return [path.removeprefix(f"{self._root}/") for path in paths]
