@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from gossamer.membership.protocol import (
     Saving,
     WatchRequest,
 )
-from gossamer.membership.rollback import end_wait
+from gossamer.membership.rollback import decide, end_wait
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
@@ -147,3 +148,61 @@ def test_a_coordinator_without_its_store_learns_only_of_past_rollbacks(tmp_path:
     assert decided_rollbacks(past, run, tmp_path / "store", has_keys=True) == (BACK,)
     with pytest.raises(EventRefused, match="copy the file"):
         decided_rollbacks(request(1, 4, rollbacks=(BACK,)), run, tmp_path / "store", has_keys=True)
+
+
+def in_bucket(*rounds: int, generation: int = 0) -> dict[int, dict[str, Any]]:
+    return {number: {"run_id": RUN, "generation": generation} for number in rounds}
+
+
+def resumes_with_bucket(run: Membership, labels: Any, *own: int) -> tuple[int, int | None]:
+    """Let worker 1 return alone; return its first round and its lender."""
+    run.plan = replace(run.plan, has_bucket=True)
+    assert returns(run, 1, *own, saving=Saving(has_url=True)) is None and run.listing.is_wanted
+    run.listing.take(labels, 0)
+    run.tick(0)
+    entry = run.seats[1].entry
+    assert entry is not None and entry.start == "checkpoint"
+    return entry.round, entry.donor
+
+
+@pytest.mark.parametrize("syncers", [0, 1])
+@pytest.mark.parametrize(("own", "lender"), [((), 0), ((4,), 0), ((25,), None)])
+def test_the_bucket_lends_an_absent_workers_checkpoint(
+    syncers: int, own: tuple[int, ...], lender: int | None
+) -> None:
+    assert resumes_with_bucket(preempted(syncers), {0: in_bucket(24, 25)}, *own) == (25, lender)
+
+
+def test_a_checkpoint_that_cannot_be_loaded_is_given_up() -> None:
+    run, rounds = preempted(), []
+    for _ in range(4):
+        rounds.append(resumes_with_bucket(run, {0: in_bucket(24, 25)})[0])
+        run.remove(1, "out_of_sync", "damaged", 0)
+    assert rounds == [25, 25, 25, 24]
+
+
+def test_a_rollback_goes_to_a_round_that_only_the_bucket_has() -> None:
+    run, labels = preempted(), {0: in_bucket(10, 29)}
+    run.retire(run.seats[0], "gone")
+    run.listing.labels = labels
+    with pytest.raises(EventRefused, match="possible rounds: 10, 29"):
+        decide(run, RollbackRequest(to_round=30), 1)
+    run.go_back(decide(run, RollbackRequest(to_round=10), 1).rollbacks, 0)
+    assert resumes_with_bucket(run, labels, 30) == (10, 0)
+
+
+@pytest.mark.parametrize(("own", "first"), [((), 30), ((4,), 30), ((29,), 29)])
+def test_the_syncer_lends_unless_a_checkpoint_is_recent(own: tuple[int, ...], first: int) -> None:
+    run = preempted(syncers=1)
+    run.seats[2].saving = Saving(learner_round=30)
+    assert returns(run, 1, *own) == first
+
+
+@pytest.mark.parametrize("beside", [(), ((0, 2), (1, 3))])
+def test_a_lost_syncer_is_needed_unless_it_is_a_copy(beside: Any) -> None:
+    run = preempted(syncers=2)
+    run.plan = replace(run.plan, beside=beside)
+    run.seats[2].kept = series_of({30: {"learners": [0]}})
+    run.remove(3, "crash", "preempted", 0)
+    assert bool(decide(run, RollbackRequest(to_round=None), 1).possible) == bool(beside)
+    assert returns(run, 0, 30) == (30 if beside else None)

@@ -121,6 +121,11 @@ class CoordinatorSettings(FoundingSettings):
         default="127.0.0.1:0", description="HOST:PORT at which it listens; port 0: any free one"
     )
     store: Path = Field(description="SQLite file in which it keeps the state of the run")
+    bucket: str | None = Field(
+        default=None,
+        repr=False,
+        description="URL of the run's checkpoints, and of the store's copy",
+    )
     workers: int = Field(ge=1, le=CLUSTER_WORKERS_MAX, description="number of planned workers")
     syncers: int = Field(default=0, ge=0, le=SYNCERS_MAX, description="number of syncers")
     newcomers: bool = Field(default=False, description="workers that were not planned can join")
@@ -222,7 +227,8 @@ class CoordinatorSettings(FoundingSettings):
             self.method.check_growth(self.workers, self.max_workers or self.workers)
             beside = self.method.places_beside(self.workers)
         rounds = self.rounds or 0
-        return RunSpec(self.workers, rounds, settings, self.syncers, self.newcomers, beside)
+        others = self.syncers, self.newcomers, beside
+        return RunSpec(self.workers, rounds, settings, *others, has_bucket=bool(self.bucket))
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that must not change when a coordinator resumes a stored run."""

@@ -125,6 +125,15 @@ RoundsOption = Annotated[
     typer.Option(help="With --method: number of rounds; default: the program's length."),
 ]
 
+BucketOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="URL",
+        help="The URL that the workers have as --out. The store is copied there too, so that "
+        "another machine can continue the run.",
+    ),
+]
+
 BeginAgainOption = Annotated[
     bool,
     typer.Option(
@@ -163,6 +172,7 @@ def coordinator(
     workers: Annotated[int | None, typer.Option(help="With --method: number of workers.")] = None,
     rounds: RoundsOption = None,
     begin_again: BeginAgainOption = False,
+    bucket: BucketOption = None,
     metrics: MetricsOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
@@ -184,6 +194,7 @@ def coordinator(
     """
     log_with_times()
     require_cluster_extra()
+    from gossamer.cluster.coordinator.bucket import fetch_store
     from gossamer.cluster.coordinator.metrics_server import check_metrics_address
     from gossamer.cluster.coordinator.server import serve
     from gossamer.cluster.net.certs import describe_peer
@@ -194,6 +205,8 @@ def coordinator(
 
     check_metrics_address(metrics)
     allow_many_sockets()
+    if bucket is not None:
+        fetch_store(bucket, store)
     continued = None if begin_again else store
     loaded, configuration = _coordinated(
         recipe, method, workers, rounds, changes or [], store=continued
@@ -201,6 +214,7 @@ def coordinator(
     settings = coordinator_of(
         loaded, configuration, store=store, listen=listen, begin_again=begin_again
     ).model_copy(update={"prepared": prepared and Prepared.model_validate_json(prepared)})
+    settings = settings.model_copy(update={"bucket": bucket})
     credentials = credentials_of(certs or loaded.cluster.certificates, "coordinator")
     name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)
 

@@ -6,6 +6,7 @@ One write decides it: the store's transaction, or the folder's `rollbacks.json`.
 from __future__ import annotations
 
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +43,10 @@ def roll_back(path: Path, request: RollbackRequest, *, is_launched: bool) -> Rol
         plan = RunSpec(
             identity["workers"], identity["rounds"] or 0, SharedSettings(), identity["syncers"]
         )
+        method = identity["configuration"].get("method")
+        if isinstance(method, dict) and method.get("syncers_divide") == "learners":
+            first, count = plan.num_workers, plan.num_syncers
+            plan = replace(plan, beside=tuple((m, first + m % count) for m in range(first)))
         membership = persistence.load(plan, saved["membership"], now_s=0.0)
         if is_launched:
             _read_folders(path.parent, membership)

@@ -24,6 +24,7 @@ from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
 from gossamer.membership.protocol import Prepared
 from gossamer.migrations.arguments import released_order
 from gossamer.utils.fingerprint import fingerprint
+from gossamer.utils.urls import COPIED_TO
 
 # A site's owner decides what it reads, writes and dials, so only its own file says that.
 _FROM_COORDINATOR = (
@@ -82,6 +83,11 @@ class SitePrograms:
             check_dialable(self.coordinator, "--listen")
         self.folder = _local_folder(options.out or str(file.default_folder))
         self._out = options.out if "://" in (options.out or "") else str(self.folder.absolute())
+        self._bucket = self._out if "://" in str(self._out) else file.bucket
+        if file.bucket not in (None, self._bucket):
+            raise ConfigError(f"--out: {path} names the run's bucket; give a folder, or no --out")
+        if file.bucket is not None:
+            self._out = f"{self.folder.absolute()}{COPIED_TO}{file.bucket}"
         self.own_folder = self.folder.absolute() / file.name
         self._site_folder = self.own_folder
         if options.node_rank:
@@ -100,6 +106,7 @@ class SitePrograms:
     def _coordinator(self, name: str) -> SiteProgram:
         store = self.folder.absolute() / STORE_FILE
         own = {"listen": self._listen, "store": store, "metrics": self.options.metrics}
+        own["bucket"] = self._bucket
         return self._command(name, {**own, "prepared": prepared_of(self.file).model_dump_json()})
 
     def _worker(self, name: str) -> SiteProgram:

@@ -77,17 +77,24 @@ def restrict(record: MemberRecord, rollbacks: Sequence[Rollback]) -> None:
 
 
 def possible_rounds(
-    records: Sequence[MemberRecord], rollbacks: Sequence[Rollback]
+    records: Sequence[MemberRecord], rollbacks: Sequence[Rollback], *, are_copies: bool = False
 ) -> dict[int, tuple[int, ...]]:
-    """Return the rounds that the run can go back to, each with the workers that have it."""
+    """Return the rounds that the run can go back to, each with the workers that have it.
+
+    Args:
+        are_copies: all syncers hold the same state, so one of them is enough.
+    """
     held: dict[int, dict[int, Series]] = {}
     for record in records:
-        for series in record.kept:
+        for series in () if record.retired else record.kept:
             for completed in series.rounds:
                 if not is_abandoned(rollbacks, series.generation, completed):
                     held.setdefault(completed, {})[record.worker] = series
     syncers = {record.worker for record in records if record.role == "syncer"}
-    found = {completed: _holders(held[completed], syncers) for completed in sorted(held)}
+    found = {
+        completed: _holders(own, (syncers & own.keys() if are_copies else None) or syncers)
+        for completed, own in sorted(held.items())
+    }
     return {completed: tuple(sorted(workers)) for completed, workers in found.items() if workers}
 
 

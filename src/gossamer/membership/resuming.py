@@ -1,19 +1,117 @@
-"""The limit on how far a run goes back by itself when it begins again from checkpoints.
+"""The state from which a run begins again, and the limit on how far it goes back by itself.
 
-That is one checkpoint interval, or two rounds, before the newest checkpoint that a worker has
-reported. Otherwise the run waits for that checkpoint, or for `gossamer rollback`. Syncers do not
+The workers that are here resume from their own checkpoints, unless a *lender* has a newer state: an
+absent worker's folder in the bucket, or the syncers.
+
+The limit is one checkpoint interval, or two rounds, before the newest checkpoint that a worker has
+reported. Otherwise the run waits for that checkpoint, or for `gossamer rollback`. Syncers' do not
 count: one with old merges takes the values that the learners have.
 """
 
 from __future__ import annotations
 
+import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from gossamer.membership.records import MemberRecord
+from gossamer.membership.lineage import Labels, last_generation, restrict, series_of
+from gossamer.membership.protocol import Rollback
+from gossamer.membership.records import MemberRecord, Offer, rounds_to_resume_from, workers_of
+from gossamer.membership.spec import RunSpec
 
 ROUNDS_BACK_MAX = 2  # workers save a round or two apart
+LISTING_FRESH_S = 5.0
+LOANS_MAX = 3  # of one checkpoint, which may be damaged
+
+
+@dataclass
+class BucketListing:
+    """The workers' checkpoints in the run's bucket, which the coordinator lists on request."""
+
+    labels: Mapping[int, Labels] = field(default_factory=dict)  # by worker
+    is_wanted: bool = False
+    fresh_until_s: float = -math.inf
+    loans: Counter[tuple[int, int, int]] = field(default_factory=Counter)  # see `note_start`
+
+    def take(self, labels: Mapping[int, Labels], now_s: float) -> None:
+        """Take the listing that was wanted."""
+        self.labels, self.is_wanted, self.fresh_until_s = labels, False, now_s + LISTING_FRESH_S
+
+    def is_pending(self, now_s: float) -> bool:
+        """Return whether a decision has to wait for a new listing, and ask for one if so."""
+        self.is_wanted = now_s > self.fresh_until_s
+        return self.is_wanted
+
+    def note_start(self, source: ResumePoint) -> None:
+        """Note that the run has begun, and count the checkpoint that was lent for that."""
+        self.fresh_until_s = -math.inf
+        for worker, lender in source.lenders.items():
+            number = source.rounds[worker]
+            if label := self.labels.get(lender, {}).get(number):
+                self.loans[lender, label["generation"], number] += 1
+
+    def records(self, rollbacks: Sequence[Rollback] = ()) -> list[MemberRecord]:
+        """Return each worker's record as if it had joined with its checkpoints in the bucket."""
+        records = []
+        for worker, labels in sorted(self.labels.items()):
+            usable = {
+                number: label
+                for number, label in labels.items()
+                if self.loans[worker, label["generation"], number] < LOANS_MAX
+            }
+            record = MemberRecord(worker, "worker", kept=series_of(usable))
+            _, record.generation, record.checkpoint_rounds, record.left_out = Offer.of(usable)
+            restrict(record, rollbacks)
+            records.append(record)
+        return records
+
+    def with_absent(self, seats: Sequence[MemberRecord]) -> list[MemberRecord]:
+        """Return the run's records, in which absent workers have what the bucket has of them."""
+        alive = {record.worker for record in seats if record.alive}
+        listed = [record for record in self.records() if record.worker not in alive]
+        return list({record.worker: record for record in (*seats, *listed)}.values())
+
+
+class ResumePoint(NamedTuple):
+    """The founders' first rounds and their lenders, by worker; the newest generation in them."""
+
+    rounds: dict[int, int]
+    lenders: dict[int, int]
+    generation: int
+
+
+def newest_state(
+    here: Sequence[MemberRecord],
+    listing: BucketListing,
+    rollbacks: Sequence[Rollback],
+    plan: RunSpec,
+) -> ResumePoint:
+    """Return the state that these workers and syncers resume from; without rounds if none."""
+    workers, syncers = workers_of(here), [record for record in here if record.role == "syncer"]
+    readers = [record.worker for record in workers if record.saving.has_url]
+    holders = {record.worker for record in workers if record.checkpoint_rounds}
+    listed = [r for r in listing.records(rollbacks) if readers and r.worker not in holders]
+    known = [*workers, *listed]
+    best = rounds_to_resume_from(known, num_rounds=plan.num_rounds, in_step=not syncers) or {}
+    newest = max(best.values(), default=0)
+    generation = max(record.generation for record in known)
+    undone = last_generation(rollbacks)
+    if syncers and all(s.phase == "running" or s.generation >= undone for s in syncers):
+        last = min(syncers, key=lambda record: record.saving.learner_round)
+        # Recent checkpoints have the inner optimizers too, and the syncers update their weights.
+        limit = newest + max(ROUNDS_BACK_MAX, *(r.saving.every for r in workers)) if best else 0
+        if limit < last.saving.learner_round <= plan.num_rounds:
+            rounds = {record.worker: last.saving.learner_round for record in workers}
+            generation = max(generation, last.generation)
+            return ResumePoint(rounds, dict.fromkeys(rounds, last.worker), generation)
+    rounds = {worker: number for worker, number in best.items() if worker in holders}
+    if not best or newest in rounds.values():
+        return ResumePoint(rounds, {}, generation)
+    lender = max(best, key=best.__getitem__)
+    borrower = lender if lender in readers else readers[0]  # the others join it
+    return ResumePoint({borrower: newest}, {borrower: lender}, generation)
 
 
 class Setback(NamedTuple):
@@ -46,7 +144,11 @@ class SavedRounds:
             self.by_worker[record.worker] = max(rounds)
 
     def setback(
-        self, workers: Sequence[MemberRecord], rounds: Mapping[int, int], every: int
+        self,
+        workers: Sequence[MemberRecord],
+        rounds: Mapping[int, int],
+        every: int,
+        listing: BucketListing,
     ) -> Setback | None:
         """Return what is lost if these workers begin with these rounds; None within the limit."""
         # Uploads lag, so a worker that is back from its URL has all that is left of its rounds.
@@ -55,6 +157,8 @@ class SavedRounds:
             for record in workers
             if record.saving.has_url and record.checkpoint_rounds
         }
+        if any(record.saving.has_url for record in workers) and listing.labels:
+            return None  # likewise for absent workers, whose uploads were considered
         to_round = max(rounds.values())
         limit = to_round + max(ROUNDS_BACK_MAX, every, *(record.saving.every for record in workers))
         if max(newest.values(), default=0) <= limit:

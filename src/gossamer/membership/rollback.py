@@ -24,11 +24,11 @@ def decide(
     Args:
         stops_at: the rounds that a running run will have completed when it has stopped.
     """
-    records = membership.seats
+    records = membership.listing.with_absent(membership.seats)
     kept = [series for record in records for series in record.kept]
     generation = max([membership.generation, *(series.generation for series in kept)])
     done = tuple(back for back in membership.rollbacks if back.generation <= generation)
-    rounds = possible_rounds(records, done)
+    rounds = possible_rounds(records, done, are_copies=bool(membership.plan.beside))
     possible = series_of({n: {"learners": workers} for n, workers in rounds.items()})
     to = request.to_round
     if to is None:

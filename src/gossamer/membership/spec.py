@@ -53,6 +53,7 @@ class RunSpec:
     num_syncers: int = 0
     takes_newcomers: bool = False  # workers join that were not planned for
     beside: tuple[tuple[int, int], ...] = ()  # see `Method.places_beside`
+    has_bucket: bool = False  # whose checkpoints the coordinator lists, see `resuming`
 
     def __post_init__(self) -> None:
         most = self.founding.max_workers

@@ -80,10 +80,15 @@ from gossamer.membership.records import (
     is_superseded,
     new_records,
     overdue,
-    rounds_to_resume_from,
     workers_of,
 )
-from gossamer.membership.resuming import SavedRounds, Setback
+from gossamer.membership.resuming import (
+    BucketListing,
+    ResumePoint,
+    SavedRounds,
+    Setback,
+    newest_state,
+)
 from gossamer.membership.retirement import overstayed, retire_syncers
 from gossamer.membership.spec import EventRefused, Ping, RunSpec
 
@@ -113,8 +118,10 @@ class Membership:
         self.generation = 0  # see `Entry`
         self.rollbacks: tuple[Rollback, ...] = ()
         self.saved = SavedRounds()
+        self.listing = BucketListing()
         self.checkpoints = CheckpointPlan(given=plan.founding.checkpoint_every)
         self.setback: Setback | None = None  # that keeps the run from beginning again
+        self.lacks_state = False  # enough processes are here, and nothing to resume from
         self.phase: RunPhase = "gathering"
         self.revision = 0
         self.log = MemberLog((), lead=LEAD_ROUNDS)
@@ -801,26 +808,35 @@ class Membership:
         elif plan.founding.min_workers is not None:
             needed = min(needed, plan.founding.min_workers)
         complete = len(workers) >= needed
-        # A syncer that is running already keeps its state.
-        syncers = [s for s in self.seats if s.role == "syncer"]
-        syncers = [s for s in syncers if s.phase == "running" or s.retired]
-        complete = complete and len(ready) - len(workers) + len(syncers) == plan.num_syncers
+        # A syncer that is running already keeps its state. Of copies, these sites' are enough.
+        here = {s.worker for s in self.seats if s in ready or s.phase == "running"}
+        copies = {syncer for worker, syncer in plan.beside if worker in here}
+        complete = complete and here.issuperset(copies or range(plan.num_workers, plan.num_planned))
         return ready if complete else []
+
+    def _resume_point(self, ready: list[MemberRecord], now_s: float) -> ResumePoint | None:
+        """Return the state to begin with; None while there is none that is new enough."""
+        if self.plan.has_bucket and self.listing.is_pending(now_s):
+            return None
+        running = {s.worker: s for s in self.seats if (s.role, s.phase) == ("syncer", "running")}
+        source = newest_state([*ready, *running.values()], self.listing, self.rollbacks, self.plan)
+        has_all_merges = not running.keys().isdisjoint(source.lenders.values())
+        if source.rounds and not has_all_merges:
+            every = self.checkpoints.every
+            self.setback = self.saved.setback(workers_of(ready), source.rounds, every, self.listing)
+        self.lacks_state = self.history and not source.rounds
+        return None if self.setback or self.lacks_state else source
 
     def _start_run(self, now_s: float) -> None:
         """Start the run, from the seed or from checkpoints, if there are enough processes."""
         ready = self._gathered(now_s)
         workers = [record for record in ready if record.role == "worker"]
-        if not workers:
+        self.lacks_state &= bool(workers)
+        if not workers or (source := self._resume_point(ready, now_s)) is None:
             return
-        rounds = rounds_to_resume_from(
-            workers, num_rounds=self.plan.num_rounds, in_step=not self.plan.num_syncers
-        )
-        every = self.checkpoints.every
-        self.setback = self.saved.setback(workers, rounds, every) if rounds else None
-        if self.setback is not None or (rounds is None and self.history):
-            return  # nobody has a state that is new enough: `note` says so
+        rounds = source.rounds or None
         self.saved = SavedRounds(dict(rounds or {}))
+        self.listing.note_start(source)
         start: Start = "seed"
         if rounds is None:
             rounds = {record.worker: 0 for record in workers}
@@ -830,7 +846,7 @@ class Membership:
             start = "checkpoint"
             self.history = self.history or max(rounds.values()) > 0
             founders = [record for record in workers if record.worker in rounds]
-            self.generation = 1 + max(self.generation, *(record.generation for record in workers))
+            self.generation = 1 + max(self.generation, source.generation)
             if self.rollbacks and self.generation == last_generation(self.rollbacks) + 1:
                 self._events.append(("rollback", self.rollbacks[-1].event()))
                 self.accounts.go_back(self.rollbacks[-1].to_round)  # syncers go back too
@@ -855,7 +871,7 @@ class Membership:
             record.phase = "running"
             record.round_started = first - 1
             record.last_progress_s = record.last_report_s = now_s
-            self.enter(record, start, first)
+            self.enter(record, start, first, source.lenders.get(record.worker))
         if round_index >= self.plan.num_rounds:
             self.phase = "ended"  # the founders have the last state, and say so
             self._turn_away()

@@ -73,23 +73,7 @@ def note_of(membership: Membership) -> str:
         note = "all processes end at their next boundary, as somebody has stopped the run"
         return note if any(record.alive for record in records) else ""
     if membership.phase == "gathering":
-        ready = [s for s in records if s.phase == "waiting" and s.attached]
-        workers = [s for s in ready if s.role == "worker"]  # a syncer's state founds no round
-        if membership.history and workers and not any(s.checkpoint_rounds for s in workers):
-            if membership.generation < last_generation(membership.rollbacks):
-                last = membership.rollbacks[-1]
-                return (
-                    f"the run goes back to round {last.to_round}, and no worker that is here has "
-                    f"that checkpoint: start {_names(list(last.workers), plan)}, or choose another "
-                    f"round with `gossamer rollback`"
-                )
-            return (
-                f"the run has been trained before{_until(membership.log.newest_started)}, and none "
-                f"of {_names([s.worker for s in workers], plan)} has a checkpoint of it: start one "
-                f"that has one, or begin again from round 0 (stop the coordinator, and start it "
-                f"with --begin-again; launch a launched run again)"
-            )
-        return _who_is_missing(membership, ready)
+        return _why_gathering(membership)
     waiting = [s for s in records if s.phase == "waiting" and s.attached]
     running = [s for s in records if s.phase == "running"]
     starting = [s.worker for s in running if s.starting and not s.waiting_for_peer]
@@ -110,6 +94,33 @@ def note_of(membership: Membership) -> str:
         waits = f"{_names(queue, plan)} {'waits' if len(queue) == 1 else 'wait'}"
         return f"{waits} for a donor (at most {plan.founding.joiners_per_donor} joiners each)"
     return ""
+
+
+def _why_gathering(membership: Membership) -> str:
+    """Return why the run has not begun, or begun again."""
+    plan, records = membership.plan, membership.seats
+    ready = [s for s in records if s.phase == "waiting" and s.attached]
+    workers = [s for s in ready if s.role == "worker"]
+    if workers and membership.listing.is_wanted and not membership.lacks_state:
+        return "the coordinator looks for the newest checkpoint in the bucket"
+    # Syncers and the bucket are asked only when all are here.
+    is_early = (plan.num_syncers or plan.has_bucket) and not membership.lacks_state
+    has_none = workers and not any(s.checkpoint_rounds for s in workers)
+    if membership.history and has_none and not is_early:
+        if membership.generation < last_generation(membership.rollbacks):
+            last = membership.rollbacks[-1]
+            return (
+                f"the run goes back to round {last.to_round}, and no worker that is here has "
+                f"that checkpoint: start {_names(list(last.workers), plan)}, or choose another "
+                f"round with `gossamer rollback`"
+            )
+        return (
+            f"the run has been trained before{_until(membership.log.newest_started)}, and none "
+            f"of {_names([s.worker for s in workers], plan)} has a checkpoint of it: start one "
+            f"that has one, or begin again from round 0 (`gossamer prepare` or launch a new run; "
+            f"`gossamer coordinator` takes --begin-again)"
+        )
+    return _who_is_missing(membership, ready)
 
 
 def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:

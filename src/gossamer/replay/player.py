@@ -74,6 +74,11 @@ class StartStates:
                 part.about.get("moments_of"),
             )
         }
+        self.saved |= {
+            (part.about["donor"], part.about["round"])
+            for part in parts
+            if part.about["start"] == "checkpoint"
+        }
         self.donations: dict[tuple[int, int, int], tuple[WorkerContext, Donation]] = {}
         self.checkpoints: dict[tuple[int, int], MemoryCheckpoint] = {}
 
@@ -224,6 +229,13 @@ class Player:
             about = self.part.about
             key = about["donor"], about["generation"], about["round"]
             has_state = about["start"] != "donor" or key in self._kept.donations
+            if about["start"] == "checkpoint" and about["donor"] is not None:
+                if about["donor"] in self._ctx.syncers:
+                    raise RunFailed(
+                        f"{self.part.name} resumed after round {about['round']} from a syncer's "
+                        f"weights, which is on no tape, so this run cannot be replayed"
+                    )
+                has_state = (about["donor"], about["round"]) in self._kept.checkpoints
             return has_state and self.recorder.missing(begins=True, in_part=in_part) is None
         return self.is_over or self.task.done() or self.recorder.is_ready(in_part=in_part)
 
@@ -288,6 +300,11 @@ class Player:
             self._keep(state, self._merge)
             return state
         blank = method.init(replica)
+        if about["start"] == "checkpoint" and about["donor"] is not None:
+            lent = self._kept.checkpoints[about["donor"], about["round"]]
+            state = lent.restore(replica, type(blank))
+            state.residuals.clear()
+            return state
         if about["start"] == "checkpoint":
             return self._checkpoint(about["round"]).restore(replica, type(blank))
         return blank if about["start"] == "seed" else await self._take_donation(blank)

@@ -15,6 +15,7 @@ IN_ORDER = ("drained", "stopped", "finished")
 _STARTS = {
     "seed": "begins at round {round} with the initial parameters",
     "checkpoint": "resumes from its checkpoint of {unit} {round}",
+    "lent": "resumes after round {round}, from a newer state than its own (syncers or bucket)",
     "donor": "joins at round {round} and takes the state of worker {donor}",
     "rollback": "goes back to its checkpoint of round {round}",
     "learners": "has no checkpoint of the run, and starts again from the learners' values",
@@ -66,6 +67,7 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             return f"{who} takes part from round {index + 1} on{state}"
         case "entry", {"start": start}:
             unit = "merge" if who.startswith("syncer") else "round"
+            start = "lent" if start == "checkpoint" and fields.get("donor") is not None else start
             return f"{who} {_STARTS[start].format_map({**fields, 'unit': unit})}"
         case "lost", {"cause": "drained", "reason": reason}:
             return f"{who} has {reason}"

@@ -6,6 +6,7 @@ import re
 from urllib.parse import unquote
 
 HIDDEN = "***"
+COPIED_TO = " -> "  # between a folder and the URL of its copy, where one text names both
 # One slash is enough, as `Path` leaves one. A password may have any character, a port has not.
 _PASSWORD = re.compile(r"\w:/+[^/:@]*:(?!\d+/)(.+)@")
 _LONE_NAME = re.compile(r"(\w+):/+([^/:@]+)@")

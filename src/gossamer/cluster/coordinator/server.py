@@ -39,6 +39,7 @@ from gossamer.cluster.coordinator.admission import (
     refusal,
 )
 from gossamer.cluster.coordinator.adviser import Adviser
+from gossamer.cluster.coordinator.bucket import RunBucket
 from gossamer.cluster.coordinator.client import AWAY_PATIENCE_S, FORGOTTEN, SERVICE
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.coordinator.collector import ModelCollector
@@ -188,10 +189,10 @@ class Coordinator:
         if listener is not None:
             self.notices.listener = listener
         with self.notices.entered():
-            self._store = Store(settings.store)
+            self._store = Store(settings.store, outlasts_disk=True)
         self._takes_over = False  # may adopt the workers' run, unless its own has begun
         try:
-            saved = self._store.load()
+            saved = self._load_store()
             self._gate = Gate(credentials, (saved or {}).get("revoked"))  # whichever run it was
             self._listed_at_start = self._gate.listed()
             self.membership = self._resume(saved := self._load_length(saved))
@@ -229,6 +230,13 @@ class Coordinator:
         self._closing = self._is_closed = False
         self.ended = asyncio.Event()  # the run is over, or stopped gracefully
         self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot continue
+
+    def _load_store(self) -> dict[str, Any] | None:
+        """Return the stored state, and prepare its copies."""
+        saved, url = self._store.load(), self.settings.bucket
+        self._saves = (saved or {}).get("saves", 0)  # says which of two copies is newer
+        self._bucket = RunBucket(url, self._store) if url else None
+        return saved
 
     def _load_length(self, saved: dict[str, Any] | None) -> dict[str, Any] | None:
         """Take the stored run's length; return that run, or None if it never had a length."""
@@ -361,7 +369,11 @@ class Coordinator:
         self._start_task(self._tick())
         if self._credentials is not None:
             self._start_task(self._watch_certificates())
-        address_file(self.settings.store).write_text(address, encoding="utf-8")
+        if self._bucket is not None:
+            self._start_task(self._bucket.keep_copying())
+            self._start_task(self._list_for_resumes(self._bucket))
+        with contextlib.suppress(OSError):  # saving the store says what is wrong with the disk
+            address_file(self.settings.store).write_text(address, encoding="utf-8")
         return address
 
     async def close(self, grace_s: float = 1.0) -> None:
@@ -370,6 +382,8 @@ class Coordinator:
         self.notices.flush()
         self._connection.close()
         await asyncio.sleep(0)  # the last notices are stored
+        if self._bucket is not None and self._server is not None and not self._is_closed:
+            await self._bucket.flush(with_history=True)
         self._is_closed = True
         self._store.close()
         self._trackers.close()
@@ -466,6 +480,16 @@ class Coordinator:
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})
 
+    async def _list_for_resumes(self, bucket: RunBucket) -> None:
+        """Tell the membership of the bucket's checkpoints, whenever the run is to begin."""
+        while True:
+            await asyncio.sleep(0.1)
+            if (membership := self.membership).listing.is_wanted:
+                found = await bucket.checkpoints(membership.run_id)
+                membership.listing.take(found, self._clock.now())
+                membership.tick(self._clock.now())
+                self._commit()
+
     def _start_task(self, work: Any) -> None:
         with self.notices.entered():
             task: asyncio.Task[None] = asyncio.get_running_loop().create_task(work)
@@ -488,7 +512,9 @@ class Coordinator:
         lazy = self._stored is not None and newest[0] == self._stored[0]
         if newest != self._stored:
             events = [self._with_expiry(*event) for event in membership.take_events()]
+            self._saves += 1
             document = {
+                "saves": self._saves,
                 "identity": self.settings.identity(),
                 "membership": stored.dump(membership),
                 "takes_over": self._takes_over,
@@ -967,6 +993,8 @@ class Coordinator:
 
     async def _roll_back(self, request: RollbackRequest, context: Any) -> RollbackReply:
         """Record a rollback, and stop the run; it goes back when its coordinator starts again."""
+        if self._bucket is not None:
+            self.membership.listing.labels = await self._bucket.checkpoints(self.membership.run_id)
         membership, inner_steps = self.membership, inner_steps_in(self.settings.configuration)
         if request.to_round is None:
             return decide(membership, request, inner_steps)
@@ -983,6 +1011,9 @@ class Coordinator:
         if reply.rollbacks:
             with contextlib.suppress(OSError):  # saving the store says what is wrong with the disk
                 write_beside_store(self._store.path, membership.run_id, reply.rollbacks)
+        if self._bucket is not None:
+            self._commit()
+            await self._bucket.flush()
         return reply.model_copy(update={"restarts": bool(self._restart.peers)})
 
     async def _status(self, request: StatusRequest, context: Any) -> Status:

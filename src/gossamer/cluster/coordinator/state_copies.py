@@ -18,11 +18,16 @@ _NAME = re.compile(r"(\d+)-(\d+)\.safetensors")  # generation and round
 _NEWEST_KEPT = 4  # reports of checkpoints lag
 
 
+def copies_folder(store: Path) -> Path:
+    """Return the folder of the copies beside a store."""
+    return Path(f"{store}.states")
+
+
 class StateCopies:
     """The copies of one worker, as of the membership's present state; usable in another thread."""
 
     def __init__(self, store: Path, membership: Membership, worker: int) -> None:
-        self._folder = Path(f"{store}.states", membership.run_id, str(worker))
+        self._folder = copies_folder(store) / membership.run_id / str(worker)
         self._generation = membership.generation
         self._rollbacks = membership.rollbacks
         self._saved = [series.rounds for seat in membership.seats for series in seat.kept]

@@ -2,17 +2,20 @@
 
 The state is JSON with a checksum, and is written in one transaction with the events. A process that
 is killed loses nothing that was saved. A power failure may lose the newest `lazy` saves; the
-version before them is then complete.
+version before them is then complete. While the disk is full, a running coordinator's store is in
+memory, and the file keeps the last version that fitted.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import sqlite3
+import time
 import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +27,7 @@ APPLICATION_ID = 0x476F7373  # "Goss"
 SCHEMA_VERSION = 2
 _VERSIONS = (1, SCHEMA_VERSION)
 ADDRESS_SUFFIX = ".address"
+RETRY_S = 5.0  # between attempts to return to a disk that was full
 _WITHOUT = "the coordinator then gets the run from its workers"
 
 _SCHEMA = f"""
@@ -111,16 +115,19 @@ class Store:
 
     Args:
         path: the file; made where it is missing.
+        outlasts_disk: continue in memory while the file cannot be written.
 
     Raises `ConfigError` where another process holds it or it is not a coordinator's, and
     `CheckpointError` where it is damaged or of another version.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, outlasts_disk: bool = False) -> None:
         self.path = path
+        self._outlasts_disk = outlasts_disk
+        self._retry_at_s = 0.0
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            self._db = sqlite3.connect(path, timeout=0.2, isolation_level=None)
+            self._db = self._file = sqlite3.connect(path, timeout=0.2, isolation_level=None)
         except (OSError, sqlite3.OperationalError) as error:
             raise ConfigError(f"the coordinator cannot write to {path}: {error}") from None
         try:
@@ -146,6 +153,7 @@ class Store:
 
     def _open(self) -> None:
         self._db.execute("PRAGMA locking_mode = EXCLUSIVE")
+        self._db.execute("PRAGMA cache_spill = OFF")  # a full disk shows only at a commit
         tables = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
         (application,) = self._db.execute("PRAGMA application_id").fetchone()
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
@@ -201,17 +209,60 @@ class Store:
     @contextmanager
     def transaction(self, *, lazy: bool = False) -> Iterator[sqlite3.Connection]:
         """Write all or nothing; `lazy` and errors as in `save`."""
+        if time.monotonic() >= self._retry_at_s:
+            self._return_to_disk()
+        statements: list[str] = []
         try:
             self._db.execute(f"PRAGMA synchronous = {'NORMAL' if lazy else 'FULL'}")
             self._db.execute("BEGIN IMMEDIATE")
             try:
+                self._db.set_trace_callback(statements.append)
                 yield self._db
-                self._db.execute("COMMIT")
+                self._db.set_trace_callback(None)
+                self._commit(statements)
             finally:
                 if self._db.in_transaction:
                     self._db.execute("ROLLBACK")
         except sqlite3.Error as error:
             raise CheckpointError(f"{self.path} cannot be written: {error}") from None
+
+    def _commit(self, statements: list[str]) -> None:
+        """Commit; if the disk fails, repeat the transaction's statements on a copy in memory."""
+        try:
+            self._db.execute("COMMIT")
+        except sqlite3.OperationalError as error:
+            if not self._outlasts_disk:
+                raise
+            self._db.rollback()
+            memory = sqlite3.connect(":memory:", isolation_level=None)
+            self._db.backup(memory)
+            for statement in statements:
+                memory.execute(statement)
+            self._db, self._retry_at_s = memory, time.monotonic() + RETRY_S
+            notify(
+                "store_in_memory",
+                f"{self.path} cannot be written ({error}); the run continues, and the coordinator "
+                f"keeps its store in memory until that disk has room",
+                severity="error",
+            )
+
+    def _return_to_disk(self) -> None:
+        if self._db is self._file:
+            return
+        self._retry_at_s = time.monotonic() + RETRY_S
+        ((size,),) = self.query(
+            "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+        )
+        with suppress(OSError, sqlite3.OperationalError):
+            if shutil.disk_usage(self.path).free > 2 * size:  # with the write-ahead log
+                self._db.backup(self._file)
+                self._db.close()
+                self._db = self._file
+                notify("store_on_disk", f"{self.path} is up to date again", severity="info")
+
+    def content(self) -> bytes:
+        """Return the bytes of a file that holds the store as it is now."""
+        return self._db.serialize()
 
     def query(self, statement: str, *values: object) -> list[Any]:
         """Return the rows of an SQL query. Raises `CheckpointError` if the file is damaged."""
@@ -229,7 +280,10 @@ class Store:
 
     def close(self) -> None:
         """Close the file, and release its lock."""
+        self._return_to_disk()
         self._db.close()
+        self._file.close()
+        self._db = self._file
 
 
 def _document(text: str) -> dict[str, Any]:

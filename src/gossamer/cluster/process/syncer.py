@@ -29,6 +29,7 @@ from gossamer.cluster.job import StepEngine, SyncerWork
 from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
+from gossamer.cluster.process.lending import REMAINDER, lend
 from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_room, copy_share
 from gossamer.cluster.process.syncer_saving import MergeSaver
 from gossamer.cluster.process.user_learners import (
@@ -40,7 +41,7 @@ from gossamer.cluster.process.user_learners import (
     pieces_of,
 )
 from gossamer.cluster.progress_lines import Position, position_of
-from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
+from gossamer.cluster.storage.checkpoint import REMAINDER_STEM, Remainder, SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
 from gossamer.cluster.storage.syncer_copies import SyncerCopies
@@ -53,7 +54,7 @@ from gossamer.comm.tasks import uninterrupted
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, RunFailed
 from gossamer.events import Back, Merged, ProcessTotals
-from gossamer.membership.protocol import ProgressReport, Status
+from gossamer.membership.protocol import ProgressReport, Saving, Status
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import AUTO
 from gossamer.notices import notify
@@ -94,6 +95,7 @@ class SyncerProcess(Process):
     _at_url: SyncerCopies | None = None
     _has_entered = False
     _merges = 0  # the number of its last merge
+    _rounds_to_recover = 0  # until a syncer that has lost its files has the learners' weights
     _is_unsaved = False  # its last merge was sent without being saved
     _is_ending = False  # its method is to end after the merge under way
     _share: SyncerShare | None = None  # what its state holds of the model; None: it has a replica
@@ -174,7 +176,25 @@ class SyncerProcess(Process):
         if self._at_url is not None:
             self._at_url.bring_back(others_train=self._others_train)
         self._rounds.numbers()  # reads them, for the reports
+        self._load_remainder()
         return self._checkpoints.offer()
+
+    def _load_remainder(self) -> None:
+        self._checkpoints.load_remainder()
+        remainder = self._checkpoints.remainder
+        self._client.saving = Saving(learner_round=0 if remainder is None else remainder.round)
+
+    def _newest_remainder(self) -> Remainder | None:
+        """Return the rest of a learner's state, after taking a newer one that has come."""
+        for learner, kind, _ in self._transport.arrived():
+            letter = self._transport.poll(learner, kind) if kind == REMAINDER else None
+            if letter is not None and self._rounds_to_recover:
+                self._rounds_to_recover -= 1
+            elif letter is not None and letter.note and letter.note[0] >= 0:
+                file = f"{REMAINDER_STEM}{letter.step}.safetensors"
+                self._checkpoints.remainder = Remainder(letter.note[0], file, letter.payload)
+                self._client.saving = Saving(learner_round=letter.note[0])
+        return self._checkpoints.remainder
 
     async def _leave_folder(self) -> None:
         if self._at_url is not None and self._has_entered:  # a refused one leaves the URL alone
@@ -361,7 +381,10 @@ class SyncerProcess(Process):
                     f"values that the others have",
                 )
             self._checkpoints.forget()
+            self._checkpoints.remainder = None
             await self._saver.save(state, 0)  # so that there is one to come back with
+        await self._in_thread("loading a merge", self._load_remainder)  # it may have gone back
+        self._rounds_to_recover = 2 * (entry.start == "learners")
         self._merges = max(self._checkpoints.labels())
         self._is_unsaved = self._is_ending = False
         self._has_entered = True
@@ -377,8 +400,18 @@ class SyncerProcess(Process):
         ctx = self._new_context()
         ctx.encoding = self.job.method.encoding(state)
         work = self.job.method.run_syncer(ctx, state)
-        with self._taped(ctx, merge=self._merges):
-            await self._follow(asyncio.create_task(work, name="method"), state)
+        lending = asyncio.create_task(self._lend(state), name="lending")
+        try:
+            with self._taped(ctx, merge=self._merges):
+                await self._follow(asyncio.create_task(work, name="method"), state)
+        finally:
+            if not lending.cancel():
+                lending.result()
+
+    async def _lend(self, state: MethodState) -> None:
+        if self._share is not None:
+            point = state_tensors(state)["point"]
+            await lend(self._transport, point, self._newest_remainder, self._compute_in_thread)
 
     async def _follow(self, method: asyncio.Task[None], state: MethodState) -> None:
         try:
@@ -441,6 +474,7 @@ class SyncerProcess(Process):
 
     def _note_rounds(self) -> None:
         """Note the rounds that learners have completed since the last call."""
+        self._newest_remainder()
         view, last = self._newest_view(), self.job.training.rounds
         letters = (self._transport.poll(m, PASSED) for m in view.running_workers())
         passed = {

@@ -75,12 +75,12 @@ async def answer_syncers(
     method: Method,
     syncers: Sequence[int],
     layout: ParameterLayout,
-    values: Callable[[Sequence[slice]], Awaitable[Tensor]],
+    values: Callable[[Sequence[slice]], Awaitable[Tensor]] | None,
 ) -> None:
     """Send each syncer what it asks for: the layout, or a piece of its first values; never returns.
 
     Args:
-        values: returns a copy of these slices of the first values.
+        values: returns a copy of these slices of the first values; None: it has none yet.
     """
     pieces = cache(partial(pieces_of, method, layout))
     seen = 0
@@ -92,7 +92,7 @@ async def answer_syncers(
             if not asked.note:
                 payload = encode_layout(layout)
                 transport.post(syncer, LAYOUT, payload, step=asked.step, traffic=CONTROL)
-            elif asked.note[0] in range(len(pieces(index))):
+            elif values is not None and asked.note[0] in range(len(pieces(index))):
                 payload = await values(pieces(index)[asked.note[0]])
                 transport.post(syncer, VALUES, payload, step=asked.step, note=asked.note)
 

@@ -114,7 +114,7 @@ class UserWorkerProcess(WorkerProcess):
         if state.rounds_completed < ctx.num_rounds and await self._ends_early(state):
             await self._measure(state.rounds_completed, is_end=True)
 
-    async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
+    async def _continue_own_data(self, entry: Entry) -> None:
         # A process that has trained is further in its data than its checkpoints are.
         if isinstance(self._engine, StatefulEngine) and not self._engine.steps_here:
             reason, own = "reading its own checkpoints", None
@@ -124,7 +124,6 @@ class UserWorkerProcess(WorkerProcess):
             copy = await self._client.copy_state(entry.round, after=saved)
             load = partial(self._engine.load_user_state, own, copy, has_donor=True)
             await self._in_thread(reason, load)
-        await super()._joined(entry, state, seconds)
 
     def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
         snapshot = super()._snapshot(state, left_out)

@@ -27,6 +27,7 @@ from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.outcome import is_supervised
+from gossamer.cluster.process import lending
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.delivery import ModelDelivery
@@ -34,7 +35,7 @@ from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.norm_board import StatusNormBoard
 from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.cluster.process.saving import Saver
-from gossamer.cluster.process.user_learners import answer_syncers
+from gossamer.cluster.process.user_learners import answer_syncers, pieces_of
 from gossamer.cluster.progress_lines import Position, print_progress
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
@@ -111,6 +112,7 @@ class WorkerProcess(Process, Worker):
     _asks_to_end: str | None = None  # the reason, until the coordinator has it
     _boundary_step = 0  # steps completed at the last boundary
     _held_out: float | None = None  # the newest loss
+    _remainder_bytes = 0  # as last sent to the syncers
     _next_boundary = 0  # the first at which it can still hold for an early end
 
     def __init__(
@@ -561,7 +563,9 @@ class WorkerProcess(Process, Worker):
             self._expect_checkpoints()
         if state.rounds_completed:
             source = f"its checkpoint in {self.root}"
-            if self._entered.start == "donor":
+            if self._ctx is not None and self._entered.donor in self._ctx.syncers:
+                source = "the syncers' state, without that of its inner optimizer"
+            elif self._entered.donor is not None:
                 source = f"the state of worker {self._entered.donor}"
             where = f"round {state.rounds_completed}, step {self._replica.steps_completed}"
             text = f"worker {self.worker} resumes after {where}, from {source}"
@@ -634,7 +638,64 @@ class WorkerProcess(Process, Worker):
         self._replica.worker = self.worker
         self._ctx = self._new_context()
 
+    async def _borrow(self, lender: int, round_index: int) -> MethodState:
+        """Return the state of the syncers, or that of another worker in the bucket."""
+        assert self._ctx is not None
+        if lender in self._ctx.syncers:
+            state = await self._state_of_syncers(self._ctx, lender)
+            if state.rounds_completed != round_index:
+                raise OutOfSync(f"the syncers' state is no longer that of round {round_index}")
+        else:
+            assert self._home is not None and self.root is not None
+            url = self._home.below(worker_name(lender), run_id=self.run_id).url
+            load = partial(lending.load_from_bucket, Home(self.root / ".lent", url), round_index)
+            blank = await self._ctx.compute(self._method.init, self._replica)
+            state = await self._in_thread("loading a checkpoint", load, self._replica, blank)
+        await self._continue_own_data(self._entered)
+        if self._checkpoints is not None:
+            set_aside = partial(self._checkpoints.set_aside, after=round_index)
+            await self._in_thread("reading its own checkpoints", set_aside)
+        return state
+
+    async def _state_of_syncers(self, ctx: WorkerContext, lender: int) -> MethodState:
+        def check(syncer: int) -> None:
+            self.progress.count()  # the syncer has a lease of its own
+            if self._out_of_sync or syncer not in self._newest_view().running_syncers():
+                raise self._out_of_sync or OutOfSync("the syncer that has the run's state is lost")
+
+        method, replica, what = self._method, self._replica, "taking the syncers' state"
+        borrow = partial(lending.borrow, self._transport, check, ctx.deadline)
+        layouts = answer_syncers(self._transport, method, ctx.syncers, replica.layout, None)
+        answering = asyncio.create_task(layouts)  # a restarted syncer needs one to load its merge
+        try:
+            if (remainder := await borrow(lender)).numel() == NOTHING.numel():
+                raise OutOfSync("the syncer no longer has a learner's state")
+            for syncer in (lender,) if method.places_beside(ctx.num_workers) else ctx.syncers:
+                pieces = pieces_of(method, replica.layout, ctx.syncers.index(syncer))
+                for number, piece in enumerate(pieces):
+                    values = await borrow(syncer, number)
+                    await self._in_thread(what, lending.put_weights, replica, piece, values)
+        finally:
+            answering.cancel()
+        blank = await ctx.compute(method.init, replica)
+        return await self._in_thread(what, lending.with_remainder, remainder, replica, blank)
+
+    async def _send_remainder(self, ctx: WorkerContext, state: MethodState) -> None:
+        """Give the syncers what they lack of a learner's state, if this is the first learner."""
+        index, replica = state.rounds_completed, self._replica
+        is_first = self._newest_view().running_workers()[:1] == (self.peer_id,)
+        is_due = index and (self._remainder_bytes <= lending.SMALL_BYTES or self._is_due(index))
+        if ctx.syncers and is_first and is_due and self._method.syncer_share(replica.layout, 0):
+            content = await self._in_thread("copying buffers", lending.remainder_of, replica, state)
+            self._remainder_bytes, step = content.numel(), time.monotonic_ns()
+            for syncer in ctx.syncers:
+                self._transport.post(
+                    syncer, lending.REMAINDER, content, step=step, note=(index,), traffic=CONTROL
+                )
+
     async def _resume(self, round_index: int) -> MethodState:
+        if self._entered.donor is not None:
+            return await self._borrow(self._entered.donor, round_index)
         if self._checkpoints is None:
             raise ConfigError("the run resumes from checkpoints, and this worker has none")
         checkpoints, replica = self._checkpoints, self._replica
@@ -661,7 +722,11 @@ class WorkerProcess(Process, Worker):
         assert self._checkpoints is not None and self._keeper is not None
         return self._keeper.skipped_to(self._rollbacks) or self._checkpoints.folder_of(round_index)
 
+    async def _continue_own_data(self, entry: Entry) -> None:
+        """Restore what belongs to this site alone, after it has taken another's state."""
+
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
+        await self._continue_own_data(entry)
         if self._checkpoints is not None:
             checkpoints = self._checkpoints
 
@@ -727,6 +792,7 @@ class WorkerProcess(Process, Worker):
                 # Its donor is lost, and nobody else may have this state.
                 await self._save(state, may_overlap=False)
             raise
+        await self._send_remainder(ctx, state)
         own_rounds = self._schedule.own_rounds or 0
         is_last = self._is_last(state)
         for syncer in ctx.syncers if self._saver is not None else ():

@@ -86,6 +86,7 @@ CODEC_VERSION = 5  # of a state with the optional fields of a codec's difference
 ORDER_VERSION = 6  # of a worker's with its account of the data order
 VERSIONS = tuple(range(SCHEMA_VERSION, ORDER_VERSION + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
+REMAINDER_STEM = "learner-"
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed
 _NEVER_WRITABLE = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
@@ -140,6 +141,14 @@ class Snapshot(NamedTuple):
         version = max(USER_VERSION, self.document.get("schema_version", 0))
         document = self.document | {"schema_version": version}
         return self._replace(document=document, parts={USER_FILE: user_tensors(states)})
+
+
+class Remainder(NamedTuple):
+    """The bytes of a learner's state that a syncer keeps beside the weights; see `lending`."""
+
+    round: int
+    file: str  # its name in a checkpoint, which no other content has
+    content: Tensor
 
 
 class Checkpoints:
@@ -416,6 +425,7 @@ class Checkpoints:
         checksums = {}
         for index, (name, tensors) in enumerate(parts.items()):
             is_renewed = index == number // self.kept % len(parts)
+            is_renewed &= not name.startswith(REMAINDER_STEM)  # which is new in each round
             if name in self._written.get(oldest, ()) and not is_renewed:
                 with suppress(OSError):  # the file system has no hard links
                     (folder / name).hardlink_to(self._folder(oldest) / name)
@@ -535,6 +545,7 @@ class SyncerCheckpoints(Checkpoints):
     file = "syncer.safetensors"
     kept = 2
     versions = (SCHEMA_VERSION, SHARE_VERSION, CODEC_VERSION)
+    remainder: Remainder | None = None  # the newest, which is saved with each merge
 
     def save(
         self,
@@ -571,8 +582,19 @@ class SyncerCheckpoints(Checkpoints):
             document |= {"schema_version": SHARE_VERSION, "share": _bounds(share)}
         if has_optional_fields(state):
             document["schema_version"] = CODEC_VERSION
+        if (remainder := self.remainder) is not None:
+            files[remainder.file] = {"content": remainder.content}
+            document["remainder"] = [remainder.round, remainder.file]
         self.write(Snapshot(number, tensors, document, files))
         return number
+
+    def load_remainder(self) -> None:
+        """Take the `remainder` of the newest checkpoint."""
+        self.remainder = None
+        for number in self.numbers()[-1:]:
+            if saved := self.about(number).get("remainder"):
+                content = StoredTensors(self._folder(number) / saved[1])["content"]
+                self.remainder = Remainder(saved[0], saved[1], content)
 
     def load(self, blank: MethodState, share: SyncerShare | None = None) -> MethodState:
         """Return the newest state, whose tensors are `blank`'s; see `save` for `share`.

@@ -38,7 +38,7 @@ from gossamer.utils.checkpoint_folders import (
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.metrics_file import METRICS
 from gossamer.utils.run_files import SUMMARY
-from gossamer.utils.urls import HIDDEN, split_query, without_secrets
+from gossamer.utils.urls import COPIED_TO, HIDDEN, split_query, without_secrets
 
 WARN_EVERY_S = 30.0  # between warnings while a process waits for its copies
 LAST_PAUSES_S = (2.0, 10.0)  # before further attempts at the last copy, which has the results
@@ -52,14 +52,17 @@ class Home(NamedTuple):
 
     @classmethod
     def of(cls, given: Path | str) -> Home:
-        """Return the home for a folder or URL that a user has given.
+        """Return the home for a folder, a URL, or both with `COPIED_TO` between them.
 
         Files for s3://bucket/run are written to runs/s3/bucket/run first. Raises `ConfigError` if
         no installed package can write to the URL.
         """
         if "://" not in str(given):
             return cls(Path(given))
-        shown, _ = split_query(UrlStore(str(given)).shown)
+        folder, _, url = str(given).rpartition(COPIED_TO)
+        shown, _ = split_query(UrlStore(url).shown)
+        if folder:
+            return cls(Path(folder), url)
         scheme, _, location = re.sub(f":?{re.escape(HIDDEN)}", "", shown).partition("://")
         parts = [re.sub(r"[^\w.={}+-]", "-", part) for part in location.lstrip("@").split("/")]
         return cls(Path("runs", scheme, *(part for part in parts if part.strip("."))), str(given))

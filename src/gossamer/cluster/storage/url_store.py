@@ -126,6 +126,22 @@ class UrlStore:
             self._system.makedirs(target.rpartition("/")[0], exist_ok=True)
         self._system.put_file(str(path), target)
 
+    def write(self, name: str, content: bytes) -> None:
+        """Write a file, so that a reader or a crash sees the old or the new content."""
+        target = f"{self._root}/{name}"
+        if self._protocol in _WITH_BUCKETS:
+            self._system.pipe_file(target, content)
+            return
+        self._system.makedirs(target.rpartition("/")[0], exist_ok=True)
+        self._system.pipe_file(f"{target}.partial", content)
+        self._system.mv(f"{target}.partial", target)
+
+    def files(self, folder: str) -> list[str]:
+        """Return the names of all files below a folder, relative to it."""
+        below = f"{self._root}/{folder}"
+        names = (path.removeprefix(f"{below}/") for path in self._system.find(below))
+        return [name for name in names if {"", ".."}.isdisjoint(name.split("/"))]
+
     def move(self, name: str, folder: str) -> None:
         """Move a file or a folder into `folder`, file by file; a `state.json` last."""
         paths = self._system.find(f"{self._root}/{name}")

@@ -1,0 +1,167 @@
+"""The copy of the coordinator's store in the run's bucket, from which an empty machine continues.
+
+URL/coordinator/state.json        the stored state, a second or two after each change
+URL/coordinator/store.sqlite      the history too, as often as that is cheap
+URL/coordinator/states/           see `state_copies`
+URL/rollbacks.json                for exports
+
+Workers that know more than the copy restore the membership, as after any lost store. They cannot
+restore a rollback, so that is copied before it is confirmed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.coordinator.state_copies import copies_folder
+from gossamer.cluster.coordinator.store import Store
+from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store
+from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.errors import CheckpointError, ConfigError, RunFailed
+from gossamer.membership.lineage import Labels
+from gossamer.notices import notify
+from gossamer.utils.checkpoint_folders import STATE
+from gossamer.utils.files import write_atomically
+from gossamer.utils.run_files import ROUND_PREFIX, WORKER_PREFIX, round_of
+
+EVERY_S = 1.0
+PATIENCE_S = 20.0  # for a bucket that does not answer, where a user waits
+_HISTORY_SHARE = 0.02  # of the time, for copies of the whole store
+_FOLDER = "coordinator"
+_STATE, _STORE, _COPIES = (f"{_FOLDER}/{name}" for name in (STATE, "store.sqlite", "states"))
+
+
+def fetch_store(url: str, path: Path) -> None:
+    """Replace the store at `path` by the bucket's copy, if it is missing or older.
+
+    Raises `ConfigError` for another run's copy, and `RunFailed` if the bucket cannot be read.
+    """
+    remote = UrlStore(url)
+    with ThreadPoolExecutor(1) as thread:
+        fetched: list[bool] = []
+        work = thread.submit(remote.attempt, lambda: fetched.append(_fetch(remote, path)))
+    if isinstance(error := work.exception(), ConfigError | CheckpointError):
+        raise error
+    if error is not None:
+        text = f"cannot read the coordinator's store in {remote.shown} ({remote.describe(error)})"
+        if not path.exists():
+            raise RunFailed(f"{text}, and without it the run might begin again; try again")
+        notify("download_failed", f"{text}; continuing from {path}")
+    elif any(fetched):
+        text = f"continuing the run in {remote.shown}; a new run needs another URL"
+        notify("store_fetched", text, severity="info")
+
+
+def _fetch(remote: UrlStore, path: Path) -> bool:
+    if STATE not in remote.names(_FOLDER):
+        return False
+    theirs, ours = json.loads(remote.read(_STATE)), None
+    if path.exists():
+        with closing(Store(path)) as store:
+            ours = store.load()
+    if ours is not None and ours.get("saves", 0) >= theirs["saves"]:
+        return False
+    if ours is not None and ours["membership"]["run_id"] != theirs["membership"]["run_id"]:
+        raise ConfigError(f"{remote.shown} holds another run than {path}; give another URL")
+    for name in remote.files(_COPIES):
+        remote.get(f"{_COPIES}/{name}", copies_folder(path) / name)
+    content = remote.read(_STORE)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    Path(f"{path}-wal").unlink(missing_ok=True)
+    write_atomically(path, content)
+    with closing(Store(path)) as store:
+        store.save(theirs["membership"]["revision"], theirs)
+    return True
+
+
+class RunBucket:
+    """A coordinator's access to the bucket, in a thread. Failures are reported, and not raised."""
+
+    def __init__(self, url: str, store: Store) -> None:
+        self._remote = UrlStore(url)
+        self._store = store
+        self._thread = ThreadPoolExecutor(1, "gossamer-bucket")
+        self._state: dict[str, Any] | None = None  # as last copied
+        self._stamps: dict[str, int] | None = None  # likewise, the times of the other files
+        self._history_due_s = 0.0
+
+    async def keep_copying(self) -> None:
+        """Copy what has changed, until cancelled."""
+        while True:
+            await self._copy(with_history=time.monotonic() >= self._history_due_s)
+            await asyncio.sleep(EVERY_S)
+
+    async def flush(self, *, with_history: bool = False) -> None:
+        """Copy the present state, and wait for that."""
+        try:
+            await asyncio.wait_for(self._copy(with_history=with_history), PATIENCE_S)
+        except TimeoutError:
+            notify("upload_slow", f"the coordinator's store in {self._remote.shown} is out of date")
+
+    async def _copy(self, *, with_history: bool) -> None:
+        began_s = time.monotonic()
+        whole = self._store.content() if with_history or self._state is None else None
+        upload = partial(self._upload, self._store.load(), whole)
+        if (
+            await self._attempt(upload, "upload_failed", "copy the coordinator's store to")
+            and whole
+        ):
+            self._history_due_s = began_s + (time.monotonic() - began_s) / _HISTORY_SHARE
+
+    def _upload(self, state: dict[str, Any] | None, whole: bytes | None) -> None:
+        remote, folder = self._remote, copies_folder(self._store.path)
+        if whole is not None:
+            remote.write(_STORE, whole)
+        if state != self._state:
+            remote.write(_STATE, json.dumps(state).encode())
+            self._state = state
+        if self._stamps is None:
+            self._stamps = {f"{_COPIES}/{name}": 0 for name in remote.files(_COPIES)}
+        files = {f"{_COPIES}/{own.relative_to(folder)}": own for own in folder.glob("*/*/[0-9]*")}
+        files[ROLLBACKS] = beside_store(self._store.path)
+        for name, path in files.items():
+            with suppress(FileNotFoundError):
+                if self._stamps.get(name) != (stamp := path.stat().st_mtime_ns):
+                    remote.write(name, path.read_bytes())
+                    self._stamps[name] = stamp
+        for name in self._stamps.keys() - files.keys():
+            remote.remove(name)
+            del self._stamps[name]
+
+    async def checkpoints(self, run_id: str) -> dict[int, Labels]:
+        """Return the run's complete checkpoints by worker; none if the bucket cannot be read."""
+        found: dict[int, Labels] = {}
+
+        def read() -> None:
+            for name in self._remote.names():
+                if (index := name.removeprefix(WORKER_PREFIX)).isdecimal():
+                    found[int(index)] = self._labels_in(name, run_id)
+
+        return found if await self._attempt(read, "download_failed", "list") else {}
+
+    def _labels_in(self, folder: str, run_id: str) -> Labels:
+        labels = {}
+        for name in self._remote.names(folder):
+            with suppress(FileNotFoundError, ValueError, KeyError, TypeError):  # incomplete
+                if name.startswith(ROUND_PREFIX):
+                    label = json.loads(self._remote.read(f"{folder}/{name}/{STATE}"))
+                    if label["run_id"] == run_id and label["generation"] >= 0:
+                        labels[round_of(Path(name))] = label
+        return labels
+
+    async def _attempt(self, work: Callable[[], None], code: str, verb: str) -> bool:
+        remote = self._remote
+        done = asyncio.wrap_future(self._thread.submit(remote.attempt, work))
+        (error,) = await asyncio.gather(done, return_exceptions=True)
+        if error is not None:
+            text = f"cannot {verb} {remote.shown} ({remote.describe(error)}); the run continues"
+            notify(code, text, severity="error")
+        return error is None

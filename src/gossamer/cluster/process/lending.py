@@ -1,0 +1,154 @@
+"""Lets a worker without a recent checkpoint resume from a lender's state (`membership.resuming`).
+
+Syncers hold only the weights. So one learner sends them the *remainder* of its state at boundaries:
+buffers, counters, schedule and data position, but no inner optimizer. Syncers save it with their
+merges. These letters are outside the method, like those of `user_learners`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any
+
+import safetensors.torch
+import torch
+from torch import Tensor
+
+from gossamer.cluster.process.user_learners import PIECE_VALUES, REPEAT_S
+from gossamer.cluster.storage.checkpoint import Remainder, WorkerCheckpoints
+from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.transport.endpoint import GrpcTransport
+from gossamer.comm.context import MethodState
+from gossamer.comm.state import (
+    below,
+    kept_of,
+    progress_of,
+    set_progress,
+    shared_tensors,
+    state_scalars,
+    tensors_by_name,
+    with_tensors,
+)
+from gossamer.comm.syncers.letters import NOTHING
+from gossamer.comm.traffic import CONTROL
+from gossamer.errors import OutOfSync, PayloadCorrupt
+from gossamer.runtime.identity.description import check_model
+from gossamer.sharding import gathered
+from gossamer.training.layout import scatter
+from gossamer.training.replica import Replica
+from gossamer.utils.checkpoint_folders import remove
+from gossamer.utils.run_files import round_name
+
+REMAINDER, BORROW, LENT = "remainder", "borrow", "lent"
+SMALL_BYTES = 1 << 20  # a larger remainder is sent only in rounds that are saved
+_WEIGHTS = ("parameters", "state.anchor")
+_POLL_S = 0.05
+
+
+def load_from_bucket(
+    theirs: Home, round_index: int, replica: Replica, blank: MethodState
+) -> MethodState:
+    """Load another worker's checkpoint, by way of a temporary folder. Raises `OutOfSync`."""
+    copy, checkpoints = (
+        UrlCopy(theirs, stem=WorkerCheckpoints.stem),
+        WorkerCheckpoints(theirs.folder),
+    )
+    try:
+        copy.fetch(round_name(round_index))
+        if not checkpoints.verify(round_index):
+            raise OutOfSync(f"{copy.url} has no whole checkpoint of round {round_index}")
+        state = checkpoints.load(round_index, replica, blank)
+    finally:
+        remove(theirs.folder)
+    state.residuals.clear()  # as in a donor's state
+    return state
+
+
+def remainder_of(replica: Replica, state: MethodState) -> Tensor:
+    """Return a learner's state without its weights and its inner optimizer, as bytes."""
+    named = tensors_by_name(replica, shared_tensors(state)) | kept_of(replica)
+    tensors = {
+        name: gathered(own).to("cpu", copy=True).contiguous()
+        for name, own in named.items()
+        if name not in _WEIGHTS
+    }
+    document = {"state": state_scalars(state), "model": replica.model, "schedule": replica.schedule}
+    tensors["document"] = _as_tensor(json.dumps(document | progress_of(replica)).encode())
+    return _as_tensor(safetensors.torch.save(tensors))
+
+
+def with_remainder(content: Tensor, replica: Replica, blank: MethodState) -> MethodState:
+    """Complete a replica that has its weights, and return the state of which `blank` has them."""
+    tensors = safetensors.torch.load(content.numpy().tobytes())
+    document = json.loads(tensors["document"].numpy().tobytes())
+    check_model(document["model"], replica.model, "the syncer", [*tensors, *_WEIGHTS])
+    for name, target in tensors_by_name(replica, shared_tensors(blank)).items():
+        if name not in _WEIGHTS and target.numel():
+            target.copy_(tensors[name])
+    set_progress(replica, document)
+    replica.schedule = document["schedule"] or replica.schedule
+    replica.kept = {
+        name: replica.parameters.new_empty(own.shape, dtype=own.dtype).copy_(own)
+        for name, own in below("kept.", tensors).items()
+    }
+    return with_tensors(type(blank), shared_tensors(blank), document["state"])
+
+
+def _as_tensor(content: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(content), dtype=torch.uint8)
+
+
+def put_weights(replica: Replica, piece: Sequence[slice], values: Tensor) -> None:
+    """Write a piece of a syncer's weights to the replica. Raises `PayloadCorrupt`."""
+    if values.shape != (sum(own.stop - own.start for own in piece),):
+        raise PayloadCorrupt("a syncer has sent weights that do not fit this program's model")
+    scatter(replica.parameters, piece, values)
+
+
+async def lend(
+    transport: GrpcTransport,
+    point: Tensor,
+    newest: Callable[[], Remainder | None],
+    compute: Callable[[Callable[[], Any]], Awaitable[Tensor]],
+) -> None:
+    """Send learners what they ask a syncer for: the remainder, or a piece; never returns."""
+    while True:
+        await asyncio.sleep(_POLL_S)
+        remainder = newest()
+        for learner, kind, _ in transport.arrived():
+            if kind == BORROW and (asked := transport.poll(learner, kind)) is not None:
+                answer = partial(transport.post, learner, LENT, step=asked.step, note=asked.note)
+                if asked.note:
+                    answer(
+                        await compute(point[asked.note[0] * PIECE_VALUES :][:PIECE_VALUES].clone)
+                    )
+                else:
+                    answer(NOTHING if remainder is None else remainder.content, traffic=CONTROL)
+
+
+async def borrow(
+    transport: GrpcTransport,
+    check: Callable[[int], None],
+    timeout_s: float,
+    syncer: int,
+    *note: int,
+) -> Tensor:
+    """Return a syncer's piece of this number, or without one its remainder.
+
+    Args:
+        check: called with the syncer while this waits; raises if the wait is in vain.
+        timeout_s: after which an answer counts as lost; it doubles each time.
+    """
+    while True:
+        request, until_s, seen = time.monotonic_ns(), time.monotonic() + timeout_s, 0
+        while time.monotonic() < until_s:
+            check(syncer)
+            transport.post(syncer, BORROW, NOTHING, step=request, note=note, traffic=CONTROL)
+            seen = await transport.mail(seen, REPEAT_S)
+            if (letter := transport.poll(syncer, LENT)) is not None and letter.note == note:
+                return letter.payload.cpu()
+        timeout_s *= 2
