@@ -175,6 +175,24 @@ def test_a_syncer_that_has_lost_its_disk_goes_on_from_a_learners_values(cluster:
     assert "from the values of worker 0" in syncer.wait("warning", code="restored")["message"]
 
 
+@pytest.mark.parametrize("syncers", [2, pytest.param(1, marks=pytest.mark.matrix)])
+def test_a_learner_without_its_disk_resumes_from_the_syncers(cluster: Start, syncers: int) -> None:
+    given = {**IN_STEP, "quorum": 1, "waits": True, "fragments": 2, "syncers": syncers}
+    run = cluster(**{**LOOSE, "workers": 1, "hyperparameters": given, "checkpoint_every": 1})
+    run.start_all()
+    run.workers[0].wait("boundary", round=6)
+    run.workers[0].kill()
+    run.syncers[0].kill()
+    version = max(newest(run.syncers[0], "durable")["versions"])
+    first_loss = run.workers[0].wait("boundary", round=1)["loss"]
+    syncer, learner = run.start_syncer(), run.start(0)
+    resumed = learner.wait("boundary")["round"]
+    assert resumed >= 4
+    assert learner.wait("boundary", round=resumed + 1)["loss"] < first_loss
+    has_merged(syncer, 0, version + 12)
+    assert not syncer.find("warning", code="restored")  # which would reset the outer momentum
+
+
 def test_a_run_whose_syncer_stays_away_writes_its_result_and_fails(cluster: Start) -> None:
     run = cluster(**{**LOOSE, "workers": 1, "rounds": 6, "saves": True})
     run.start_all({0: [("training", 1)]})

@@ -10,10 +10,13 @@ from typing import Any
 import fsspec
 import pytest
 
+from gossamer.cluster.coordinator.bucket import fetch_store
+from gossamer.cluster.coordinator.state_copies import copies_folder
 from gossamer.cluster.storage import remote
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.utils.checkpoint_folders import complete
 from harnesses.checkpoints import save
+from harnesses.coordinators import running
 from harnesses.notices import Notices
 from harnesses.url_copies import copy_now, copy_of
 
@@ -62,6 +65,22 @@ def test_killed_uploads_go_and_the_newest_checkpoint_comes_back(
     assert [upload["Key"] for upload in uploads] == ["run-of-another/file"]
     copy_of(tmp_path / "new", "s3://bucket/run").bring_back(is_needed=True)
     assert list(complete(tmp_path / "new")) == [5] and notices.problems == []
+
+
+async def test_a_coordinator_continues_from_its_store_in_the_bucket(
+    s3: Any, tmp_path: Path
+) -> None:
+    url, store = "s3://bucket/run", tmp_path / "new" / "run.sqlite"
+    copy = copies_folder(tmp_path / "run.sqlite") / "run" / "0" / "0-7.safetensors"
+    copy.parent.mkdir(parents=True)
+    copy.write_bytes(b"position")
+    fetch_store(url, tmp_path / "run.sqlite")
+    async with running(tmp_path, bucket=url) as (before, _):
+        pass
+    fetch_store(url, store)
+    async with running(store.parent) as (after, _):
+        assert after.membership.run_id == before.membership.run_id
+    assert (copies_folder(store) / "run" / "0" / copy.name).read_bytes() == b"position"
 
 
 @pytest.mark.parametrize("url", ["s3://bukcet/run", "s3://bukcet"])
