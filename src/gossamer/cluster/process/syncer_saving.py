@@ -46,7 +46,9 @@ class MergeSaver:
 
     async def keep(self, due: Rounds) -> None:
         """Keep the newest saved merge for these rounds."""
-        if due and await self._in_thread("keeping a merge", self._rounds.keep, due):
+        if not due:
+            return
+        if await self._in_thread("keeping a merge", self._rounds.keep, due):
             self._on_kept()
 
     async def save_if_due(self, state: MethodState, number: int, running: Collection[int]) -> None:
