@@ -12,6 +12,7 @@ from typing import Any
 from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.errors import ConfigError
 from gossamer.migrations.arguments import released_order
+from gossamer.utils.urls import COPIED_TO
 
 PREFIX = "GOSSAMER_"
 REAPER = "gossamer.launch.reaper"  # the module through which a launcher starts a program
@@ -54,6 +55,13 @@ class WorkerEnvironment(LinkOptions):
                 f"group that trains the model, or call `dist.init_process_group` before `gm.join` "
                 f"(Hugging Face's TrainingArguments do that)"
             )
+
+    def folder_for(self, own: Path | str | None) -> Path | str | None:
+        """Return the folder of a program that may name its own, which keeps the run's bucket."""
+        _, has_bucket, bucket = str(self.folder).partition(COPIED_TO)
+        if own is None:
+            return self.folder
+        return f"{own}{COPIED_TO}{bucket}" if has_bucket and "://" not in str(own) else own
 
     @classmethod
     def of(cls, environment: Mapping[str, str]) -> WorkerEnvironment:

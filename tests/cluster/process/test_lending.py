@@ -6,6 +6,7 @@ from pathlib import Path
 
 import torch
 
+from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.process.lending import load_from_bucket, remainder_of, with_remainder
 from gossamer.cluster.process.syncer_model import replica_of
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
@@ -24,6 +25,12 @@ def replica_at(step: int) -> Replica:
     replica.steps_completed, replica.schedule = step, {"order": [[0, step]]}
     replica.kept = {"scale": torch.tensor([step / 4])}
     return replica
+
+
+def test_a_programs_own_folder_is_copied_to_the_runs_bucket(tmp_path: Path) -> None:
+    started = WorkerEnvironment(folder=f"/runs/one -> file://{tmp_path}")
+    for own, folder in ((None, "/runs/one"), ("mine", "mine")):
+        assert Home.of(str(started.folder_for(own))) == Home(Path(folder), f"file://{tmp_path}")
 
 
 def test_syncers_and_bucket_lend_buffers_schedule_and_data_position(tmp_path: Path) -> None:

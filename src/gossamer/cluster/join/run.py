@@ -215,7 +215,7 @@ def join(
         seed=seed,
         worker=environment.worker if worker is None else worker,
         certificates=environment.certificates if certificates is None else Path(certificates),
-        folder=environment.folder if folder is None else folder,
+        folder=environment.folder_for(folder),
         **checked_link(given, environment),
         checkpoint_every=checked_interval(checkpoint_every),
         state_on=state_on,
