@@ -26,7 +26,7 @@ class World:
 
     def __init__(self, batching, *, is_asynchronous=False, keeps_steps=False, ahead=0):
         self.keeps_steps, self.ahead = keeps_steps, ahead  # steps that the loop draws in advance
-        self.members, self.steps = {}, Counter()  # by round; by round and site
+        self.members, self.steps = {}, {}  # by round; by round and site
         self.batching, self.is_asynchronous = batching, is_asynchronous
         self.ledger = DataLedger()
         self.incarnations, self.accounts, self.queues, self.unsaved = {}, {}, {}, {}
@@ -80,7 +80,7 @@ class World:
                 if queue.peek(drawn) is not None:
                     queue.top_up(drawn)
                     queue.num_drawn = max(queue.num_drawn, drawn + 1 + bool(queue.peek(drawn + 1)))
-            self.steps[index, site] += 1
+            self.steps.setdefault((index, site), []).append(queue.step % H)
             self.unsaved[site] += queue.peek(0).places
             queue.advance()
 
@@ -219,7 +219,7 @@ def test_any_sites_come_and_go_and_the_run_keeps_its_examples_and_rounds(keeps_s
         assert world.model[-1][0] == -(-world.last_step // H), seed
 
 
-@pytest.mark.parametrize(("keeps_steps", "steps"), [(False, 2), (True, H)])
+@pytest.mark.parametrize(("keeps_steps", "steps"), [(False, [0, H - 1]), (True, [*range(H)])])
 @pytest.mark.parametrize("members", [range(5), range(2, 7)])
 def test_newcomers_get_equal_shares_without_a_coordinator(keeps_steps, steps, members):
     world = World(Batching(400, (4, 4)), keeps_steps=keeps_steps)
@@ -230,7 +230,7 @@ def test_newcomers_get_equal_shares_without_a_coordinator(keeps_steps, steps, me
     world.ledger = None
     assert world.finish() == Counter(range(EPOCHS * 400))
     assert {len(places) for index, _, places in world.model if index > 1} == {8}
-    assert {count for (index, _), count in world.steps.items() if index} == {steps}
+    assert all(own == steps for (index, _), own in world.steps.items() if index)
 
 
 def test_the_share_of_a_newcomer_that_is_lost_in_the_last_round_is_trained():

@@ -130,7 +130,10 @@ class StepQueue:
     def advance(self) -> None:
         """Count the first queued step as trained."""
         self.top_up(0)
+        due = self._queued[0].due
         self._pop()
+        if self.sharers and self._count_to(due) == 1:  # programs act at a stretch's last step
+            self._exact = max(self._exact, Fraction(due - 1))
         self.step = math.floor(self._exact)
 
     def skip_to(self, step: int) -> None:
