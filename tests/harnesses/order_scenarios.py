@@ -184,7 +184,8 @@ class Sites:
         return line
 
     def weights(self, site: int) -> dict[str, list[Any]]:
-        saved = load_file(worker_folder(self.folder / "run", site) / FINAL)
+        disk = worker_folder(self.folder / "run", site)
+        saved = load_file([*disk.glob(FINAL), *disk.glob("model/*.safetensors")][0])
         return {name: own.tolist() for name, own in saved.items()}
 
 
@@ -231,7 +232,7 @@ def elastic(folder: Path, method: str) -> str:
         sites.wait(lambda: all(own.step >= 58 for own in sites.status().workers))
         sites.train_to(86)
         line = f"{[len(sites.trained(site, range(8, 18))) for site in range(4)]} in ten rounds"
-        assert "by_time" in method or line.startswith(str([10 * BATCH * H // 2] * 4)), line
+        assert line.startswith(str([10 * BATCH * H // 2] * 4)), line
         sites.kill(0)
         sites.train_to(110)
         sites.kill(1)
