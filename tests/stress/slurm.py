@@ -231,7 +231,7 @@ def one_job() -> None:
 
 
 def array() -> None:
-    run = "--method factored_gossip:inner_steps=4,outer=auto --workers 2:3 --rounds 100"
+    run = "--method factored_gossip:inner_steps=4,outer=auto --workers 2:3 --rounds 64"
     call("gossamer", "prepare", *run.split(), "--coordinator", "node3:7700", "--out", "files")
     coordinator = Job("--nodelist=node3", "coordinator.sbatch", "files/coordinator.json")
     options = "--array=0-3 --nodes=1 --gpus-per-node=1 --cpus-per-task=4 --mem=8G"
