@@ -29,6 +29,7 @@ from gossamer.cluster.storage.selection import Selection, newest_in
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.exporting import Exported, export_run, export_selected
 from gossamer.launch.site_file import SiteFile, explaining_refusal, read_site_file, started_in
+from gossamer.notices import notify
 from gossamer.recipe.loading import load_recipe, recipe_tables
 from gossamer.utils.metrics_file import METRICS
 from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE, worker_name
@@ -58,21 +59,26 @@ def export_prepared(
     """
     file = read_site_file(path, may_be_expired=True)
     home, why = started_in(path, file), "only coordinator.json can ask the sites"
-    newest = max((home / DELIVERED, home), key=newest_in)
     with _staging(out) as folder:
         selection = None
         if file.name == COORDINATOR:
             selection, why = asyncio.run(_ask_sites(path, file, folder, proxy))
+        newest = max((home / DELIVERED, home), key=newest_in)
         # Sites that wait for the run to resume may have old checkpoints.
         if selection and (not why or newest_in(folder) >= newest_in(newest)):
             newest = folder
         if why and file.bucket:
             own = _own_recipe(file) if recipe is None else None
-            exported = _export_bucket(
-                file.bucket, out, recipe, own=own, home=home, newer_than=newest_in(newest)
-            )
-            if exported is not None:
-                return _with_origin(exported, without_secrets(file.bucket), why)
+            # A model is delivered only if the bucket lacks a part of it, so it wins a tie.
+            key = (*newest_in(newest), 0) if newest.name == DELIVERED else newest_in(newest)
+            url = file.bucket
+            try:
+                if found := _export_bucket(url, out, recipe, own=own, home=home, newer_than=key):
+                    return _with_origin(found, without_secrets(url), why)
+            except CheckpointError as error:
+                if not newest_in(newest):
+                    raise
+                notify("download_failed", f"{error}; it may have a newer model")
         if selection and newest == folder:
             return export_selected(selection, out, recipe)
     if not newest_in(newest):
@@ -155,7 +161,9 @@ def _export_bucket(
         with _staging(out) as folder:
             mirror = BucketMirror(folder, url)
             mirror.fetch_labels()
-            if not (newest := newest_in(folder)) or newest < tuple(newer_than):
+            if not (newest := newest_in(folder)) and any(folder.iterdir()):
+                continue
+            if not newest or newest < tuple(newer_than):
                 return None
             for record in home.glob(f"*.{ROLLBACKS}") if home else ():
                 shutil.copy(record, folder)

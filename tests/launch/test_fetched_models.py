@@ -38,7 +38,7 @@ with gm.join(model=model, optimizer=optimizer) as run:
 save_file(model.state_dict(), f"trained-{run.worker}.safetensors")
 """
 COORDINATOR, SITES = "run/coordinator.json", ("run/site-0.json", "run/site-1.json")
-OTHERS = ("diloco", "gasloc", "decoupled_diloco", "local_mixvr")
+OTHERS = ("gasloc", "diloco", "decoupled_diloco", "local_mixvr")
 
 
 def exported(gossamer: Any, run: str) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
@@ -100,7 +100,7 @@ def test_closed_sites_give_their_model_at_any_time(
 
 @pytest.mark.parametrize(
     ("method", "has_bucket"),
-    [("gasloc", True), *scheduled(*((method, False) for method in OTHERS))],
+    [("gasloc", False), *scheduled(("gasloc", True), *((method, False) for method in OTHERS[1:]))],
 )
 def test_a_recipe_leaves_the_average_of_its_sites(
     gossamer: Any, machines: Machines, method: str, has_bucket: bool

@@ -187,7 +187,7 @@ def started_in(path: Path, file: SiteFile) -> Path:
 
 
 def _folder_note(path: Path, file: SiteFile) -> Path:
-    return path.with_name(f".{file.run}.{file.name}.folder")
+    return path.with_name(f".{path.stem}.{file.run}.folder")
 
 
 def names_site_file(argument: str) -> bool:

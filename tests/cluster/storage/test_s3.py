@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,11 +10,17 @@ from typing import Any
 
 import fsspec
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from gossamer.cluster.coordinator.bucket import fetch_store
 from gossamer.cluster.coordinator.state_copies import copies_folder
 from gossamer.cluster.storage import remote
+from gossamer.cluster.storage.abandoned import write_rollbacks
+from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.fetching import export_url
+from gossamer.membership.protocol import Rollback
 from gossamer.utils.checkpoint_folders import complete
 from harnesses.checkpoints import save
 from harnesses.coordinators import running
@@ -105,3 +112,25 @@ def test_a_refused_request_is_not_taken_for_an_empty_bucket(
         patched.setattr("moto.settings.INITIAL_NO_AUTH_ACTION_COUNT", 0)  # it checks keys now
         with pytest.raises(CheckpointError, match=r"cannot read s3://bucket/run \(Permission"):
             copy_of(tmp_path / "new", "s3://bucket/run").bring_back(is_needed=True)
+
+
+def test_an_export_averages_whole_checkpoints_and_follows_a_rollback(
+    s3: Any, tmp_path: Path
+) -> None:
+    run, about = tmp_path / "run", {"model": {"trained parameter 0": "'weight' of shape [2]"}}
+    for worker, rounds in itertools.product(range(2), (1, 2, 3)):
+        tensors = {"parameters": torch.full((2,), 10.0 * rounds + worker)}
+        tensors |= {"buffers": torch.zeros(0), "counters": torch.zeros(0, dtype=torch.int64)}
+        own = WorkerCheckpoints(run / f"worker-00{worker}", "a" * 32)
+        own.write(Snapshot(rounds, tensors, about))
+    (run / "worker-001/round-000003/worker.safetensors").write_bytes(b"damaged")
+    back = Rollback(
+        generation=9, from_round=3, to_round=1, workers=(0, 1), skip_data=False, skipped_steps=0
+    )
+    for rounds in 2, 1:
+        for path in filter(Path.is_file, run.rglob("*")):
+            s3.pipe(f"bucket/run/{path.relative_to(run)}", path.read_bytes())
+        out = tmp_path / f"model-{rounds}"
+        assert export_url("s3://bucket/run", out).selection.rounds == rounds
+        assert load_file(out / "model.safetensors")["weight"].tolist() == [10 * rounds + 0.5] * 2
+        write_rollbacks(run, "a" * 32, [back])

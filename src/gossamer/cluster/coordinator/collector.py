@@ -19,12 +19,12 @@ from typing import Any
 import grpc
 
 from gossamer.cluster.coordinator.admission import certified_peer
+from gossamer.cluster.coordinator.restarts import Restart
 from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.channels import common_name_of, open_channel
 from gossamer.cluster.storage.mirror import SiteMirror, lack_of_room
 from gossamer.cluster.storage.model_files import FileRequest
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.membership.lineage import last_generation
 from gossamer.membership.protocol import MAX_MESSAGE_BYTES, Counter, Message, Text
 from gossamer.membership.records import LEFT_IN_ORDER
 from gossamer.membership.spec import KEEPALIVE_S, EventRefused
@@ -88,10 +88,10 @@ class ModelCollector:
         self._collecting: asyncio.Task[bytes] | None = None
 
     def handlers(
-        self, membership: Callable[[], Membership], admit: Callable[[Any], None]
+        self, membership: Callable[[], Membership], admit: Callable[[Any], None], restart: Restart
     ) -> grpc.GenericRpcHandler:
         """Return the handlers; `admit` raises `EventRefused` for a revoked caller."""
-        self._membership, self._admit = membership, admit
+        self._membership, self._admit, self._restart = membership, admit, restart
         handlers: dict[str, Any] = {
             "Serve": grpc.stream_stream_rpc_method_handler(self._serve),
             "Fetch": grpc.unary_unary_rpc_method_handler(self._fetch),
@@ -192,7 +192,7 @@ class ModelCollector:
     def _holders(self) -> list[int]:
         """Return the workers whose models are wanted: finished ones, and those of a stop."""
         run = self._membership()
-        if not self._collects or last_generation(run.rollbacks) > run.generation:
+        if not self._collects or self._restart.peers:
             return []
         return [
             own.worker

@@ -354,7 +354,7 @@ class Coordinator:
         if self._relaying is not None:
             server.add_generic_rpc_handlers((self._relaying.relay.handlers(),))
         if models is not None:
-            handlers = models.handlers(lambda: self.membership, self._admit)
+            handlers = models.handlers(lambda: self.membership, self._admit, self._restart)
             server.add_generic_rpc_handlers((handlers,))
         self._revoke(self._listed_at_start)
         self._commit()
