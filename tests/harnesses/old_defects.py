@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 from unittest import mock
 
-from gossamer.membership import state_machine
+from gossamer.membership import resuming, state_machine
 from gossamer.membership.records import MemberRecord, overdue
 from gossamer.membership.resuming import SavedRounds
 from gossamer.membership.state_machine import Membership
@@ -69,7 +69,7 @@ def goes_back_to_old_checkpoints() -> Iterator[None]:
         return {worker: chosen for worker, own in held.items() if chosen in own}
 
     with (
-        mock.patch.object(state_machine, "rounds_to_resume_from", defective),
+        mock.patch.object(resuming, "rounds_to_resume_from", defective),
         mock.patch.object(SavedRounds, "setback", return_value=None),
     ):
         yield

@@ -132,6 +132,16 @@ def test_a_retired_worker_blocks_no_resume_and_may_come_back(restart: Any) -> No
     assert starts(rig) == {0: "checkpoint", 1: "donor"} and not retired(rig)
 
 
+def test_a_newcomer_that_a_new_store_does_not_know_is_told_to_join_again() -> None:
+    rig = elastic(3)
+    rig.members = Membership(rig.plan, RUN, history=True, now_s=rig.now)
+    rig.members.detach(2, 1, rig.now)
+    rig.members.pinged(2, 1, "refused", rig.now)
+    with pytest.raises(EventRefused) as refused:
+        rig.leave(2)
+    assert refused.value.code == "expelled"
+
+
 def test_a_new_run_waits_for_its_planned_workers_however_long() -> None:
     rig = Rig(2, retire_after=1.0)
     rig.enter(0)

@@ -106,7 +106,7 @@ def cut_from(records: Sequence[MemberRecord], joiner: MemberRecord) -> list[int]
     if joiner.cause != "link":
         return []
     ends = _ends(_broken_links(records), joiner.worker)
-    return [end for end in ends if records[end].phase == "running"]
+    return [r.worker for r in records if r.worker in ends and r.phase == "running"]
 
 
 def link_advice(ends: Iterable[MemberRecord]) -> str:

@@ -269,6 +269,8 @@ class Membership:
 
     def detach(self, worker: int, incarnation: int, now_s: float) -> None:
         """Note that a worker's connection is lost."""
+        if worker >= len(self.seats):  # a newcomer from before the store was lost
+            return
         record = self.seats[worker]
         if record.incarnation == incarnation and record.attached:
             record.attached = False
@@ -282,6 +284,8 @@ class Membership:
 
         For a process that cannot be dialled it is "absent" if that has not connected again.
         """
+        if worker >= len(self.seats):  # a newcomer from before the store was lost
+            return
         record = self.seats[worker]
         suspicion = record.suspicion
         if record.incarnation != incarnation or suspicion is None or suspicion.since_s is None:
@@ -505,6 +509,8 @@ class Membership:
                 f"the coordinator holds run {self.run_id}, not {request.run_id}",
                 permanent=False,
             )
+        if len(self.seats) <= worker < self.plan.num_peers:  # the store was lost; it joins again
+            raise EventRefused("expelled", f"worker {worker} is not known here", permanent=True)
         if worker >= len(self.seats):
             raise EventRefused("identity", f"there is no worker {worker}", permanent=True)
         record = self.seats[worker]

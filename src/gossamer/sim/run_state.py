@@ -294,7 +294,9 @@ class RunState:
         An evicted worker may not know that yet, and still run its method.
         """
         records = self.membership.seats
-        return tuple(w for w in sorted(self.in_method) if records[w].phase == "running")
+        return tuple(
+            r.worker for r in records if r.worker in self.in_method and r.phase == "running"
+        )
 
     def notify_syncers(self) -> None:
         """Wake the syncers, as a worker has joined or left."""
