@@ -143,6 +143,22 @@ BeginAgainOption = Annotated[
     ),
 ]
 
+StoreOption = Annotated[
+    Path,
+    typer.Option(
+        metavar="FILE",
+        help="File with the state of the run, from which a restarted coordinator continues.",
+    ),
+]
+
+ProgramMethodOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="NAME[:KEY=VALUE,...]",
+        help="Without a RECIPE: the method of programs that call `gossamer.join`.",
+    ),
+]
+
 
 def coordinator(
     recipe: OptionalRecipeArgument = None,
@@ -155,20 +171,8 @@ def coordinator(
         ),
     ] = None,
     certs: CertsOption = None,
-    store: Annotated[
-        Path,
-        typer.Option(
-            metavar="FILE",
-            help="File with the state of the run, from which a restarted coordinator continues.",
-        ),
-    ] = Path("coordinator.sqlite"),
-    method: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME[:KEY=VALUE,...]",
-            help="Without a RECIPE: the method of programs that call `gossamer.join`.",
-        ),
-    ] = None,
+    store: StoreOption = Path("coordinator.sqlite"),
+    method: ProgramMethodOption = None,
     workers: Annotated[int | None, typer.Option(help="With --method: number of workers.")] = None,
     rounds: RoundsOption = None,
     begin_again: BeginAgainOption = False,

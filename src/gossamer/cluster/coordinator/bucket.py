@@ -45,6 +45,9 @@ def fetch_store(url: str, path: Path) -> None:
     Raises `ConfigError` for another run's copy, and `RunFailed` if the bucket cannot be read.
     """
     remote = UrlStore(url)
+    if "://" not in url or "{run}" in url:
+        allowed = "a URL such as s3://bucket/run, without {run}"
+        raise ConfigError(f"--bucket: give {allowed}; got {remote.shown!r}")
     with ThreadPoolExecutor(1) as thread:
         fetched: list[bool] = []
         work = thread.submit(remote.attempt, lambda: fetched.append(_fetch(remote, path)))
