@@ -189,7 +189,9 @@ def test_a_learner_without_its_disk_resumes_from_the_syncers(cluster: Start, syn
     resumed = learner.wait("boundary")["round"]
     assert resumed >= 4
     assert learner.wait("boundary", round=resumed + 1)["loss"] < first_loss
-    has_merged(syncer, 0, version + 12)
+    syncer.wait_until(
+        "later merges", lambda it: any(e["versions"][0] > version + 12 for e in it.find("durable"))
+    )
     assert not syncer.find("warning", code="restored")  # which would reset the outer momentum
 
 
