@@ -33,7 +33,13 @@ from gossamer.commands.processes import _coordinated, prepare_process, run_proce
 from gossamer.deployment import job_of, line_of
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch.recipe_session import LaunchPlan, RecipeSession
-from gossamer.launch.supervisor import Supervisor, describe_exit, parse_event, start_here
+from gossamer.launch.supervisor import (
+    Supervisor,
+    describe_exit,
+    parse_event,
+    refusal_of,
+    start_here,
+)
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
@@ -235,6 +241,7 @@ class FakeProcess:
     def __init__(self, code: int | None, *, stops: bool = True) -> None:
         self._code: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._stops = stops
+        self.outcome = refusal_of(code or 0, self.last_words())
         if code is not None:
             self._code.set_result(code)
 

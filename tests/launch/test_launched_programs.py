@@ -152,6 +152,20 @@ def test_programs_that_die_leave_no_advice_that_cannot_work(
     assert "no checkpoint was saved in run" in told and "--resume" not in told
 
 
+@pytest.mark.usefixtures("warm_python")
+def test_a_refusal_is_known_without_exit_code_or_traceback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(
+        "import gossamer as gm, torch; gm.join(model=torch.nn.Linear(1, 1), rate='quick')"
+    )
+    hiding = ["sh", "-c", 'echo >>starts; "$0" train.py 2>/dev/null || exit 1', sys.executable]
+    with pytest.raises(ConfigError, match=r"^worker 0: .*quick"):
+        cli.app(["launch", *ASKED, "--workers=1", "--", *hiding], standalone_mode=False)
+    assert Path("starts").read_text() == "\n"
+
+
 def test_going_on_is_refused_before_anything_is_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from gossamer.cluster.outcome import Outcome
 from gossamer.errors import Interrupted
 from gossamer.launch import program_session, session
 from gossamer.launch.program_session import ProgramSession, new_run
@@ -18,6 +19,7 @@ from gossamer.launch.resources import Resources
 from gossamer.launch.supervisor import EventSink, Programs, Starter
 from gossamer.report.cluster_view import ClusterView
 from harnesses.coordinators import Worker
+from harnesses.polling import until
 
 ROUNDS = 6
 
@@ -26,6 +28,7 @@ class Program:
     """A process that runs until it is killed or the test ends it; see `StartedProcess`."""
 
     host = "a stand-in"
+    outcome: Outcome | None = None
 
     def __init__(self) -> None:
         self.asked_to_stop = asyncio.Event()
@@ -110,6 +113,18 @@ async def test_a_program_that_resumes_after_the_last_round_may_write_its_results
         monkeypatch.setattr(program_session, "PATIENCE_S", 0.0)
         await late.ended.wait()
         assert [program.was_killed for program in launch.programs] == [False, False, True]
+
+
+async def test_a_refused_program_does_not_end_those_that_train(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with launched(tmp_path, 2) as launch:
+        other, refused = launch.programs
+        refused.outcome = Outcome("refused", "another model")
+        refused.ended.set()
+        await until(lambda: "another model" in caplog.text or launch.result.done())
+        await launch.clients[0].report(1, 1)
+        assert not other.was_killed and not launch.result.done()
 
 
 @pytest.mark.parametrize("saves", [False, True])

@@ -17,6 +17,7 @@ from gossamer.errors import ConfigError
 from gossamer.notices import notify
 
 OUTCOME_VARIABLE = "GOSSAMER_OUTCOME"
+LAUNCHED_VARIABLE = "GOSSAMER_LAUNCH_OUTCOME"  # the same under `gossamer launch`
 RESTARTS = "the run restarts, for a rollback or with new settings"
 """The message of an outcome after which the process is started again."""
 Ending = Literal["finished", "late", "spoilt", "stopped", "refused"]
@@ -34,17 +35,21 @@ def is_supervised() -> bool:
     return bool(os.environ.get(OUTCOME_VARIABLE))
 
 
+def _own_file() -> str | None:
+    return os.environ.get(OUTCOME_VARIABLE) or os.environ.get(LAUNCHED_VARIABLE)
+
+
 def report_outcome(ending: Ending, message: str = "") -> None:
     """Write this process's outcome, if it is supervised."""
-    if not is_supervised():
+    if not (path := _own_file()):
         return
     try:
-        with Path(os.environ[OUTCOME_VARIABLE]).open("ab") as file:
+        with Path(path).open("ab") as file:
             file.write(f"{ending} {' '.join(message.split())}\n".encode(errors="replace"))
     except OSError as error:
         notify(
             "outcome_not_written",
-            f"cannot tell `gossamer start` that this process has {ending}: {error}",
+            f"cannot tell its supervisor that this process has {ending}: {error}",
         )
 
 
@@ -74,10 +79,10 @@ def supervise_program() -> None:
 
     Raises `SystemExit` if its `--max-restarts` has restarted a site that was stopped or refused.
     """
-    if not is_supervised():
+    if not (path := _own_file()):
         return
     atexit.register(_report_refusal)
-    outcome = read_outcome(Path(os.environ[OUTCOME_VARIABLE]))
+    outcome = read_outcome(Path(path))
     if outcome is not None and outcome.ending != "finished":
         raise SystemExit(f"this site does not join again: {outcome.message}")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -49,7 +48,6 @@ from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, WORKER_GLOB, syncer_f
 from gossamer.utils.units import format_workers
 
 PATIENCE_S = 10.0  # after the last round, until the programs that still run are named
-_REFUSAL = re.compile(r"\bgossamer\.[\w.]*(?:ConfigError|JoinRefused): (.*)")  # in a traceback
 
 
 class LaunchedProgram(Settings):
@@ -274,8 +272,6 @@ class ProgramSession(Session):
         self._reported: dict[int, tuple[int, int]] = {}  # by worker: its incarnation and rounds
         self._ended_s: float | None = None
         self._restarts_exhausted = False
-        self._errors: dict[int, str] = {}  # by worker: the `ConfigError` that its program printed
-        self._refusal = ""  # that has ended a program before the run began; no restart mends it
 
     def _program(self, peer_id: int, coordinator: str) -> Program:
         if peer_id not in self._workers:
@@ -338,12 +334,7 @@ class ProgramSession(Session):
 
     def _on_worker_event(self, worker: int, kind: str, fields: dict[str, Any]) -> None:
         self._restarts_exhausted |= kind == "given_up"
-        error = self._errors.pop(worker, "") if kind in ("died", "given_up") else ""
-        if error and self._coordinator.membership.is_untouched:
-            self._refusal = self._refusal or f"{self._name(worker)}: {error}"
-        elif kind == "says":
-            if found := _REFUSAL.search(fields["line"]):
-                self._errors[worker] = found[1]
+        if kind == "says":
             if not self._repeats_advice(fields["line"]):
                 self._view.forward(f"{worker} | {fields['line']}")
         else:
@@ -354,8 +345,6 @@ class ProgramSession(Session):
         self._read_status()
 
     def _show(self) -> None:
-        if self._refusal:
-            raise ConfigError(self._refusal)
         super()._show()
         self._read_status()
         self._end_idle_syncers()

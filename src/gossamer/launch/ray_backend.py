@@ -16,17 +16,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from gossamer.cluster.outcome import Outcome
 from gossamer.errors import ConfigError
 from gossamer.events import Started
 from gossamer.launch.programs import Program
 from gossamer.launch.reaper import REFUSED
-from gossamer.launch.supervisor import Child, EventSink, Programs, StartedProcess
+from gossamer.launch.supervisor import Child, EventSink, Programs, StartedProcess, refusal_of
 from gossamer.notices import NoticeRecord
 from gossamer.utils.debug_log import LOG_VARIABLE
 from gossamer.utils.shell import needs_extra
 
 PLACED_S = 10.0  # within which Ray places a process where there is room
-News = tuple[list[tuple[str, dict[str, Any]]], int | None, str]
+News = tuple[list[tuple[str, dict[str, Any]]], int | None, str, Outcome | None]
 
 
 class Host:
@@ -59,13 +60,13 @@ class Host:
         self._news.set()
 
     async def news(self) -> News:
-        """Wait for events or the exit; return the events, the exit code and the last output."""
+        """Wait for events or the exit; return the events, exit code, last output and outcome."""
         await self._news.wait()
         self._news.clear()
         code = self._ending.result() if self._ending.done() else None
         events = self._events
         self._events = []
-        return events, code, "" if code is None else self._child.last_words()
+        return events, code, "" if code is None else self._child.last_words(), self._child.outcome
 
     async def stop(self) -> None:
         """Ask the process to end."""
@@ -168,6 +169,7 @@ class _RayProcess:
     """A process behind an actor."""
 
     host = "a Ray actor"
+    outcome: Outcome | None = None
 
     def __init__(
         self,
@@ -188,14 +190,16 @@ class _RayProcess:
         try:
             self._emit("placed", dict(Started(place=await self._placed())))
             while True:
-                events, code, self._words = await self._actor.news.remote()
+                events, code, self._words, self.outcome = await self._actor.news.remote()
                 for event in events:
                     self._emit(*event)
                 if code is not None:
                     return int(code)
         except self._ray.exceptions.RayError as error:
             self._words, is_refused = _describe_failure(error)
-            return REFUSED if is_refused else -signal.SIGKILL
+            code = REFUSED if is_refused else -signal.SIGKILL
+            self.outcome = refusal_of(code, self._words)
+            return int(code)
         finally:
             self.kill()  # an actor outlives its process
 

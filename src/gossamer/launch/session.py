@@ -22,7 +22,7 @@ from gossamer.deployment import credentials_of
 from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.launch.programs import Program
 from gossamer.launch.resources import Resources
-from gossamer.launch.supervisor import DEATH_LINES, Supervisor
+from gossamer.launch.supervisor import DEATH_LINES, StartedProcess, Supervisor, describe_exit
 from gossamer.membership.protocol import SiteTime
 from gossamer.membership.views import note_of
 from gossamer.notices import notify
@@ -129,6 +129,7 @@ class Session(ABC):
                 restarts=self._restarts,
                 emit=self._on_worker_event,
                 name=self._name,
+                on_end=self._on_end,
             )
             with signals_call(self._stop.set):
                 async with serving_metrics(self._coordinator, metrics, self._stop):
@@ -136,7 +137,9 @@ class Session(ABC):
                     with showing_progress(lambda: position_of(self._coordinator.status()), show):
                         await self._supervise()
             await self._coordinator.stop_serving(0.2)
-            if self._is_stopped and len(self._finished) < len(self._workers):
+            seats = self._coordinator.membership.seats
+            members = {worker for worker in self._workers if not seats[worker].retired}
+            if self._is_stopped and (members - self._finished or not self._finished):
                 self._record_stop()
                 raise Interrupted("the run was stopped")
             summary = await self._finish()  # its evaluations belong in the history
@@ -180,6 +183,22 @@ class Session(ABC):
                 with contextlib.suppress(asyncio.CancelledError):
                     await running
 
+    async def _on_end(self, peer_id: int, process: StartedProcess, code: int) -> bool:
+        """Tell of a failure that no restart follows; a refused worker ends none that trains."""
+        membership, name = self._coordinator.membership, self._name(peer_id)
+        others = [s for s in membership.seats if s.role == "worker" and s.worker != peer_id]
+        continues = not membership.is_untouched and any(
+            other.phase in ("running", "finished") for other in others
+        )
+        match process.outcome:
+            case ("refused", message) if continues and peer_id in self._workers:
+                self._supervisor.release(peer_id)
+                notify("process_died", f"{name} is refused, and is not restarted: {message}")
+            case ("finished", _) if code and not self._is_stopped:
+                how = f"({describe_exit(code)}): {process.last_words()}"
+                notify("process_died", f"{name} has finished the run, and then failed {how}")
+        return False
+
     def _is_saving(self) -> bool:
         """Return whether a stopped worker may be completing its round, to save it."""
         membership = self._coordinator.membership
@@ -208,12 +227,16 @@ class Session(ABC):
         membership = self._coordinator.membership
         supervised = self._supervisor.workers
         given_up = [peer_id for peer_id, record in supervised.items() if record.state == "given up"]
+        given_up = [peer_id for peer_id in given_up if not membership.seats[peer_id].retired]
         if not given_up or membership.phase != "gathering" or self._is_stopped:
             return ""
-        left = [member for member in membership.seats if member.worker not in given_up]
+        members = [m for m in membership.seats if m.alive or m.worker in supervised]
+        left = [m for m in members if m.worker not in given_up and not m.retired]
         num_workers = sum(member.role == "worker" for member in left)
-        enough = self._settings.min_workers or self._settings.workers
-        has_enough = num_workers >= enough and len(left) - num_workers >= self._settings.syncers
+        enough = self._settings.min_workers or sum(
+            not membership.seats[worker].retired for worker in self._workers
+        )
+        has_enough = num_workers >= enough and all(peer in self._workers for peer in given_up)
         lacks_state = membership.history and all(
             member.phase == "waiting" and member.attached and not member.checkpoint_rounds
             for member in left

@@ -21,7 +21,7 @@ from typing import Any
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
-from gossamer.cluster.outcome import RESTARTS, Outcome, clear_outcome, read_outcome
+from gossamer.cluster.outcome import RESTARTS, Outcome, read_outcome
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.places import Tenant
 from gossamer.launch.programs import NOT_ATTACHED, SiteProgram
@@ -159,7 +159,8 @@ class SiteSession:
 
     async def _earlier_end(self) -> Outcome | None:
         """Return how this site's run has ended, unless it has more rounds. Raises `RunFailed`."""
-        earlier = None if self._is_coordinator else self._outcome_of(MAIN)
+        path = self._program(MAIN).outcome
+        earlier = None if self._is_coordinator or path is None else read_outcome(path)
         if earlier is None or earlier.ending in ("stopped", "refused"):
             return None
         notify(
@@ -255,10 +256,7 @@ class SiteSession:
         self._supervisor.restarts = site.file.restarts if given is None else given
         with suppress(OSError):  # a full disk, on which the mark of an earlier start stays
             write_atomically(self._site.folder / _RUN_NAME, f"{self._site.file.run}\n")
-        program = self._program(number)
-        assert program.outcome is not None
-        clear_outcome(program.outcome)
-        child = await Child.start(program, partial(emit, number))
+        child = await Child.start(self._program(number), partial(emit, number))
         self._has_begun.set()
         return child
 
@@ -277,16 +275,11 @@ class SiteSession:
                 )
         self._overrides = {*own, *of_run}
 
-    def _outcome_of(self, number: int) -> Outcome | None:
-        path = self._program(number).outcome
-        return None if path is None else read_outcome(path)
-
     async def _on_end(self, number: int, child: StartedProcess, code: int) -> bool:
         """Return whether a process is started again at once; else note what its end means."""
-        outcome = self._outcome_of(number)
-        was_asked = self._is_interrupted or self._is_ending
-        if outcome is None and code == REFUSED and not was_asked:
-            outcome = Outcome("refused", child.last_words().removeprefix("error: "))
+        outcome, was_asked = child.outcome, self._is_interrupted or self._is_ending
+        if was_asked and code == REFUSED:  # of a shell or a parser that the signal has interrupted
+            outcome = None
         if outcome is None or was_asked or not await self._restarts(number, outcome):
             self._judge(number, child, code, outcome)
             return False

@@ -1,4 +1,7 @@
-"""Starts worker processes, restarts those that die, and stops them."""
+"""Starts the processes of `launch` and `start`, restarts those that die, and stops them.
+
+A process has died unless it has an outcome (`Child.outcome`), or has ended with exit code 0.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,20 @@ import json
 import os
 import re
 import signal
+import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Literal, Protocol
 
+from gossamer.cluster.outcome import (
+    LAUNCHED_VARIABLE,
+    OUTCOME_VARIABLE,
+    Outcome,
+    clear_outcome,
+    read_outcome,
+)
 from gossamer.errors import ConfigError
 from gossamer.events import Died, Started
 from gossamer.launch.programs import Program
@@ -31,6 +42,7 @@ DEATH_LINES = {
     "restarts left",
     "given_up": "has died too often ({exit}) and is not restarted: {last_words}",
 }
+_REFUSAL = re.compile(r"\bgossamer\.[\w.]*(?:ConfigError|JoinRefused): (.*)")  # ends a traceback
 
 EventSink = Callable[[int, str, dict[str, Any]], None]  # peer id, kind, fields
 Programs = Callable[[int], Program]  # by peer id: the workers come first, then the syncers
@@ -38,6 +50,9 @@ Programs = Callable[[int], Program]  # by peer id: the workers come first, then 
 
 class StartedProcess(Protocol):
     """One worker process."""
+
+    outcome: Outcome | None
+    """Its own account of its end, after `wait`."""
 
     @property
     def host(self) -> str:
@@ -179,12 +194,15 @@ class Supervisor:
                 del self._processes[worker]
             if self._on_end is not None and await self._on_end(worker, process, code):
                 continue
-            if code == 0 or record.is_released:
+            outcome = process.outcome
+            if outcome is not None and outcome.ending == "refused":
+                if record.is_released:
+                    record.state = "given up"
+                    return
+                raise ConfigError(f"{self._name(worker)}: {outcome.message}")
+            if outcome is not None or code == 0 or record.is_released:
                 record.state = "finished"
                 return
-            if code == REFUSED:
-                words = process.last_words().removeprefix("error: ")
-                raise ConfigError(f"{self._name(worker)}: {words}")
             if self._stopping.is_set():
                 return
             if loop.time() - began_s > HEALTHY_S:
@@ -204,6 +222,14 @@ class Supervisor:
             self._emit(worker, "died", {**died, "pause_s": pause_s, "restarts_left": left})
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
+
+
+def refusal_of(code: int, last_words: str) -> Outcome | None:
+    """Return the outcome of a process that was refused before it could write one."""
+    if code == REFUSED:
+        return Outcome("refused", last_words.removeprefix("error: "))
+    found = _REFUSAL.search(last_words) if code > 0 else None
+    return Outcome("refused", found[1]) if found else None
 
 
 def describe_exit(code: int) -> str:
@@ -233,7 +259,12 @@ class Child:
         program: Program,
         emit: Callable[[str, dict[str, Any]], None],
         offset: int,
+        *,
+        outcome_file: Path | None,
+        cleanup: contextlib.ExitStack,
     ) -> None:
+        self.outcome: Outcome | None = None
+        self._outcome_file, self._cleanup = outcome_file, cleanup
         self._child = child
         self._program = program
         self._emit = emit
@@ -254,6 +285,16 @@ class Child:
             emit: called with its events, and with "says" for each line of a user's own program.
             host: where it listens; None: as its settings say.
         """
+        variables, cleanup = program.variables(host), contextlib.ExitStack()
+        name = variables.get(OUTCOME_VARIABLE)
+        if name is None:  # only a site of `start` keeps its outcome, for its next start
+            with contextlib.suppress(OSError):  # on a full disk the exit code has to do
+                handle, name = tempfile.mkstemp(prefix="gossamer-", suffix=".outcome")
+                os.close(handle)
+                cleanup.callback(Path(name).unlink, missing_ok=True)
+                variables[LAUNCHED_VARIABLE] = name
+        if outcome_file := Path(name) if name else None:
+            clear_outcome(outcome_file)
         with _opened_log(program.log) as file:
             offset = file.tell()
             child = await asyncio.create_subprocess_exec(
@@ -262,19 +303,23 @@ class Child:
                 stdout=asyncio.subprocess.PIPE,
                 stderr=asyncio.subprocess.STDOUT if program.is_own else file,
                 start_new_session=True,  # Ctrl-C in the terminal is for the launcher alone
-                env={**os.environ, **program.variables(host)},
+                env={**os.environ, **variables},
             )
-        return cls(child, program, emit, offset)
+        return cls(child, program, emit, offset, outcome_file=outcome_file, cleanup=cleanup)
 
     async def wait(self) -> int:
         """Forward the events of the process until it ends, and return its exit code."""
         assert self._child.stdout is not None
-        async for line in _lines(self._child.stdout):
-            if self._program.is_own:
-                self._log_output(line)
-            elif (event := parse_event(line)) is not None:
-                self._emit(*event)
-        return await self._child.wait()
+        with self._cleanup:
+            async for line in _lines(self._child.stdout):
+                if self._program.is_own:
+                    self._log_output(line)
+                elif (event := parse_event(line)) is not None:
+                    self._emit(*event)
+            code = await self._child.wait()
+            written = read_outcome(self._outcome_file) if self._outcome_file else None
+        self.outcome = written or refusal_of(code, self.last_words())
+        return code
 
     def _log_output(self, line: bytes) -> None:
         """Log a line of the user's program, and pass it on as a terminal would show it."""
