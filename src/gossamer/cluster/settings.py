@@ -155,7 +155,7 @@ class CoordinatorSettings(FoundingSettings):
         description="that method as its user wrote it, for processes that name none",
     )
     prepared: Any = Field(
-        default=None, exclude=True, description="the run's `Prepared`, under `gossamer start`"
+        default=None, exclude=True, description="the run's `PreparedRun`, under `gossamer start`"
     )
     measure_every: int = Field(default=Measure().every, ge=0, description="see `measure.every`")
     evaluated_every: int = Field(

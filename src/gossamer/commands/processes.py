@@ -205,7 +205,7 @@ def coordinator(
     from gossamer.cluster.net.sockets import allow_many_sockets
     from gossamer.cluster.progress_lines import print_progress
     from gossamer.deployment import coordinator_of, credentials_of
-    from gossamer.membership.protocol import Prepared
+    from gossamer.membership.protocol import PreparedRun
 
     check_metrics_address(metrics)
     allow_many_sockets()
@@ -217,7 +217,7 @@ def coordinator(
     )
     settings = coordinator_of(
         loaded, configuration, store=store, listen=listen, begin_again=begin_again
-    ).model_copy(update={"prepared": prepared and Prepared.model_validate_json(prepared)})
+    ).model_copy(update={"prepared": prepared and PreparedRun.model_validate_json(prepared)})
     settings = settings.model_copy(update={"bucket": bucket})
     credentials = credentials_of(certs or loaded.cluster.certificates, "coordinator")
     name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)

@@ -21,7 +21,7 @@ from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.errors import ConfigError
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
-from gossamer.membership.protocol import Prepared
+from gossamer.membership.protocol import PreparedRun
 from gossamer.migrations.arguments import released_order
 from gossamer.utils.fingerprint import fingerprint
 from gossamer.utils.urls import COPIED_TO
@@ -170,17 +170,17 @@ class SitePrograms:
         return SiteProgram(tuple(words), Path.cwd(), environment, log, outcome=outcome)
 
 
-def prepared_of(file: SiteFile) -> Prepared:
+def prepared_of(file: SiteFile) -> PreparedRun:
     """Return the settings in a coordinator's file, as its sites get them."""
     given = {"recipe", "method", "workers", "rounds", "changes"}
-    return Prepared(
+    return PreparedRun(
         fingerprint=fingerprint(file.model_dump(mode="json", include={"settings": given})),
         changes=file.changes or (),
         restarts=file.restarts,
     )
 
 
-def following(file: SiteFile, prepared: Prepared) -> SiteFile:
+def following(file: SiteFile, prepared: PreparedRun) -> SiteFile:
     """Return a site's file with the coordinator's present settings. Raises `ConfigError`."""
     taken = tuple(c for c in prepared.changes if c.strip().startswith(_FROM_COORDINATOR))
     check_names_no_code(taken)

@@ -803,7 +803,7 @@ class HeldOutLoss(Message):
     replica: bool
 
 
-class Prepared(Message):
+class PreparedRun(Message):
     """The present settings of a prepared run, which each `gossamer start` follows."""
 
     fingerprint: Identity  # of all that `gossamer prepare` was given
@@ -841,7 +841,7 @@ class Status(Message):
     former_defaults: dict[str, bool | int] = Field(default_factory=dict)  # `migrations.defaults`
     task: dict[str, Any] | None = None  # of the run's configuration; see `migrations.tasks`
     platforms: dict[Short, tuple[Index, ...]] = Field(default_factory=dict)  # with their peer ids
-    prepared: Prepared | None = None  # None: `gossamer start` does not run the coordinator
+    prepared: PreparedRun | None = None  # None: `gossamer start` does not run the coordinator
 
 
 class SettingsRequest(Message):

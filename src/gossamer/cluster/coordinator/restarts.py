@@ -6,14 +6,14 @@ their supervisors start them again. A user's stop or drain holds, whether it com
 
 from __future__ import annotations
 
-from gossamer.membership.protocol import DismissRequest, Prepared
+from gossamer.membership.protocol import DismissRequest, PreparedRun
 from gossamer.membership.state_machine import Membership
 
 
 class Restart:
     """The processes that end only to be started again; none unless the run is `prepared`."""
 
-    def __init__(self, prepared: Prepared | None) -> None:
+    def __init__(self, prepared: PreparedRun | None) -> None:
         self._prepared = prepared
         self.peers: set[int] = set()
 
@@ -26,7 +26,7 @@ class Restart:
         else:
             self.peers.clear()
 
-    def status(self, membership: Membership) -> Prepared | None:
+    def status(self, membership: Membership) -> PreparedRun | None:
         """Return the part of the status that supervisors follow."""
         stop = "restart" if self.peers else "stop" if membership.is_stopping else ""
         return self._prepared and self._prepared.model_copy(update={"stop": stop})
