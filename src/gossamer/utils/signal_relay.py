@@ -8,7 +8,6 @@ need not be its descendants, as below `srun`, and one rank on its machine ends t
 from __future__ import annotations
 
 import os
-import secrets
 import socket
 import struct
 import sys
@@ -31,7 +30,7 @@ class SignalRelay:
     """
 
     def __init__(self) -> None:
-        self.name = f"gossamer-{secrets.token_hex(8)}"
+        self.name = f"gossamer-{os.urandom(8).hex()}"
         self.joined: set[socket.socket] = set()
         self.sent = b""
         self._listener = socket.create_server(_address(self.name), family=socket.AF_UNIX)
