@@ -24,6 +24,7 @@ PURE = {
     "abc",
     "asyncio",
     "collections",
+    "contextlib",
     "dataclasses",
     "enum",
     "fractions",
@@ -84,7 +85,7 @@ LAYERS = {
         {"__init__", "__main__"},
     ],
     "gossamer.cluster": [
-        {"outcome", "progress_lines"},
+        {"outcome", "progress_lines", "signal_relay"},
         {"net", "changes"},
         {"relay"},
         {"settings", "transport"},

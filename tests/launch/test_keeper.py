@@ -20,7 +20,7 @@ LAUNCHER = "setsid sleep 1000 & echo $!; "
 # Says its parent's id when it is connected, and saves for longer than its wrapper would wait.
 JOINED = """
 import os, pathlib, signal, time
-from gossamer.utils.signal_relay import follow_relay
+from gossamer.cluster.signal_relay import follow_relay
 
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 follow_relay()

@@ -8,7 +8,7 @@ sessions of their own, as torchrun does, leave them running when they are killed
 reaper inherits such processes, and kills them.
 
 A signal goes to the processes that have joined the run, and to the program only when they have
-saved and ended; see `utils.signal_relay`.
+saved and ended; see `cluster.signal_relay`.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from gossamer.cluster.signal_relay import RELAY_VARIABLE, SignalRelay
 from gossamer.launch.slurm import signal_tasks
-from gossamer.utils.signal_relay import RELAY_VARIABLE, SignalRelay
 
 REFUSED = 2  # the exit code of a process that would be refused again
 PAUSE_S = 0.01  # between two checks for processes that are being killed

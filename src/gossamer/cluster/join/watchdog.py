@@ -21,10 +21,10 @@ from gossamer.cluster.join.heartbeats import BEAT_S, Heartbeat, Heartbeats
 from gossamer.cluster.join.signals import CaughtSignals, die_by
 from gossamer.cluster.process.trainer import print_stacks
 from gossamer.cluster.process.user_worker import UserWorkerProcess
+from gossamer.cluster.signal_relay import follow_relay
 from gossamer.errors import Interrupted, RunFailed
 from gossamer.membership.records import OWN_WORK_PATIENCE_S
 from gossamer.notices import notify
-from gossamer.utils.signal_relay import follow_relay
 from gossamer.utils.signals import grace_period_s
 
 PATIENCE_S = 10.0, 60.0  # an evicted site may stall for a deadline more, within these limits
