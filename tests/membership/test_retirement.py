@@ -213,7 +213,7 @@ def test_what_cannot_grow_is_refused_by_name(method: Method, name: str) -> None:
 
 
 def test_automatic_outer_values_are_stable_up_to_the_maximum() -> None:
-    method = GASLoC(outer="auto", topology="random_pairs")
+    method = GASLoC(outer="auto", topology="one_peer_exponential")
     with pytest.raises(ConfigError, match="drift apart"):
         resolve_outer(method, 2, 1000).check_growth(2, 16)
     resolve_outer(method, 2, 1000, most=16).check_growth(2, 16)
