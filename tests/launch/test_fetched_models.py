@@ -11,7 +11,6 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from gossamer.launch.site_file import read_site_file
 from harnesses.command_line import folder, gossamer
 from harnesses.relays import closed_address
 from harnesses.tiers import scheduled
@@ -107,18 +106,17 @@ def test_a_recipe_leaves_the_average_of_its_sites(
 ) -> None:
     recipe, url = Path("recipe.toml"), Path("bucket").absolute().as_uri()
     recipe.write_text(recipe.read_text().replace("diloco", method).partition("outer_")[0])
-    run = recipe, "--workers=2", "--out=run"
+    run = recipe, "--workers=2", "--out=run", *[f"--bucket={url}"] * has_bucket
     assert gossamer("prepare", *run, "--coordinator", machines.address).code == 0
-    file = read_site_file(Path(COORDINATOR))
-    file.model_copy(update={"bucket": url if has_bucket else None}).write(Path("run"))
     machines.start(COORDINATOR)
     for site in SITES:
-        machines.start(site, "recipe.toml", "--out", url if has_bucket else "sites")
+        machines.start(site, "recipe.toml", "--out=sites")
     for name in (*SITES, COORDINATOR):
         machines.end(name, 0)
     assert any(Path().rglob("delivered")) != has_bucket
-    _, expected = exported(gossamer, "bucket" if has_bucket else "sites")
-    shutil.rmtree("runs" if has_bucket else "sites")
+    _, expected = exported(gossamer, "sites")
+    for disk in "sites", *["runs"] * has_bucket:
+        shutil.rmtree(disk)
     for source in COORDINATOR, *[url] * has_bucket:
         about, model = exported(gossamer, source)
         assert (about["round"], about["finished"], about["workers"]) == (2, True, [0, 1])

@@ -38,10 +38,10 @@ from gossamer.utils.shell import gossamer_command, needs_extra, print_note
 from gossamer.utils.signals import grace_period_s, signals_call
 
 if TYPE_CHECKING:
-    from gossamer.cluster.coordinator.collector import ModelCollector
     from gossamer.cluster.job import Work
     from gossamer.cluster.net.channels import ProcessLink
     from gossamer.cluster.process.base import Events, Process
+    from gossamer.cluster.settings import CoordinatorSettings
     from gossamer.membership.protocol import Role, Status
     from gossamer.recipe.loading import Recipe
 
@@ -200,11 +200,8 @@ def coordinator(
     require_cluster_extra()
     from gossamer.cluster.coordinator.bucket import fetch_store
     from gossamer.cluster.coordinator.metrics_server import check_metrics_address
-    from gossamer.cluster.coordinator.server import serve
-    from gossamer.cluster.net.certs import describe_peer
     from gossamer.cluster.net.sockets import allow_many_sockets
-    from gossamer.cluster.progress_lines import print_progress
-    from gossamer.deployment import coordinator_of, credentials_of
+    from gossamer.deployment import coordinator_of
     from gossamer.membership.protocol import PreparedRun
 
     check_metrics_address(metrics)
@@ -219,8 +216,6 @@ def coordinator(
         loaded, configuration, store=store, listen=listen, begin_again=begin_again
     ).model_copy(update={"prepared": prepared and PreparedRun.model_validate_json(prepared)})
     settings = settings.model_copy(update={"bucket": bucket})
-    credentials = credentials_of(certs or loaded.cluster.certificates, "coordinator")
-    name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)
 
     def print_address(address: str) -> None:
         print_note(f"coordinator at {address}")
@@ -229,25 +224,32 @@ def coordinator(
         if settings.note:
             print_note(settings.note)
 
-    listener = partial(_print_coordinator_event, name)
-    serving = partial(
-        serve, settings, credentials=credentials, listener=listener, on_start=print_address
-    )
-    serving = partial(serving, metrics=metrics, show_progress=print_progress)
-    if credentials is not None and is_supervised():
-        serving = partial(serving, models=_collector_of(loaded, store, has_task=recipe is not None))
-    status = asyncio.run(_until_signal(serving))
+    serving = _serving(settings, loaded, certs, has_task=recipe is not None)
+    status = asyncio.run(_until_signal(partial(serving, metrics=metrics, on_start=print_address)))
     if json:
         print_json(status.model_dump(mode="json"))
     _report_end(status, store, begin_again=begin_again)
 
 
-def _collector_of(recipe: Recipe, store: Path, *, has_task: bool) -> ModelCollector:
+def _serving(
+    settings: CoordinatorSettings, recipe: Recipe, certs: Path | None, *, has_task: bool
+) -> Callable[..., Awaitable[Status]]:
+    """Return `serve` with a run's certificate, its printing, and its collector of models."""
     from gossamer.cluster.coordinator.collector import ModelCollector
+    from gossamer.cluster.coordinator.server import serve
+    from gossamer.cluster.net.certs import describe_peer
+    from gossamer.cluster.progress_lines import print_progress
+    from gossamer.deployment import credentials_of
     from gossamer.recipe.loading import recipe_tables
 
-    tables = recipe_tables(recipe) if has_task else None
-    return ModelCollector(store.parent, tables, collects=recipe.cluster.deliver_model)
+    credentials = credentials_of(certs or recipe.cluster.certificates, "coordinator")
+    name = partial(describe_peer, num_workers=settings.workers, num_syncers=settings.syncers)
+    listener, models = partial(_print_coordinator_event, name), None
+    if credentials is not None and is_supervised():
+        run, tables = settings.store.parent, recipe_tables(recipe) if has_task else None
+        models = ModelCollector(run, tables, collects=recipe.cluster.deliver_model)
+    serving = partial(serve, settings, credentials=credentials, listener=listener, models=models)
+    return partial(serving, show_progress=print_progress)
 
 
 async def _until_signal(serving: Callable[..., Awaitable[Status]]) -> Status:

@@ -112,7 +112,8 @@ class BucketMirror(Mirror):
         self._store = UrlStore(url)
 
     def _list(self) -> list[str]:
-        names = self._attempt(self._store.all_files)
+        # Only `names` tells an empty URL from one that cannot be read.
+        names = self._attempt(lambda: self._store.names() and self._store.files(""))
         if ROLLBACKS in names:  # the coordinator's, which no site may have seen
             self.get(ROLLBACKS)
         return names

@@ -81,11 +81,6 @@ class UrlStore:
         self._system.invalidate_cache()
         return self._list(f"{self._root}/{folder}".rstrip("/"))
 
-    def all_files(self) -> list[str]:
-        """Return the names of all files, in subfolders too. Raises as `names` does."""
-        paths = self._system.find(self._root) if self.names() else ()
-        return [path.removeprefix(f"{self._root}/") for path in paths]
-
     def _list(self, location: str) -> list[str]:
         try:
             paths = self._system.ls(location or "/", detail=False)
@@ -138,7 +133,7 @@ class UrlStore:
 
     def files(self, folder: str) -> list[str]:
         """Return the names of all files below a folder, relative to it."""
-        below = f"{self._root}/{folder}"
+        below = f"{self._root}/{folder}".rstrip("/")
         names = (path.removeprefix(f"{below}/") for path in self._system.find(below))
         return [name for name in names if {"", ".."}.isdisjoint(name.split("/"))]
 
