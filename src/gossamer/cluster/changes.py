@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossamer.errors import ConfigError
-from gossamer.methods import METHODS, Method
+from gossamer.methods import METHODS
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
-from gossamer.settings import Scope, keys_with
+from gossamer.settings import Scope, Settings, keys_with
 from gossamer.training.settings import Training
 
 Changes = dict[str, list[Any]]
@@ -25,7 +25,7 @@ Each process records its own, as a replay needs them.
 """
 
 _RECIPE_KEYS = {"deadline_s": "network.deadline", "keepalive_s": "network.keepalive"}
-_KINDS: tuple[type[Method], ...] = (OuterMethod, *METHODS.values())
+_KINDS: tuple[type[Settings], ...] = (OuterMethod, *METHODS.values())
 _OF_METHODS = (key for kind in _KINDS for key in keys_with(Scope.CHANGEABLE, kind, "method."))
 # By name, so that a method that redeclares a setting, or a user's own, has the same rule.
 MAY_CHANGE = (
