@@ -296,7 +296,7 @@ def _layout(
 ) -> dict[str, _Content]:
     """Return the content of each file, by the word that `--revoke` takes for it."""
     sites = {site: syncers for site, syncers in places.items() if site is not None}
-    own = {"worker": None, "syncers": places[None], "settings": settings}
+    own: dict[str, object] = {"worker": None, "syncers": places[None], "settings": settings}
     files = {COORDINATOR: _Content(holders_at(None, places[None]), own)}
     if settings.is_shared:
         # Also the indices that syncers have in the run, as a probe counts its sites without gaps.
