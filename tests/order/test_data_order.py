@@ -6,6 +6,7 @@ import json
 import random
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -337,6 +338,21 @@ def test_unmerged_rounds_are_not_done_and_an_absent_sites_shard_is_missed():
     world.ledger = None
     world.round()
     assert account.missed([1]) == 2 * H
+
+
+@pytest.mark.parametrize(("is_spread", "lost"), [(True, 0), (False, 2 * H)])
+def test_a_round_that_reached_only_partners_is_granted_again_if_its_site_is_lost(is_spread, lost):
+    world = World(Batching(600, (4, 2)))
+    for account in world.accounts.values():
+        account.complete_round = partial(account.complete_round, is_spread=is_spread)
+    world.round()
+    world.round()
+    assert len(Ranges.of(world.accounts[1].state()["done"]) - Ranges.between(0, 400)) == 4 * H
+    both, alone = (Sites(dict.fromkeys(on, 1), on, on, lambda _: (0, 1)) for on in ((0, 1), (0,)))
+    ledger = DataLedger()
+    ledger.answer(1, world.accounts[1].claim, both)
+    assert ledger.answer(0, world.accounts[0].claim, both).overdue == 0
+    assert ledger.answer(0, world.accounts[0].claim, alone).overdue == lost
 
 
 def test_ranges_behave_as_sets():

@@ -234,11 +234,11 @@ def check(folder: Path, method: str, url: str, options: argparse.Namespace) -> N
     with closing(Fleet(folder / "disturbed", method, 0)) as fleet:
         loss, skipped = disturbed(fleet, url, random.Random(f"{method} {options.order}"))
     print(f"{method}: loss {loss:.4f}; {skipped} of {fleet_site.EXAMPLES} examples skipped")
-    assert not skipped, "examples were skipped"
     fleets = (Fleet(folder / f"seed-{seed}", method, seed) for seed in range(options.seeds))
     if losses := [undisturbed(fleet)[0] for fleet in fleets]:
         print(f"{method}: undisturbed {', '.join(f'{own:.4f}' for own in losses)}")
         assert loss <= 2 * max(losses) - min(losses), "the loss is worse"
+    assert not skipped, "examples were skipped"
 
 
 def main() -> int:

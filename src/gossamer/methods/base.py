@@ -372,6 +372,10 @@ class Method(Settings):
         """Return a worker's newest steps that would be lost with it, at a boundary."""
         return 0
 
+    def reaches_all(self, num_members: int) -> bool:
+        """Return whether all members have a part of each one's update by the end of its round."""
+        return True
+
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         """Raise `ConfigError` where these hyperparameters do not fit the model or the run."""
 

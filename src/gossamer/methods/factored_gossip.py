@@ -173,6 +173,9 @@ class FactoredGossip(OuterMethod):
     def temporary_vectors(self, num_workers: int) -> float:
         return 2.25
 
+    def reaches_all(self, num_members: int) -> bool:
+        return self.mix2 == "global" or num_members <= (2 if self.mix2 == "pair" else 1)
+
     def init(self, replica: Replica) -> FactoredGossipState:
         start = replica.parameters
         return FactoredGossipState(point=copy_of(start), momentum=new_like(start).zero_())

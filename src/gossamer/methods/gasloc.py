@@ -213,6 +213,9 @@ class GASLoC(OuterMethod):
     def temporary_vectors(self, num_workers: int) -> float:
         return 1 + self.topology.mean_degree(num_workers)
 
+    def reaches_all(self, num_members: int) -> bool:
+        return num_members <= 2  # among more it depends on the round's graph
+
     def init(self, replica: Replica) -> GASLoCState:
         return GASLoCState(momentum=replica.parameters.new_zeros(replica.parameters.shape))
 

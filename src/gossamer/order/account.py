@@ -47,10 +47,12 @@ class Account:
         self.answer = Answer()
         self._due = 0  # of the newest grant
         self._unmerged: deque[tuple[int, Ranges]] = deque()  # rounds, by their first own step
+        self._unspread = NONE  # the last round's places, if only some sites have its update
 
     def state(self) -> dict[str, Any]:
         """Return what a checkpoint or a joiner needs, as JSON."""
-        return {"division": asdict(self.claim.division), "done": self.claim.done}
+        done = Ranges(self.claim.done) | self._unspread
+        return {"division": asdict(self.claim.division), "done": done.spans}
 
     def take(self, answer: Answer) -> None:
         """Enter the coordinator's answer."""
@@ -86,10 +88,18 @@ class Account:
         due = Ranges.union(division.shard(site, 0, claim.step) for site in absent)
         return len(due - Ranges.of(claim.done + self.answer.taken))
 
-    def complete_round(self, index: int, step: int, trained: Ranges, skipped: Ranges) -> None:
-        """Enter a boundary: what was `trained` is in the model, and what was `skipped` is free."""
-        done = Ranges(self.claim.done) | trained
-        held = Ranges(self.claim.held) - done - skipped
+    def complete_round(
+        self, index: int, step: int, trained: Ranges, skipped: Ranges, *, is_spread: bool = True
+    ) -> None:
+        """Enter a boundary: what was `trained` is in the model, and what was `skipped` is free.
+
+        Args:
+            is_spread: all sites have the round's update. Otherwise its places stay held for one
+                more round, as the site may be lost together with its partners.
+        """
+        done = Ranges(self.claim.done) | self._unspread | (trained if is_spread else NONE)
+        self._unspread = trained - done
+        held = (Ranges(self.claim.held) - done - skipped) | self._unspread
         self.claim = replace(
             self.claim,
             round=index,

@@ -69,6 +69,7 @@ class Position:
         self._turn_end = self._own_steps = self._boundary_steps = 0
         self._has_skipped = False
         self._round: int | None = None  # whose members the queue knows
+        self._num_members = 0  # of that round; 0 unless synchronous sites share the data
 
     # --------------------------------------------------------------------------- the network thread
 
@@ -173,7 +174,13 @@ class Position:
         return trained, skipped
 
     async def pass_boundary(
-        self, replica: Replica, round_index: int, *, is_last: bool, unmerged: int
+        self,
+        replica: Replica,
+        round_index: int,
+        *,
+        is_last: bool,
+        unmerged: int,
+        reaches_all: Callable[[int], bool],
     ) -> None:
         """Enter a completed round, and leave the account in the replica, for its checkpoint.
 
@@ -181,13 +188,15 @@ class Position:
 
         Args:
             unmerged: see `Method.unmerged_steps`; a last checkpoint or average keeps them.
+            reaches_all: see `Method.reaches_all`.
         """
         claims, queue = self.claims, self.queue
         if queue is not None and self._entry is None:
             queue.skip_to(replica.steps_completed)
             replica.steps_completed = queue.step
             places = self._end_round(queue, 0 if is_last else unmerged)
-            claims.account.complete_round(round_index, queue.step, *places)
+            is_spread = is_last or not self._num_members or reaches_all(self._num_members)
+            claims.account.complete_round(round_index, queue.step, *places, is_spread=is_spread)
             claims.has_news.set()
             has_data = self.course.shares_data or self.course.cursor is not None
             if is_last and has_data:  # the run may resume without the other sites
@@ -252,6 +261,7 @@ class Position:
             self._round = round_index
             told = self._broadcast(lambda: {"members": self.claims.members(round_index)})
             queue.begin_round(told["members"])
+            self._num_members = len(told["members"])
         self._turn_end = queue.step + num_steps
         ends_round = (self._turn_end - queue.settings.step) % course.inner_steps == 0
         is_last = round_index + 1 == course.rounds and course.steps != ENDLESS  # tokens end that

@@ -102,6 +102,7 @@ class UserWorkerProcess(WorkerProcess):
                 state.rounds_completed,
                 is_last=is_last,
                 unmerged=self._method.unmerged_steps(state),
+                reaches_all=self._method.reaches_all,
             )
         await super()._boundary(ctx, state)
         if self.loop_has_ended and state.rounds_completed < ctx.num_rounds:
