@@ -113,10 +113,13 @@ def test_a_newcomers_newer_state_is_awaited_until_it_is_retired(
     if returns:
         rig.enter(2, (20,))
         assert starts(rig) == {0: "donor", 1: "donor", 2: "checkpoint"}
+        assert "warning" not in dict(rig.members.take_events())
     else:
         rig.wait(1)
         assert starts(rig) == {0: "checkpoint", 1: "checkpoint"}
-        assert "checkpoint of round 20" in dict(rig.members.take_events())["retired"]["reason"]
+        events = dict(rig.members.take_events())
+        assert "checkpoint of round 20" in events["retired"]["reason"]
+        assert re.search("from round 2, .* up to 20, .* worker 2 ", events["warning"]["message"])
 
 
 @pytest.mark.parametrize("restart", [Rig.restart, Rig.rebuild, change_settings])

@@ -136,6 +136,24 @@ class SavedRounds:
     """Each worker's newest saved round since the run last began; it outlasts a lost disk."""
 
     by_worker: dict[int, int] = field(default_factory=dict)
+    of_retired: dict[int, int] = field(default_factory=dict)  # not awaited, and not stored
+
+    def retire(self, worker: int) -> int:
+        """Stop waiting for a worker's newest saved round, and return that round, or 0."""
+        if worker in self.by_worker:
+            self.of_retired[worker] = self.by_worker.pop(worker)
+        return self.of_retired.get(worker, 0)
+
+    def given_up(self, to_round: int) -> str | None:
+        """Return a warning if a resume from this round loses rounds that a retired worker saved."""
+        saved, worker = max(((n, worker) for worker, n in self.of_retired.items()), default=(0, 0))
+        if saved <= max([to_round, *self.by_worker.values()]):
+            return None
+        return (
+            f"the run resumes from round {to_round}, and gives up the rounds up to {saved}, which "
+            f"only the retired worker {worker} has saved; a bucket keeps such rounds, and a longer "
+            f"cluster.retire_after waits for them"
+        )
 
     def note(self, record: MemberRecord, generation: int) -> None:
         """Take the checkpoints that a process has reported, if they are of the run's generation."""

@@ -405,7 +405,7 @@ class Membership:
         """Stop counting on a worker that is away, and on the checkpoints that it has."""
         record.retired, record.retires_at_s = True, None
         self.accounts.retire(record.worker)
-        saved = self.saved.by_worker.pop(record.worker, 0)
+        saved = self.saved.retire(record.worker)
         if saved > max(self.saved.by_worker.values(), default=0) and self.phase == "gathering":
             reason += f"; the run no longer waits for its checkpoint of round {saved}"
         retire_syncers(self.seats, self.plan)
@@ -744,7 +744,7 @@ class Membership:
         retire_syncers(self.seats, self.plan)
         for record in self.seats:
             if record.retired:
-                self.saved.by_worker.pop(record.worker, None)
+                self.saved.retire(record.worker)
 
     def _end_or_gather(self) -> None:
         """If no worker runs any more, end the run or wait for workers to begin again."""
@@ -841,6 +841,9 @@ class Membership:
         if not workers or (source := self._resume_point(ready, now_s)) is None:
             return
         rounds = source.rounds or None
+        keeps_merges = any((s.role, s.phase) == ("syncer", "running") for s in self.seats)
+        if rounds and not keeps_merges and (text := self.saved.given_up(max(rounds.values()))):
+            self._events.append(("warning", {"code": "rounds_given_up", "message": text}))
         self.saved = SavedRounds(dict(rounds or {}))
         self.listing.note_start(source)
         start: Start = "seed"

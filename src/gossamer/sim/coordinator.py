@@ -379,6 +379,8 @@ class SimCoordinator:
             self._run.emit("resumed", {**resumed, "time_s": now_s})
         elif kind == "retired":
             self._run.retire(fields["worker"])
+        elif kind == "warning":
+            self._run.notify(fields["code"], fields["message"])
         elif kind == SPOILT:  # no error: the faults of a simulation are its experiment
             self._run.notify("spoilt", fields["message"])
         if kind in ("lost", "entry"):  # a joiner may enter in a later round than it was to

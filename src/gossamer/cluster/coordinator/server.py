@@ -529,7 +529,10 @@ class Coordinator:
                 raise
             self._stored = newest
             for kind, fields in events:
-                self._emit(kind, fields)
+                if kind == "warning":
+                    self.notices.notify(fields["code"], fields["message"])
+                else:
+                    self._emit(kind, fields)
         if not self._has_length:
             is_over = self._clock.now() > self._started_s + AWAY_PATIENCE_S
             self._has_length = (is_over and membership.phase == "ended") or any(
