@@ -104,6 +104,8 @@ def test_a_worker_that_is_drained_costs_the_others_nothing_and_can_come_back(
     assert error["type"] == "Interrupted" and f"after {last} rounds" in error["message"]
     assert WorkerCheckpoints(run.folder / "worker-001").numbers() == (last,)
     assert run.coordinator.wait("lost", worker=1)["cause"] == "drained"
+    assert cli.run(["drain", run.address, "1"]) == 0
+    assert "worker 1 is not in the run now" in capsys.readouterr().err
     for process in run.others(1):
         done = process.wait("boundary", round=last + 3)
         assert done["failed_transfers"] == 0

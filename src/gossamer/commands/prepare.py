@@ -136,7 +136,7 @@ def _print_steps(out: Path, done: Preparation, *, only_adds: bool, revokes: bool
         copy = (
             f"A run that is under way saves and restarts with these settings by itself, once its "
             f"coordinator has the new {out / 'coordinator.json'}; its sites keep their files.\n"
-            f"For machines that do not run yet: {copy}"
+            f"For machines that do not run yet, {copy.replace('Copy', 'copy', 1)}"
         )
     elif only_adds:
         files = [file for file in files if file.worker is not None]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -11,6 +11,9 @@ from gossamer.commands.processes import CertsOption, ProxyOption
 from gossamer.commands.status import RunArgument, ask
 from gossamer.report.event_lines import event_line
 from gossamer.utils.shell import print_note
+
+if TYPE_CHECKING:
+    from gossamer.cluster.coordinator.client import Client
 
 
 def stop(
@@ -59,8 +62,18 @@ def drain(
 
         gossamer drain site-3.json 3
     """
-    first = ask(run, certs, lambda client: client.drain(worker), proxy)
+
+    async def request(client: Client) -> tuple[bool, int]:
+        is_here = any(row.worker == worker and row.alive for row in (await client.status()).workers)
+        return is_here, await client.drain(worker)
+
+    was_here, first = ask(run, certs, request, proxy)
     if json:
         print_json({"worker": worker, "round": first})
+    elif not was_here:
+        print_note(
+            f"worker {worker} is not in the run now, and is retired; if it is just starting, it "
+            f"joins all the same: drain it again then"
+        )
     else:
         print_note(event_line("leaving", {"worker": worker, "round": first}))

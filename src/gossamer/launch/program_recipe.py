@@ -51,6 +51,11 @@ def of_user_loops(
 
     for change in changes:
         key = change.partition("=")[0].strip()
+        if key not in allowed and key.startswith("method."):
+            raise ConfigError(
+                f"--set {key}: would be ignored; without a RECIPE, give all the method's settings "
+                f"as in --method NAME:{change.strip().removeprefix('method.')},..."
+            )
         if key not in allowed:
             raise ConfigError(
                 f"--set {key}: would be ignored, as the programs have training loops of their own; "

@@ -81,7 +81,7 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
             bound = "" if at_most_s is None else f", for at most {at_most_s:g} s"
             return f"{who} is busy with {reason}{bound}"
         case "leaving", {"worker": None, "round": index}:
-            return f"{who} save after round {index} at the latest, and end, as the run was stopped"
+            return f"{who} save after round {index} at the latest, and end"
         case "leaving", {"round": index}:
             return f"{who} saves after round {index}, and ends"
         case "stopped", {"bytes_sent": num_bytes}:

@@ -15,6 +15,7 @@ import asyncio
 import logging
 import math
 import random
+import re
 import uuid
 from base64 import b64decode, b64encode
 from collections import Counter
@@ -621,6 +622,7 @@ class Client:
         if isinstance(error, _Away):
             return str(error)
         cause = printable(error.details() or "").rpartition("last error: ")[2]  # no preamble
+        cause = re.sub(rf"^[A-Z_]+: ipv[46]:({re.escape(self.address)}: )?", "", cause)
         text = f"{error.code().name.lower()}: {cause}"
         if error.code() not in _TEMPORARY:
             raise JoinRefused("call", f"the coordinator at {self.address} fails: {text}")

@@ -991,7 +991,8 @@ class Coordinator:
         before = set(self.membership.leaving)
         first = drain(self.membership, request.worker, self._clock.now())
         self._restart.note(request, self.membership.leaving - before)
-        self._emit("leaving", dict(Leaving(worker=request.worker, round=first)))
+        if request.worker is None or not self.membership.seats[request.worker].retired:
+            self._emit("leaving", dict(Leaving(worker=request.worker, round=first)))
         return Dismissed(round=first)
 
     async def _roll_back(self, request: RollbackRequest, context: Any) -> RollbackReply:
