@@ -58,10 +58,11 @@ def learn(
             for parameter in model:
                 parameter.data += STEP
                 spoil(run.steps_completed, parameter.data)
-            if run.steps_completed == H + 1:  # the syncer has begun, on any machine
+            # The syncer has pulled, and then merged, on any machine.
+            if kind := {H + 1: "pull", H + 4: "update"}.get(run.steps_completed):
                 until_s = time.monotonic() + PATIENCE_S
                 letters = run._process._transport.letter_inbox
-                while letters.newest_step((1, "pull", 0)) < 0 and time.monotonic() < until_s:
+                while letters.newest_step((1, kind, 0)) < 0 and time.monotonic() < until_s:
                     time.sleep(0.01)
             time.sleep(0.03)
             run.step(1.0, num_samples=1)
