@@ -17,6 +17,7 @@ from gossamer.membership.protocol import Length, Reached
         ({"steps": 95}, Reached(round=10, step=95), 10),
         ({"steps": 100}, Reached(round=10, step=95), 11),
         ({"steps": 100, "pace": "asynchronous"}, Reached(round=10, step=95), 11),
+        ({"steps": 100, "pace": "asynchronous"}, Reached(round=20, step=40), 26),  # H was 2
         ({"steps": 100}, Reached(round=2, step=50), 7),  # H was 25
         ({"steps": 100, "epochs": 2}, Reached(round=6, step=60, epoch_steps=100), 13),  # 30% done
     ],

@@ -9,6 +9,14 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Length, Reached
 
 
+def ends_at_multiples(rounds: int, step: int, inner_steps: int) -> bool:
+    """Return whether an asynchronous run's next rounds can end at multiples of H.
+
+    After H was raised, the next multiple may lie so far ahead that nothing would be saved for long.
+    """
+    return (rounds - 1) * inner_steps <= step
+
+
 def rounds_for(length: Length, reached: Reached | None = None) -> int:
     """Return the rounds that are done, plus those for the remaining steps.
 
@@ -30,9 +38,9 @@ def rounds_for(length: Length, reached: Reached | None = None) -> int:
     if step == length.steps:
         return done
     left, inner_steps = length.steps - math.ceil(step), length.inner_steps
-    if length.pace == "asynchronous":  # its rounds end at multiples of H, whatever came before
+    if length.pace == "asynchronous" and ends_at_multiples(done, math.ceil(step), inner_steps):
         return max(done + 1, math.ceil(length.steps / inner_steps))
-    if length.pace == "short_last_round":
+    if length.pace in ("asynchronous", "short_last_round"):
         return done + max(1, math.ceil(left / inner_steps))
     if left - margin < inner_steps:
         raise ConfigError(

@@ -46,7 +46,7 @@ class Account:
         self.claim = claim
         self.answer = Answer()
         self._due = 0  # of the newest grant
-        self._unmerged: deque[tuple[int, Ranges]] = deque()  # rounds, by their first own step
+        self._unmerged: deque[tuple[int, Ranges]] = deque()  # rounds, with the steps they need
         self._unspread = NONE  # the last round's places, if only some sites have its update
 
     def state(self) -> dict[str, Any]:
@@ -70,16 +70,16 @@ class Account:
         )
         self._hold(answer.grant)
 
-    def merged(self, trained: Ranges, first_step: int, merged_steps: int) -> Ranges:
-        """Add an asynchronous site's round, and return those that its syncer has begun to merge.
+    def merged(self, trained: Ranges, needed_steps: int, merged_steps: int) -> Ranges:
+        """Add an asynchronous site's round, and return those that its syncer has merged.
 
         The others stay held, so that they are granted again if the site is lost.
 
         Args:
-            first_step, merged_steps: in the site's own count of steps.
+            needed_steps: the `merged_steps` from which the round counts, in the site's own steps.
         """
-        self._unmerged.append((first_step, trained))
-        count = sum(first <= merged_steps for first, _ in self._unmerged)
+        self._unmerged.append((needed_steps, trained))
+        count = sum(needed <= merged_steps for needed, _ in self._unmerged)
         return Ranges.union(self._unmerged.popleft()[1] for _ in range(count))
 
     def missed(self, absent: Collection[int]) -> int:

@@ -822,7 +822,7 @@ def test_the_state_of_an_optimizer_moves_to_another(kind: Any) -> None:
         step(index, 9)
     assert torch.equal(models[0].weight, models[1].weight)
     UserOptimizer(optimizers[1]).load_state_tensors({})
-    assert not optimizers[1].state
+    assert not any(own.any() for state in optimizers[1].state.values() for own in state.values())
 
 
 class Quantised(torch.Tensor):

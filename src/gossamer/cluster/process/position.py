@@ -10,6 +10,7 @@ from typing import Any
 from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.errors import ConfigError
+from gossamer.membership.length import ends_at_multiples
 from gossamer.notices import notify
 from gossamer.order.account import Account, division_from_json, stored_order
 from gossamer.order.cursor import Cursor
@@ -68,6 +69,7 @@ class Position:
         self._next_grant: Future[Grant] | None = None
         self._turn_end = self._own_steps = self._boundary_steps = 0
         self._has_skipped = False
+        self._origin = 0, 0  # the round and the step from which an asynchronous site counts rounds
         self._round: int | None = None  # whose members the queue knows
         self._num_members = 0  # of that round; 0 unless synchronous sites share the data
 
@@ -124,6 +126,8 @@ class Position:
             "last_step": last_step,
             "read": self._read_at_entry(claim.division.skipped_steps),
         }
+        is_regular = ends_at_multiples(round_index, claim.step, course.inner_steps)
+        self._origin = (0, 0) if is_regular else (round_index, claim.step)
         replica.rounds_passed = self._rounds_passed(claim.step, last_step)
 
     def _check_size(self, worker: int, batching: Batching) -> None:
@@ -170,7 +174,9 @@ class Position:
             trained |= course.cursor.advanced(self._done_at_entry, queue.read - queue.settings.read)
         if course.is_asynchronous:
             first, self._boundary_steps = self._boundary_steps, self._own_steps
-            trained = self.claims.account.merged(trained, first, self._own_steps - unmerged)
+            # Others can make up for shared data, so a round of it counts when all of it is merged.
+            needed = self._own_steps if course.shares_data else first
+            trained = self.claims.account.merged(trained, needed, self._own_steps - unmerged)
         return trained, skipped
 
     async def pass_boundary(
@@ -298,7 +304,8 @@ class Position:
         course = self.course
         if not course.is_asynchronous:
             return None
-        passed = min(step // course.inner_steps, course.rounds - 1)
+        rounds, first = self._origin
+        passed = min(rounds + (step - first) // course.inner_steps, course.rounds - 1)
         return course.rounds if step >= last_step else passed
 
     def _ask(self, wish: Wish) -> Grant:
