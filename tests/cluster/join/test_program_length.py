@@ -73,6 +73,22 @@ def assert_one_saved_model(folder, sites):
     assert all(torch.equal(weight, site.model.weight) for weight in saved for site in sites)
 
 
+def test_a_learners_rounds_have_the_new_length_after_more_inner_steps(tmp_path):
+    def train(inner_steps, steps):
+        def loop(site, run):
+            for _ in run.steps(steps):
+                rounds.append(run.rounds_completed)
+                site.step()
+
+        rounds = []
+        method = gm.DecoupledDiLoCo(inner_steps=inner_steps, fragments=2, waits=False)
+        together(tmp_path, method, None, loop, workers=1)
+        return rounds
+
+    assert train(4, 40)[-1] == 9
+    assert train(10, 70) == [10] * 10 + [11] * 10 + [12] * 10
+
+
 def test_a_break_is_told_from_an_exception():
     seen = []
 

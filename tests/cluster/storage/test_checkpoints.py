@@ -259,6 +259,7 @@ async def test_a_worker_answers_while_it_reads_its_checkpoints(
     process._checkpoints = WorkerCheckpoints(tmp_path)
     entry = Entry(worker=0, incarnation=1, start="donor", donor=1, round=1)
     await process._joined(entry, trained(1)[1], 0.0)
+    process._entered = Entry(worker=0, incarnation=1, start="checkpoint", round=1)
     await process._resume(1)
     assert names(tmp_path) == ["abandoned-000002", "round-000001"]
     assert len(readers) > 2 and threading.main_thread() not in readers
