@@ -98,6 +98,7 @@ KEYS: dict[str, tuple[Any, tuple[str, str, str]]] = {
     "cluster.coordinator": ("127.0.0.1:7701", REAL),
     "cluster.listen": ("127.0.0.1:7702", REAL),
     "cluster.certificates": ("certs", REAL),
+    "cluster.deliver_model": (False, REAL),
     "cluster.restarts": (1, (NOTED, USED, NOTED)),
     "run.world": ("cluster", EVERYWHERE),
     "run.numerics": ("none", SIMULATED),
@@ -191,7 +192,8 @@ def test_without_a_recipe_the_coordinator_uses_each_key_that_it_accepts(tmp_path
         recipe, shared = of_user_loops(
             "decoupled_diloco", 3, 2, changes, allowed=program_settings(), base=tmp_path
         )
-        return coordinator_of(recipe, shared, store=tmp_path), recipe.cluster.certificates
+        of_command = recipe.cluster.certificates, recipe.cluster.deliver_model
+        return coordinator_of(recipe, shared, store=tmp_path), of_command
 
     for key in program_settings():
         needed = [NEEDS[key]] if key in NEEDS else []

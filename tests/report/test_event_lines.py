@@ -23,7 +23,9 @@ from gossamer.training.settings import Training
     ],
 )
 def test_each_way_into_a_run_is_a_sentence(start: str, said: str) -> None:
-    entry = Entry(worker=1, incarnation=1, start=start, round=4, donor=2)
+    entry = Entry(
+        worker=1, incarnation=1, start=start, round=4, donor=2 if start == "donor" else None
+    )
     assert event_line("entry", entry.model_dump(mode="json")) == said
 
 

@@ -157,7 +157,7 @@ class MemberRecord:
         """Return a stored record; a live process gets a full lease, and must report again."""
         entry = saved["entry"]
         values = {
-            "retired": (saved["phase"], saved["cause"]) == ("lost", "drained"),  # up to 0.4.0
+            "retired": (saved["phase"], saved.get("cause")) == ("lost", "drained"),  # up to 0.4.0
             **saved,
             "checkpoint_rounds": tuple(saved["checkpoint_rounds"]),
             "left_out": tuple(map(tuple, saved.get("left_out", ()))),

@@ -75,7 +75,7 @@ class StartStates:
             )
         }
         self.saved |= {
-            (part.about["donor"], part.about["round"])
+            (part.about.get("donor"), part.about["round"])
             for part in parts
             if part.about["start"] == "checkpoint"
         }
