@@ -75,9 +75,9 @@ class StartStates:
             )
         }
         self.saved |= {
-            (part.about.get("donor"), part.about["round"])
+            (part.about["donor"], part.about["round"])
             for part in parts
-            if part.about["start"] == "checkpoint"
+            if part.about["start"] == "checkpoint" and "donor" in part.about
         }
         self.donations: dict[tuple[int, int, int], tuple[WorkerContext, Donation]] = {}
         self.checkpoints: dict[tuple[int, int], MemoryCheckpoint] = {}
