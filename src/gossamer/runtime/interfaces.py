@@ -70,7 +70,7 @@ class PartsTrainer(Protocol):
         """Do inner steps, after which the parameters are undefined until `refresh`."""
 
     async def refresh(self, slices: Sequence[slice] | None, *, to_write: bool = False) -> None:
-        """As `Context.refresh_parameters`, unchecked; None: the whole replica, at a boundary."""
+        """Refresh parameters without checking them; None: the whole replica, at a boundary."""
 
     async def check_finite(self, slices: Sequence[slice] | None = None) -> None:
         """Raise `NonFiniteError` if a user's loop has left a parameter that is not finite."""

@@ -120,7 +120,7 @@ class PreparedLoader(ABC):
 
     @property
     def site_data(self) -> SiteData:
-        """What the other sites learn of this loader."""
+        """The description of this loader for the other sites."""
         return SiteData(
             batch=self.site_batch,
             ranks=self._run.ranks,

@@ -83,7 +83,7 @@ class Stream:
 
     @property
     def has_bookmarks(self) -> bool:
-        """Whether the stream's state can be read in this process."""
+        """Return whether the stream's state can be read in this process."""
         user = self._user
         is_stateful = hasattr(user.dataset, "state_dict") and not self._is_of_sampler
         is_reached = not user.loader.num_workers or hasattr(user.loader, "state_dict")
