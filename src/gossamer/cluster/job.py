@@ -341,7 +341,7 @@ def user_configuration(
     method: Method, training: Training, settings: SharedSettings
 ) -> dict[str, Any]:
     """Return, as JSON, what the workers of a run with `gossamer.join` must have in common."""
-    known = {"workers", "rounds", "batch_sizes", "tokens"}
+    known = {"workers", "rounds", "batch_sizes", "tokens", "data_weights"}
     train = training.model_dump(mode="json", include=known, exclude_none=True)
     return _configuration(method, train, dict(USER_TASK), settings)
 

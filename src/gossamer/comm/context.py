@@ -194,6 +194,10 @@ class Context(Outlet, Protocol):
         """Tokens (or samples) of all workers after which the run ends; None: it ends by rounds."""
 
     @property
+    def data_weights(self) -> tuple[float, ...] | None:
+        """Each planned worker's share of the objective, with sum 1; None: they share a dataset."""
+
+    @property
     def seed(self) -> int:
         """The run's seed, the same on every worker."""
 

@@ -302,6 +302,7 @@ class Agreement(Message):
     """The planned sites' loaders, their common length, and the rounds that it needs (or 0)."""
 
     sites: tuple[SiteData, ...] = ()
+    data_weights: tuple[Annotated[float, Field(ge=0, le=1)], ...] | None = None  # shares, by site
     has_one_dataset: bool | None = None  # at `Stage.DATASET`, if several sites are there
     length: Length | None = None
     rounds: Counter = 0
@@ -835,6 +836,8 @@ class Status(Message):
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`
     goodput: float | None = None  # of all sites; None: nobody has trained
+    data_weights: tuple[float, ...] | None = None  # the shares of the sites' own data
+    examples: tuple[Counter | None, ...] = ()  # in each planned site's dataset; None: unknown
     measure_every: Counter = 0  # rounds between the workers' evaluations
     advice: tuple[Text, ...] = ()  # what has held the run back, and the settings that help
     outer: tuple[float, float] | None = None  # learning rate and momentum, if the method has them

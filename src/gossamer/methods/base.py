@@ -326,6 +326,11 @@ class Method(Settings):
         """Return whether merges weight workers by the tokens or samples that their steps report."""
         return False
 
+    @property
+    def takes_data_weights(self) -> bool:
+        """Return whether the method gives each worker's data its `Context.data_weights`."""
+        return False
+
     def init_syncer(self, replica: Replica, num_workers: int) -> MethodState:
         """Return a syncer's state before the first round; `replica` has the start values."""
         raise ConfigError(f"{type(self).__name__} has no syncer")
@@ -450,6 +455,12 @@ def training_of(method: Method, training: Training) -> Training:
         raise ConfigError(
             f"train.tokens: {method.name} ends after rounds that each of its workers does; set "
             f"train.rounds. Only decoupled_diloco ends by the tokens of all"
+        )
+    training.check_data_weights()
+    if training.data_weights is not None and not method.takes_data_weights:
+        raise ConfigError(
+            f"train.data_weights: {method.name} cannot weight the workers' data; leave it out, or "
+            f"take diloco, factored_gossip, gasloc, local_mixvr or decoupled_diloco"
         )
     if not method.makes_own_steps:
         return training

@@ -123,7 +123,7 @@ class WorkerContext(Outlet, Mail):
         connected: returns the workers that take part, as far as is known.
         joining: returns the workers that are receiving a donor's state.
         present_syncers: returns the syncers that take part.
-        norm_ratio_max, cuts_averages: see `gossamer.comm.context.Context`.
+        norm_ratio_max, cuts_averages, data_weights: see `gossamer.comm.context.Context`.
         training: settings of the workers' training.
         in_thread: runs arithmetic in a thread; None: it runs in the event loop.
         endpoint_copies: the endpoint accepts and returns payloads on the replica's device.
@@ -173,6 +173,7 @@ class WorkerContext(Outlet, Mail):
         joining: Callable[[], tuple[int, ...]] = tuple,
         norm_ratio_max: float | None = None,
         cuts_averages: bool = True,
+        data_weights: tuple[float, ...] | None = None,
         in_thread: InThread | None = None,
         endpoint_copies: bool = False,
     ) -> None:
@@ -187,6 +188,7 @@ class WorkerContext(Outlet, Mail):
         self.replica = replica
         self.norm_ratio_max = norm_ratio_max
         self.tokens = training.tokens
+        self.data_weights = data_weights
         self.cuts_averages = cuts_averages
         self._settings = training
         self._trainer = trainer

@@ -44,6 +44,7 @@ def new_context(
         norm_ratio_max=run.method.norm_ratio_max,
         cuts_averages=run.settings.cuts_averages,
         training=run.engine.training,
+        data_weights=run.engine.data_weights,
     )
 
 

@@ -35,10 +35,11 @@ from gossamer.sim.run_state import RunState, SimulationSettings, count_peers
 from gossamer.sim.world import Simulation
 from gossamer.tasks.settings import SIZES
 from gossamer.training.batched import BatchedEngine, JointPass
+from gossamer.training.data_shares import shares_of
 from gossamer.training.devices import current_device, find_device, to_host
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
-from gossamer.training.task import Prepares, Revised, Task
+from gossamer.training.task import Prepares, Revised, Task, examples_of
 from gossamer.training.trial_export import check_export
 from gossamer.utils.dataframes import frame, rounds_of
 from gossamer.utils.gc_tuning import light_collector
@@ -232,6 +233,10 @@ def prepare_engine(
     if isinstance(task, Prepares):
         task.prepare(num_workers=training.workers, seed=seed, num_steps=total_steps)
     engine = build(task, training, seed=seed, total_steps=total_steps)
+    if (weights := training.data_weights) is not None:
+        sites = range(training.workers)
+        engine.examples = tuple(examples_of(task, w, is_needed=weights == "size") for w in sites)
+        engine.data_weights = shares_of(weights, engine.examples)
     if engine.real:  # else this would show after the first rounds, or the last
         with engine.generators.preserved():
             batches = task.eval_batches()
@@ -430,6 +435,7 @@ def _summary(run: RunState) -> dict[str, Any]:
         "unit": unit,
         "tokens": samples if unit == "tokens" else None,
         "samples": samples,
+        **({"data_weights": list(shares)} if (shares := run.engine.data_weights) else {}),
         "train_loss": rounds[-1]["train_loss"] if rounds else None,
         **dict.fromkeys(EVALUATIONS),
         **{k: v for k, v in last.items() if k in EVALUATIONS or k.startswith("eval_")},

@@ -90,6 +90,10 @@ class Engine:
 
     norms_by_blocks = True
     """False only to replay a tape from before `norm_of`, whose long gradients were clipped less."""
+    data_weights: tuple[float, ...] | None = None
+    """In a simulation, the shares of the workers' data; see `Context.data_weights`."""
+    examples: tuple[int | None, ...] = ()
+    """In a simulation with such shares, the size of each worker's data, where it is known."""
 
     def __init__(
         self,

@@ -6,10 +6,11 @@ import math
 from contextlib import suppress
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
 from gossamer.errors import ConfigError
 from gossamer.settings import Scope, Settings
+from gossamer.training.data_shares import DataWeights, checked_weights
 from gossamer.training.devices import AUTO, check_device
 from gossamer.training.optimizer_classes import check_optimizer, is_own
 from gossamer.utils.limits import BATCH_SIZE_MAX, WORKERS_MAX
@@ -26,7 +27,7 @@ _READ_BY = {
 }
 _PER_HOST = ("device", "compile")  # workers of one run may differ in them
 # Part of a run's identity where they are set.
-_IN_IDENTITY_IF_SET = ("precision", "accumulate", "tokens", "batch_sizes")
+_IN_IDENTITY_IF_SET = ("precision", "accumulate", "tokens", "batch_sizes", "data_weights")
 MUON_MOMENTUM = 0.95  # unless it is set
 
 
@@ -59,6 +60,13 @@ class Training(Settings):
         "a slower one gets a smaller batch, so that no worker waits for it, and less weight in "
         "averages",
         examples=[[16, 16, 8, 8]],
+    )
+    data_weights: Annotated[DataWeights | None, Scope.PROGRAMS | Scope.CHANGEABLE] = Field(
+        None,
+        description="declares that each worker has its own data, and gives the share of that data "
+        'in the objective, whatever the worker\'s speed and batch: "size" (by number of examples), '
+        '"equal", or a number for each worker; if unset: the workers divide one dataset',
+        examples=["size"],
     )
     sequence_length: int = Field(128, ge=2, description="tokens in a sequence")
     device: str = Field(
@@ -133,6 +141,19 @@ class Training(Settings):
         description="learning rate at the end of the cosine schedule, as a fraction of "
         "`learning_rate`",
     )
+
+    @field_validator("data_weights", mode="before")
+    @classmethod
+    def _weights_have_a_known_form(cls, given: object) -> object:
+        return checked_weights(given)
+
+    def check_data_weights(self) -> None:
+        """Raise `ConfigError` unless each worker has a weight, once `workers` is final."""
+        if isinstance(self.data_weights, tuple) and len(self.data_weights) != self.workers:
+            raise ConfigError(
+                f"train.data_weights: {self.workers} numbers are needed, one for each worker; got "
+                f"{len(self.data_weights)}"
+            )
 
     @model_validator(mode="before")
     @classmethod

@@ -22,6 +22,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor, nn
 
+from gossamer.errors import ConfigError
 from gossamer.training.generate import Writer
 
 Batch = Any  # whatever the task's own loss understands
@@ -53,6 +54,28 @@ class Prepares(Protocol):
 
     def prepare(self, *, num_workers: int, seed: int, num_steps: int) -> None:
         """Prepare for a run, once before training; raise `ConfigError` if it is impossible."""
+
+
+@runtime_checkable
+class HasSizes(Protocol):
+    """A task that knows how much data each worker has, for `train.data_weights = "size"`."""
+
+    def num_examples(self, worker: int) -> int:
+        """Return the number of a worker's training examples (tokens, for packed text)."""
+
+
+def examples_of(task: Task, worker: int, *, is_needed: bool) -> int | None:
+    """Return the size of a worker's data, if known. Raises `ConfigError` if it has to be."""
+    count = task.num_examples(worker) if isinstance(task, HasSizes) else None
+    if count is not None and count >= 1:
+        return int(count)
+    if is_needed:
+        raise ConfigError(
+            f'train.data_weights = "size": {type(task).__name__} gives no size for the data of '
+            f"worker {worker}; give it a method `num_examples(worker)` that returns 1 or more, or "
+            f'set "equal" or a list such as [3, 1]'
+        )
+    return None
 
 
 @runtime_checkable

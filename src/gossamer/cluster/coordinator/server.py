@@ -409,6 +409,18 @@ class Coordinator:
         """Return the lines on the run's bottlenecks so far."""
         return self._adviser.lines
 
+    @property
+    def data_weights(self) -> tuple[float, ...] | None:
+        """Return the shares of the sites' own data; None if there are none, or none yet."""
+        agreed = self._declarations.agreed
+        return None if agreed is None else agreed.data_weights
+
+    @property
+    def examples(self) -> tuple[int | None, ...]:
+        """Return the size of each planned site's dataset; empty if the sites have named none."""
+        agreed = self._declarations.agreed
+        return () if agreed is None else tuple(site.examples for site in agreed.sites)
+
     def status(self) -> Status:
         """Return the status of the run."""
         now = self._clock.now()
@@ -416,6 +428,8 @@ class Coordinator:
         status = status_of(self.membership, now, events)
         status = status.model_copy(update={"measure_every": self.settings.measure_every})
         status = status.model_copy(update=self._of_history())
+        data = {"data_weights": self.data_weights, "examples": self.examples}
+        status = status.model_copy(update=data)
         status = status.model_copy(update={"prepared": self._restart.status(self.membership)})
         status = status.model_copy(update={"note": self._waits_for()})
         if not self._has_length and status.phase == "ended":  # its programs may ask for more

@@ -821,6 +821,12 @@ class Process(Participant):
         """Return the function that tells a method which workers take part."""
         return lambda: self._newest_view().running_workers()
 
+    @property
+    def data_weights(self) -> tuple[float, ...] | None:
+        """Return the shares of the sites' own data, which are known once the run has begun."""
+        agreement = self._newest_view().agreement
+        return None if agreement is None else agreement.data_weights
+
     def _new_context(self) -> WorkerContext:
         job = self.job
         self._trainer = ThreadTrainer(
@@ -847,6 +853,7 @@ class Process(Participant):
             present_syncers=lambda: self._newest_view().running_syncers(),
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
+            data_weights=self.data_weights,
             in_thread=self._compute_in_thread if self._is_large else None,
             endpoint_copies=True,
             recorded=lambda _, name, value: self.logged.add(name, value),
