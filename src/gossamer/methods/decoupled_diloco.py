@@ -99,13 +99,14 @@ from gossamer.comm.syncers.shards import (
 )
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.syncers.syncer import SyncerFragments, SyncerState
-from gossamer.comm.syncers.token_budget import SharedRounds
+from gossamer.comm.syncers.token_budget import ROUND_UNITS, SharedRounds, budget_of
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
 from gossamer.mixing.merge import token_weight
 from gossamer.mixing.schedule import Schedule
+from gossamer.notices import notify_once
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.settings import Scope
 from gossamer.training.layout import ParameterLayout, Slot
@@ -210,6 +211,10 @@ class DecoupledDiLoCo(OuterMethod):
     def weighs_by_samples(self) -> bool:
         return True
 
+    @property
+    def takes_data_weights(self) -> bool:
+        return True
+
     def places_beside(self, num_workers: int) -> tuple[tuple[int, int], ...]:
         if self.syncers_divide == "fragments":
             return ()
@@ -259,7 +264,8 @@ class DecoupledDiLoCo(OuterMethod):
         return MergeRule(
             schedule=Schedule(len(self.cut(ctx.replica.layout)), self.inner_steps),
             due_steps=due_steps,
-            quorum=self.quorum,
+            # A merge without a slow learner would give that learner's share to the others.
+            quorum=self.quorum if ctx.data_weights is None else ctx.num_workers,
             grace=self.grace,
             blend=self.blend,
             in_step=in_step,
@@ -280,6 +286,12 @@ class DecoupledDiLoCo(OuterMethod):
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         ctx = with_letters(ctx)
+        if ctx.data_weights is not None and self.merge == "rda":
+            text = (
+                'with data weights, merges take the weighted average: merge = "rda" and its '
+                "settings do not apply, as they would favour the site with the largest weight"
+            )
+            notify_once("merges_averaged", text, severity="info")
         copy = None
         if not ctx.rules.answers_between_steps:
             copy = await ctx.compute(ctx.replica.parameters.clone)
@@ -346,16 +358,17 @@ class DecoupledDiLoCo(OuterMethod):
         fragments = self._fragments_in(ctx, state)
         take_step = partial(self._take_step, state)
         syncer = SyncerFragments(ctx, state, self._rule(ctx), fragments, take_step)
+        shares = ctx.data_weights
         await syncer.repeat_broadcasts()
         with syncer.reusing_memory():
             while True:
                 pulled = await syncer.gather_and_pull()
                 part = pulled.part
                 deltas = await syncer.outer_gradients(pulled)
-                is_plain = [self._is_plain(slot) for slot in part.slots]
+                is_plain = [shares is not None or self._is_plain(slot) for slot in part.slots]
                 rows = part.rows if self.merge_norm == "row" else None
                 merge = partial(syncer.merge, part, is_direct=is_plain, rows=rows)
-                merged = await ctx.compute(self._commit, state, part, deltas, merge)
+                merged = await ctx.compute(self._commit, state, part, deltas, merge, shares)
                 del deltas  # before the next answers take up memory
                 if syncer.conclude(pulled, merged):
                     await syncer.save(part)  # on disk before the broadcast, if each merge is saved
@@ -367,6 +380,7 @@ class DecoupledDiLoCo(OuterMethod):
         part: Fragment,
         answers: list[Letter],
         merge: Callable[[list[Tensor], list[float]], None],
+        shares: Sequence[float] | None = None,
     ) -> list[tuple[int, int]]:
         """Merge outer gradients of learners, and take one outer step on the fragment.
 
@@ -374,25 +388,28 @@ class DecoupledDiLoCo(OuterMethod):
 
         Args:
             merge: merges outer gradients with these weights, and calls `_take_step`.
+            shares: see `Context.data_weights`.
         """
         p = part.index
         deltas = list[Tensor]()
         weights = list[float]()
-        merged: list[tuple[int, int]] = []
+        merged: dict[int, tuple[int, int]] = {}
         for answer in answers:
             version, steps, tokens = AnswerNote.of(answer)
             weight = token_weight(tokens, steps)
             # A learner that has not received the last merge it was in would be counted twice.
             if weight > 0 and version >= int(state.merged_in[p, answer.src]):
                 deltas.append(answer.payload)
-                weights.append(weight)
-                state.merged_in[p, answer.src] = state.step
-                state.merged_tokens[p, answer.src] = tokens
-                merged.append((tokens, steps))
-        if deltas:
-            merge(deltas, weights)
-            state.versions[p] = state.step
-        return merged
+                weights.append(weight if shares is None else shares[answer.src] / steps)
+                merged[answer.src] = tokens, steps
+        if not any(weights):
+            return []
+        for learner, (tokens, _) in merged.items():
+            state.merged_in[p, learner] = state.step
+            state.merged_tokens[p, learner] = tokens
+        merge(deltas, weights)
+        state.versions[p] = state.step
+        return list(merged.values())
 
     def _is_plain(self, slot: Slot) -> bool:
         """Return whether a tensor is merged by the plain weighted average."""
@@ -429,10 +446,12 @@ class _Learner:
         self.fragments = kind(ctx, state, rule, method.cut(ctx.replica.layout), copy)
         self.times = StepTimes(state.step_times)
         self.shared: SharedRounds | None = None
-        if ctx.tokens is not None:
-            self.shared = SharedRounds(
-                ctx, ctx.tokens, state.trained, state.told, method.inner_steps
-            )
+        budget = budget_of(ctx, in_step=rule.in_step)
+        # A program's rounds are shared already, by its data order.
+        if budget is not None and (ctx.tokens is not None or ctx.replica.rounds_passed is None):
+            if ctx.tokens is None and not state.trained and not state.told[0]:
+                state.told[0] = state.rounds_completed * ROUND_UNITS  # weights set at a resume
+            self.shared = SharedRounds(ctx, budget, state.trained, state.told, method.inner_steps)
 
     def check_result(self) -> None:
         """After the last round: spoil the result if merges have ceased, or never began."""

@@ -10,6 +10,7 @@ counted in global steps, which follow the fastest learner, so a pause of all mak
   longer where the measured transfers are longer.
 - A learner that is too slow for that is a straggler. No merge waits for it until it has answered
   within a round. It gets ever fewer updates, as each would replace the one that is still under way.
+- With data weights the quorum is all learners, so no learner that reports is a straggler.
 
 Answers stay in the letterbox until their merge, so that a checkpoint needs only plain values.
 """
@@ -209,7 +210,9 @@ class OverlappedPulls(Reports):
         """Return the global steps by which a healthy learner may be late without a cause."""
         fastest_s = max(1e-6, min((self._step_s[m] for m in self._reached), default=_JITTER_S))
         own = 1.0 if learner is None else self._step_s[learner] / fastest_s
-        steps = min(_JITTER_STEPS * own, _ROUNDS_MOVING * self._schedule.period)
+        steps = _JITTER_STEPS * own
+        if self._ctx.data_weights is None:
+            steps = min(steps, _ROUNDS_MOVING * self._schedule.period)
         return max(steps, _JITTER_STEPS, _JITTER_S / fastest_s)
 
     def _is_reporting(self, learner: int) -> bool:
@@ -259,6 +262,8 @@ class OverlappedPulls(Reports):
         exchange.pulled, exchange.took = None, exchange.last_took
         exchange.usual_delay = max(exchange.half_took or 0, (self._now - step) // 2)
         has_timed_out = exchange.half_took is None
+        if self._ctx.data_weights is not None:  # a silent learner must not lengthen later waits
+            has_timed_out = any(m not in answers and self._is_reporting(m) for m in exchange.asked)
         exchange.timeouts = exchange.timeouts + 1 if has_timed_out else 0
         for learner in self._reached:
             missed = exchange.missed(learner)

@@ -36,7 +36,7 @@ from gossamer.comm.syncers.shards import (
     ByFragment,
     ByLearner,
 )
-from gossamer.comm.syncers.token_budget import Tally
+from gossamer.comm.syncers.token_budget import Tally, budget_of
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import merge_fragment
 from gossamer.training.layout import has_blocks, new_like
@@ -103,8 +103,8 @@ class SyncerFragments:
             else ByFragment(ctx, state, rule)
         )
         self._tally = None
-        if ctx.tokens is not None:
-            self._tally = Tally(ctx, state.trained, tells_all=rule.due_steps is not None)
+        if (budget := budget_of(ctx, in_step=rule.in_step)) is not None:
+            self._tally = Tally(ctx, budget, state.trained, tells_all=rule.due_steps is not None)
         known = state.reports if ctx.continues else {}
         self._reports = (
             OverlappedPulls(

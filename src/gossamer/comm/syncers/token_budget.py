@@ -5,6 +5,9 @@ many learners there are and however many steps each does. Learners report to the
 step what they have trained on since they came; each syncer adds that up, and answers with the sum.
 Learners do not wait for the sum: one that receives it late trains a little longer. One that
 receives none for long estimates it, so that its rounds end, and it can be saved and stopped.
+
+A run with data weights and no `tokens` counts steps in the same way. If its fast learners ended
+first, the others would train on alone, and the model would forget the fast sites' data.
 """
 
 from __future__ import annotations
@@ -16,12 +19,22 @@ _LEFT = "left"  # under which a count has the tokens of learners that are gone
 # Before a learner estimates the sum: a step may take longer than the deadline.
 _ROUNDS_WITHOUT_TOTAL = 2
 
+ROUND_UNITS = 1 << 30
+"""The count for H steps where steps are counted, so that a run can resume with another H."""
+
+
+def budget_of(ctx: LetterContext, *, in_step: bool) -> float | None:
+    """Return the count at which all learners end; None if each does its own rounds."""
+    if ctx.tokens is not None or ctx.data_weights is None or in_step:
+        return ctx.tokens
+    return ctx.num_workers * ctx.num_rounds * ROUND_UNITS
+
 
 class SharedRounds:
     """A learner's side of the run's token count, which decides when its rounds end.
 
     Args:
-        tokens: the token count of the whole run.
+        tokens: the count of the whole run, from `budget_of`.
         trained: tokens of all learners together, as last received.
         told: own tokens and steps, as this learner has reported them since it joined; then its
             tokens, steps and milliseconds when the last sum came. Kept up to date.
@@ -43,6 +56,8 @@ class SharedRounds:
     def add(self, tokens: int) -> None:
         """Report a step on `tokens` tokens to the syncers, and read their newest total."""
         ctx = self._ctx
+        if ctx.tokens is None:
+            tokens = -(-ROUND_UNITS // self._inner_steps)
         self._told[:2] = own, steps = self._told[0] + tokens, self._told[1] + 1
         for syncer in ctx.syncers:
             ctx.post(syncer, "trained", NOTHING, step=steps, note=(own,), traffic=CONTROL)
@@ -85,9 +100,12 @@ class SharedRounds:
     def check(self) -> None:
         """After the last round: spoil the result if the run has ended by an estimate."""
         if self.trained < self._tokens <= self._estimate():
+            done = f"{self.trained} of {self._tokens:g} tokens"
+            if self._ctx.tokens is None:
+                done = f"{self.trained / self._tokens:.0%} of the run"
             self._ctx.spoil(
                 f"worker {self._ctx.worker} has ended without a merge or a count of tokens from a "
-                f"syncer after {self.trained} of {self._tokens:g} tokens: the syncer is away, or "
+                f"syncer after {done}: the syncer is away, or "
                 f"the link to it is broken. Resume the run with its syncers and more rounds"
             )
 
@@ -103,9 +121,10 @@ class Tally:
     """
 
     def __init__(
-        self, ctx: LetterContext, trained: dict[str, int], *, tells_all: bool = True
+        self, ctx: LetterContext, budget: float, trained: dict[str, int], *, tells_all: bool = True
     ) -> None:
         self._ctx = ctx
+        self._budget = budget
         self._tells_all = tells_all
         self._trained = trained
         self._told = sum(trained.values()) if ctx.continues else 0
@@ -146,8 +165,7 @@ class Tally:
                 ctx.post(learner, "total", NOTHING, step=total, note=(total,), traffic=CONTROL)
 
     def _rounds_in(self, total: int) -> float:
-        assert self._ctx.tokens is not None
-        return total * self._ctx.num_rounds // self._ctx.tokens
+        return total * self._ctx.num_rounds // self._budget
 
     def _close(self, name: str) -> None:
         self._trained[_LEFT] = self._trained.get(_LEFT, 0) + self._trained.pop(name)
