@@ -365,7 +365,7 @@ class EncodedVector:
     def average(
         self,
         sources: Sequence[Tensor],
-        weights: Sequence[int] | None = None,
+        weights: Sequence[float] | None = None,
         *,
         own: int = 0,
         digest: Digest | None = None,
@@ -383,7 +383,7 @@ class EncodedVector:
         parts = float(len(sources))
         combine: Callable[..., Tensor] = mean_of
         if weights is not None and len(set(weights)) > 1:
-            parts = sum(weights) / weights[own]
+            parts = sum(weights) / weights[own] if weights[own] else 0.0
             combine = partial(weighted_average, weights=weights)
         if self.goes_by_blocks and self.residual is None:
             return Averaged(self._average_blocks(combine, sources, digest), None, parts)

@@ -232,7 +232,7 @@ class Context(Outlet, Protocol):
         """
 
     def weight(self, worker: int) -> int:
-        """Return how much a worker counts in averages: its batch size, or 1 if all are equal."""
+        """Return a worker's weight without `data_weights`: its batch size; 1 if all are equal."""
 
     @property
     def encoding(self) -> Encoding:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container, Sequence
+
 import torch
 from torch import Tensor
 
@@ -9,7 +11,9 @@ from gossamer.comm import buffer_marks
 from gossamer.comm.buffers import synchronise_buffers
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round
+from gossamer.comm.segments import TALLY
 from gossamer.errors import RunFailed
+from gossamer.mixing.data_weights import shares_among
 from gossamer.training.layout import gather, scatter
 
 KIND = "final"
@@ -21,6 +25,7 @@ async def average_replicas(
     """Give all members the mean of their parameters and float buffers, and their largest counters.
 
     All that return hold the same bits. An average that loses a member is repeated without it.
+    The means are weighted by `ctx.data_weights`.
 
     Args:
         has_drifted: this worker has stopped mixing. Its parameters count only if all have.
@@ -39,13 +44,24 @@ async def average_replicas(
         await _average_buffers(ctx, round_, replica.buffers, replica.counters)
         return workers
     marks = await ctx.compute(buffer_marks.marks_of, replica)
-    round_ = await all_reduce_until_complete(ctx, round_, KIND, marks, step=4)
+    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), marks, step=4)
     of_floats, of_counters = buffer_marks.differing(replica, marks, len(round_.members.workers))
     floats, counters = gather(replica.buffers, of_floats), gather(replica.counters, of_counters)
     await _average_buffers(ctx, round_, floats, counters)
     scatter(replica.buffers, of_floats, floats)
     scatter(replica.counters, of_counters, counters)
     return workers
+
+
+def _tally(ctx: Context) -> str:
+    """Return the kind of an average in which all members count alike."""
+    return KIND if ctx.data_weights is None else TALLY
+
+
+def _weight_of(ctx: Context, workers: Container[int], members: Sequence[int]) -> float:
+    """Return the weight that some workers have together in an average of `members`."""
+    weights = shares_among(ctx.data_weights, members) or [1.0] * len(members)
+    return sum(w for member, w in zip(members, weights, strict=True) if member in workers)
 
 
 async def _average_buffers(ctx: Context, round_: Round, floats: Tensor, counters: Tensor) -> None:
@@ -65,15 +81,17 @@ async def _average_parameters(
     parameters = ctx.replica.parameters
     flags = parameters.new_zeros(num_peers)
     flags[ctx.worker] = not has_drifted
-    round_ = await all_reduce_until_complete(ctx, round_, KIND, flags)
-    sound = [w for w in round_.members.workers if flags[w] > 0] or round_.members.workers
+    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), flags)
+    sound = tuple(w for w in round_.members.workers if flags[w] > 0)
+    if not _weight_of(ctx, sound, round_.members.workers):
+        sound = round_.members.workers
     if ctx.worker not in sound:
         await ctx.compute(parameters.zero_)
     round_ = await all_reduce_until_complete(ctx, round_, KIND, parameters, step=1)
     members = round_.members.workers
     workers = tuple(worker for worker in members if worker in sound)
-    if not workers:
+    if not (weight := _weight_of(ctx, workers, members)):
         raise RunFailed("the workers that had kept mixing were lost in the final average")
     if workers != members:
-        await ctx.compute(parameters.mul_, len(members) / len(workers))
+        await ctx.compute(parameters.mul_, _weight_of(ctx, members, members) / weight)
     return round_, workers

@@ -20,6 +20,7 @@ from gossamer.comm.shown import PeerView
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic, traffic_of
 from gossamer.errors import CommError
+from gossamer.mixing.data_weights import hastings_row
 from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, gather, scatter, temporary
 from gossamer.utils.tensors import as_one_call
@@ -154,7 +155,7 @@ async def mix_neighbours(
         kind: what the bytes are for, in the ledger.
         values: this worker's vector; overwritten.
         neighbours: (peer, W_ij), sorted by peer; both ends give the same weight. See
-            `MixingGraph.neighbours`.
+            `MixingGraph.neighbours`, and for data weights `mixing.data_weights.weighted_row`.
         step: position in the round, where a round has several.
         traffic, exact: see `traffic_of`.
         coding, origin: see `PeerView`.
@@ -184,9 +185,11 @@ async def mix_buffers(
 
     Args:
         neighbours: as in `mix_neighbours`, with weights that leave the own one at 0 or more, so
-            that variances stay so.
+            that variances stay so. `ctx.data_weights` are applied to them here.
     """
     replica = ctx.replica
+    if ctx.data_weights is not None:
+        neighbours = hastings_row(ctx.data_weights, ctx.worker, neighbours)
     if buffer_marks.compares_buffers(replica):
         await _mix_differing_buffers(ctx, round_, dict(neighbours), step)
         return

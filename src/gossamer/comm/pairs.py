@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from torch import Tensor
 
 from gossamer.comm.coding import Coding
 from gossamer.comm.context import Context, Read, Round
 from gossamer.comm.shown import PeerView
 from gossamer.errors import CommError
+from gossamer.mixing.data_weights import shares_among
 from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of
@@ -41,7 +44,8 @@ async def average_pair(
     accepted there. Returns whether the values were mixed; True where there is no partner.
 
     With a codec each moves by half of the decoded difference: `x + (Q(y) - Q(x)) / 2`. Then
-    the sum is conserved (to rounding), and the two differ by the compression error.
+    the sum is conserved (to rounding), and the two differ by the compression error. With
+    `ctx.data_weights` each moves by the other's share, which conserves the weighted sum.
 
     Args:
         kind: what the bytes are for, in the ledger; the same at both ends.
@@ -56,7 +60,8 @@ async def average_pair(
     theirs = await _exchange(ctx, round_, kind, mine.payload, partner, read=mine.accept)
     if theirs is None:
         return False
-    await ctx.compute(_average_with, mine, theirs)
+    shares = shares_among(ctx.data_weights, (ctx.worker, partner))
+    await ctx.compute(_average_with, mine, theirs, shares)
     return True
 
 
@@ -99,14 +104,17 @@ async def _exchange(
 
 
 @elementwise()
-def average_(values: Tensor, theirs: Tensor) -> None:
-    """Write `(x + y) / 2` to `values`; both ends get the same bits."""
+def average_(values: Tensor, theirs: Tensor, shares: Sequence[float] | None = None) -> None:
+    """Write `(x + y) / 2` to `values`, with the same bits at both ends; or the mean by `shares`."""
     if not values.is_meta:  # nothing to compute, and torch works out shapes at length
         for mine, other in blocks_of(values, theirs):
-            mine.add_(other).mul_(0.5)
+            if shares is None:
+                mine.add_(other).mul_(0.5)
+            else:
+                mine.lerp_(other, shares[1])
 
 
 @as_one_call
-def _average_with(mine: PeerView, accepted: Tensor) -> None:
+def _average_with(mine: PeerView, accepted: Tensor, shares: Sequence[float] | None) -> None:
     for own, theirs in mine.blocks_with(accepted):
-        average_(own, theirs)
+        average_(own, theirs, shares)

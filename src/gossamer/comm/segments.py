@@ -23,6 +23,7 @@ from gossamer.comm.shown import encoding_errors
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic
 from gossamer.errors import CommError
+from gossamer.mixing.data_weights import shares_among
 
 SEGMENTS_MAX = 8  # a link that fails is noticed after the first, and the rest does without it
 SEGMENT_MESSAGES_MAX = 64  # segments times workers: each worker sends so many pieces, twice
@@ -32,6 +33,7 @@ PLAIN_VALUES_MAX = 1 << 23  # without a codec, where a message costs as much as 
 PAIR_VALUES_MIN = 1 << 20  # of a segment in one phase: shorter ones only add messages and waits
 EQUAL_WORK = "equal_outer_gradients"  # recorded where two workers have trained on the same batches
 _OUTER_GRADIENTS = ("outer", "mix2")  # kinds of what a round's training has changed
+TALLY = "tally"  # the kind of an average that counts workers, and so has no data weights
 _AHEAD = 2  # segments whose contributions leave before the present one's are there, at least
 
 
@@ -49,6 +51,20 @@ def num_pair_segments(numel: int) -> int:
     """Return the number of segments for an average in one phase, whose bits do not depend on it."""
     wanted = max(SEGMENTS_MAX, -(-numel // PLAIN_VALUES_MAX))
     return max(1, min(wanted, SEGMENT_MESSAGES_MAX // 2, numel // PAIR_VALUES_MIN))
+
+
+def _weights_in(
+    ctx: Context, tag: Tag, traffic: Traffic, workers: Sequence[int]
+) -> Sequence[float]:
+    """Return how much each worker counts in an average.
+
+    Payloads and buffers count by the shares of the workers' own data. Without such shares, payloads
+    count by the size of the batches, as small ones leave more noise.
+    """
+    is_payload = traffic is PAYLOAD and tag.kind != TALLY
+    if (is_payload or tag.kind == "buffers") and (own := shares_among(ctx.data_weights, workers)):
+        return own
+    return [ctx.weight(worker) if is_payload else 1 for worker in workers]
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +144,7 @@ class Pipeline:
             and ctx.rules.pairs_in_one_phase
             and is_plain
             and not tag.attempt
-            and (traffic is not PAYLOAD or ctx.weight(workers[0]) == ctx.weight(workers[1]))
+            and len(set(_weights_in(ctx, tag, traffic, workers))) == 1
         )
         numel = vector.values.numel()
         is_plain &= ctx.rules.long_plain_segments
@@ -241,15 +257,13 @@ async def average_chunk(
 ) -> Averaged:
     """Write the mean of the given contributions to this worker's chunk, in the workers' order.
 
-    Each counts by the size of its worker's batches, as small ones leave more noise.
-
     Args:
         digest: is given the mean.
         out: receives an unencoded mean in place of the chunk; may be a contribution.
     """
     givers = [worker for worker in flight.workers if worker in contributions]
     chunk = flight.chunks[ctx.worker] if out is None else AS_IS.of(out)
-    weights = [ctx.weight(worker) for worker in givers] if flight.traffic is PAYLOAD else None
+    weights = _weights_in(ctx, flight.tag, flight.traffic, givers)
     # Means in buffers and distances may be next to 0 on some workers only; all are around 1.
     usual = 0.0 if flight.traffic is PAYLOAD else math.sqrt(chunk.values.numel())
 

@@ -28,6 +28,7 @@ from gossamer.comm.news import News, Row
 from gossamer.comm.shown import PeerView
 from gossamer.comm.tasks import TaskGroup
 from gossamer.comm.traffic import CONTROL
+from gossamer.mixing.data_weights import normalised
 from gossamer.training.layout import gather, pieces_in
 
 SLOW_RATIO = 2.5  # to the best link; equal links differ by up to 2 where exchanges share them
@@ -125,6 +126,7 @@ class TimedMix:
         inner_steps: H.
         budget: see `is_slow`.
         closes_ring: the graph is a ring with equal weights, in which any two may become peers.
+        masses: see `gossamer.mixing.data_weights.GossipRow`.
     """
 
     _report: LinkReport  # from `begin` on
@@ -139,6 +141,7 @@ class TimedMix:
         inner_steps: int,
         budget: float,
         closes_ring: bool,
+        masses: Mapping[int, float] | None = None,
     ) -> None:
         self._ctx = ctx
         self._round = round_
@@ -147,6 +150,7 @@ class TimedMix:
         self._inner_steps = inner_steps
         self._budget = budget
         self._closes_ring = closes_ring
+        self._masses = masses
         self._edges: dict[int, asyncio.Task[_Edge | None]] = {}
         self._received: dict[int, Tensor] = {}  # whole vectors, from `PeerView.accept`
         self._swaps: list[TimedSwap] = []
@@ -257,8 +261,11 @@ class TimedMix:
         degree = await self._slow_degree()
         if (of_peer := await self._swap_numbers("degree", peer, [degree])) is not None:
             await ctx.compute(torch.sub, theirs, mine, out=theirs)
-            # With weights of 1 / (d_i + d_j) a Laplacian has no eigenvalue above 1.
-            self._differences[peer] = edge.slices, theirs, 1 / (degree + max(1.0, of_peer[0]))
+            ends = ctx.worker, peer
+            own, other = normalised([self._masses[end] if self._masses else 1 for end in ends])
+            # With weights of m_j / (d_i m_j + d_j m_i) a Laplacian has no eigenvalue above 1.
+            weight = other / (degree * other + max(1.0, of_peer[0]) * own)
+            self._differences[peer] = edge.slices, theirs, weight
 
     async def _slow_degree(self) -> int:
         """Return the most slow edges that a value can be on; own slices do not overlap."""

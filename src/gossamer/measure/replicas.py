@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor
 from gossamer.measure.consensus import l2_consensus
 from gossamer.measure.divergence import js_distance, js_divergence_mway
 from gossamer.measure.settings import Measure
-from gossamer.mixing.merge import mean_of
+from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.training.engine import Engine
 from gossamer.training.probes import POSITIONS_MAX, log_probabilities
 from gossamer.training.task import FineTunes, StandsForText, Task
@@ -21,17 +22,22 @@ from gossamer.training.task import FineTunes, StandsForText, Task
 _PREDICTED_MAX = 1 << 26  # log-probabilities of one worker; those of all are held at once
 
 
-def average(vectors: Sequence[tuple[Tensor, Tensor, Tensor]]) -> tuple[Tensor, Tensor, Tensor]:
+def average(
+    vectors: Sequence[tuple[Tensor, Tensor, Tensor]], weights: Sequence[float] | None = None
+) -> tuple[Tensor, Tensor, Tensor]:
     """The averaged model: mean of parameters and float buffers, maximum of integer ones."""
     parameters, buffers, counters = zip(*vectors, strict=True)
-    return mean_of(parameters), mean_of(buffers), torch.stack(counters).amax(dim=0)
+    mean = mean_of if weights is None else partial(weighted_average, weights=weights)
+    return mean(parameters), mean(buffers), torch.stack(counters).amax(dim=0)
 
 
 def averaged_state(
-    engine: Engine, vectors: Sequence[tuple[Tensor, Tensor, Tensor]]
+    engine: Engine,
+    vectors: Sequence[tuple[Tensor, Tensor, Tensor]],
+    weights: Sequence[float] | None = None,
 ) -> dict[str, Tensor]:
     """Return the state dict of the averaged model, as `measure_replicas` evaluates it."""
-    return engine.state_dict(*engine.renewed(*average(vectors)))
+    return engine.state_dict(*engine.renewed(*average(vectors, weights)))
 
 
 def is_measured_first(task: Task) -> bool:
@@ -43,14 +49,16 @@ def measure_replicas(
     engine: Engine,
     vectors: Sequence[tuple[Tensor, Tensor, Tensor]],
     settings: Measure,
+    weights: Sequence[float] | None = None,
 ) -> dict[str, Any]:
     """Held-out loss and metrics of the averaged model, L2 and JS disagreement of the replicas.
 
     Args:
         vectors: (parameters [P], buffers [B], counters [I]) of each worker.
         settings: what else is wanted.
+        weights: of each worker in the averaged model: the share of its own data; None: equal.
     """
-    averaged = engine.renewed(*average(vectors))
+    averaged = engine.renewed(*average(vectors, weights))
     report = engine.evaluate(*averaged)
     fields: dict[str, Any] = {
         "eval_loss": report.loss,

@@ -21,7 +21,8 @@ Symbols     paper    here                  unit / shape     default  where the d
 
 Departures  None in the update. A broken all-reduce is repeated whole. With a codec a joiner gets
             theta and v in fewer bits, and all workers then round theirs alike, once: theta changes
-            by at most 2^-16 of its size (`gossamer.comm.rounding`).
+            by at most 2^-16 of its size (`gossamer.comm.rounding`). With `train.data_weights` the
+            mean is weighted by the shares of the workers' data.
 
 Reduces to  local_sgd      when lr = 1 and mu = 0
             any FG-DiLoCo  with mix2 = "global": there Mix1 averages equal vectors
@@ -80,6 +81,10 @@ class DiLoCo(OuterMethod):
     def rounded_for_joiners(self) -> dict[str, Writing]:
         rounds = self.compresses and type(self).run is DiLoCo.run  # another loop would not
         return (ROUNDED_ANCHOR if rounds else {}) | super().rounded_for_joiners
+
+    @property
+    def takes_data_weights(self) -> bool:
+        return not self.has_own_loop
 
     def init(self, replica: Replica) -> DiLoCoState:
         start = replica.parameters

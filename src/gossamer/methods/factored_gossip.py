@@ -34,7 +34,8 @@ Departures  Matchings of Mix1 and Mix2 are independent by default, as the paper'
             everybody) compares its predictions on a fixed probe batch, and mixes only above the
             threshold, or if the distance is unknown. That of large predictions is estimated from a
             sample. Buffers are averaged at the outer step, not in Mix1. `mix1_weight` below 1 is a
-            lazy Mix1, as NoLoCo's; the paper has none.
+            lazy Mix1, as NoLoCo's; the paper has none. With `train.data_weights` each mix is
+            weighted by the shares of its workers' data, and conserves the weighted mean.
 
 Reduces to  diloco     when mix2 = "global", whatever Mix1 is
             local_sgd  when mix1 = mix2 = "global", lr = 1 and mu = 0
@@ -73,6 +74,7 @@ from gossamer.comm.predictions import group_js_distance
 from gossamer.comm.reuse import reusing_memory
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.mixing.data_weights import shares_among
 from gossamer.mixing.matchings import partner_of, random_matching
 from gossamer.mixing.subsets import select_subset
 from gossamer.training.layout import ParameterLayout, copy_of, gather, new_like, scatter
@@ -170,6 +172,10 @@ class FactoredGossip(OuterMethod):
     def gossips_points(self) -> bool:
         return self.mix1 == "pair"
 
+    @property
+    def takes_data_weights(self) -> bool:
+        return not self.has_own_loop
+
     def temporary_vectors(self, num_workers: int) -> float:
         return 2.25
 
@@ -225,7 +231,8 @@ class FactoredGossip(OuterMethod):
         )
         if theirs is None:
             return point
-        await ctx.compute(average_, theirs, point)
+        shares = shares_among(ctx.data_weights, (partner, ctx.worker))
+        await ctx.compute(average_, theirs, point, shares)
         return theirs
 
     async def _mix2(self, ctx: Context, round_: Round, delta: Tensor) -> None:

@@ -29,7 +29,8 @@ Departures  On graphs whose workers have different numbers of neighbours, which 
             refused. H_i follows measured step times, so that all train for the same time. Batches
             and the learning rate's schedule go by rounds: a worker with fewer steps skips batches.
             Random pairs and rings are drawn among all workers, never from the edges of a given
-            graph, which the paper allows.
+            graph, which the paper allows. With `train.data_weights` a worker's change counts by its
+            data's share divided by H_i (`mixing.data_weights`).
 
             The paper also cuts H_i behind a slow link. Its peers would still wait, as their y has
             to pass that link after their H steps. So with "by_time" such an edge is left out of
@@ -79,6 +80,8 @@ from gossamer.mixing.consensus import (
     counts_to_check,
     stable_choice,
 )
+from gossamer.mixing.data_weights import GossipRow, change_weights, weighted_row
+from gossamer.mixing.graphs import MixingGraph
 from gossamer.mixing.topologies import (
     EdgeList,
     RandomRing,
@@ -210,6 +213,10 @@ class GASLoC(OuterMethod):
         stable = stable_choice(self.topology, "metropolis", num_workers, gossip)
         return OuterValues(*(stable or (1.0, 0.0)))
 
+    @property
+    def takes_data_weights(self) -> bool:
+        return not self.has_own_loop
+
     def temporary_vectors(self, num_workers: int) -> float:
         return 1 + self.topology.mean_degree(num_workers)
 
@@ -238,12 +245,15 @@ class GASLoC(OuterMethod):
         )
         neighbours = graph.neighbours(ctx.worker)
         news = News.of_round(state.news, ctx, round_)
-        timed = self._timed_mix(ctx, round_, news, neighbours)
+        row = self._row(ctx, round_, news, graph)
+        timed = self._timed_mix(ctx, round_, news, row)
         async with ctx.task_group() as tasks:
             if timed:
                 state.next_slice = timed.begin(tasks, point, state.next_slice)
             await self._train(ctx, round_, news, neighbours, point)
-            await (timed.mix() if timed else self._mix(ctx, round_, news, neighbours))
+            if row.scale < 1:
+                await ctx.compute(ctx.replica.parameters.lerp_, point, 1 - row.scale)
+            await (timed.mix() if timed else self._mix(ctx, round_, news, row.neighbours))
         ctx.record("reached", news.num_reached(round_.members.workers, round_.index))
         await ctx.compute(
             nesterov_step_towards_,
@@ -258,8 +268,15 @@ class GASLoC(OuterMethod):
             await timed.add_slices(self._stale_gain, point)
         await mix_buffers(ctx, round_, neighbours)
 
+    def _row(self, ctx: Context, round_: Round, news: News, graph: MixingGraph) -> GossipRow:
+        """Return the weights of this worker's mix. The others' H_j follow from the news of them."""
+        if ctx.data_weights is None:
+            return GossipRow(graph.neighbours(ctx.worker))
+        steps = {w: self._steps(w, round_, news, graph.neighbours(w)) for w in graph.members}
+        return weighted_row(graph, ctx.worker, change_weights(ctx.data_weights, steps))
+
     def _timed_mix(
-        self, ctx: Context, round_: Round, news: News, neighbours: Neighbours
+        self, ctx: Context, round_: Round, news: News, row: GossipRow
     ) -> TimedMix | None:
         if self.local_steps != "by_time":
             return None
@@ -267,10 +284,11 @@ class GASLoC(OuterMethod):
             ctx,
             round_,
             news,
-            neighbours,
+            row.neighbours,
             inner_steps=self.inner_steps,
             budget=self.round_budget,
             closes_ring=isinstance(self.topology, RandomRing),
+            masses=row.masses,
         )
 
     @property

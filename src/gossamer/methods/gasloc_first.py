@@ -47,6 +47,7 @@ from gossamer.mixing.consensus import (
     check_agreement,
     fastest_mixed_momentum,
 )
+from gossamer.mixing.data_weights import GossipRow
 from gossamer.mixing.graphs import MixingGraph
 from gossamer.mixing.topologies import mixing_graph
 from gossamer.training.layout import ParameterLayout
@@ -162,7 +163,7 @@ class BlockingGASLoC(GASLoC):
     def _round_time(self) -> RoundTime:
         return RoundTime(self.inner_steps, self.round_budget)
 
-    def _timed_mix(self, ctx: Context, round_: Round, news: News, neighbours: Neighbours) -> None:
+    def _timed_mix(self, ctx: Context, round_: Round, news: News, row: GossipRow) -> None:
         return None
 
     def _steps(self, worker: int, round_: Round, news: News, neighbours: Neighbours) -> int:

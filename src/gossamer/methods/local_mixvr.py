@@ -48,7 +48,7 @@ Parts       Each can be switched off, to see what it does. anytime_averaging off
 
 Departures  The coefficient of g is 1, as in Algorithm 1; the paper's text once has beta. No
             clipping, weight decay or inner optimizer: of [train] the learning rate and its schedule
-            are used.
+            are used. With `train.data_weights` all means are weighted by the workers' shares.
 
 Reduces to  mu2_sgd, when M = 1 and alpha <= 1/K: the synchronisation is then an ordinary step
 
@@ -126,6 +126,10 @@ class LocalMixVR(Mu2SGD):
     def local_steps(self) -> int:
         """K_loc = floor((1 - alpha) K)."""
         return self.inner_steps - self.minibatch
+
+    @property
+    def takes_data_weights(self) -> bool:
+        return not self.has_own_loop
 
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(DoubleMomentumState, state)

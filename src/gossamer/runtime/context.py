@@ -236,7 +236,7 @@ class WorkerContext(Outlet, Mail):
         self._guard = None
 
     def end_method(self) -> None:
-        """Make later averages plain means: no codec, tape, clipping, or weights by batch size."""
+        """Leave later averages only the data weights: no codec, tape, clipping or batch sizes."""
         self.encoding = Encoding()
         self.recorder = None
         self.advice = None

@@ -154,6 +154,7 @@ class Worker(Participant):
             progress=self.progress,
             board=self._norm_board(),
             emit=self._emit,
+            has_own_data=ctx.data_weights is not None,
         )
         if is_guarded(self._method, self._replica):
             ctx.guard_updates(state, self._judge)

@@ -19,6 +19,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import state_scalars, state_tensors, with_tensors
 from gossamer.measure.consensus import l2_consensus
 from gossamer.measure.replicas import measure_replicas
+from gossamer.mixing.data_weights import shares_among
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.checkpoint import Content, Saved
 from gossamer.sim.ending import Ending
@@ -156,10 +157,11 @@ class Boundaries:
 
     def _measure(self, boundary: Boundary, inner: dict[int, Tensor]) -> None:
         vectors = [self._vectors(boundary, worker) for worker in sorted(boundary.passed_ns)]
+        weights = shares_among(self._run.engine.data_weights, sorted(boundary.passed_ns))
         fields: dict[str, Any] = {
             "round": boundary.round_index,
             "time_s": max(boundary.passed_ns.values()) / 1e9,
-            **measure_replicas(self._run.engine, vectors, self._run.measure),
+            **measure_replicas(self._run.engine, vectors, self._run.measure, weights),
         }
         if len(inner) > 1:
             fields["consensus_l2_inner"] = l2_consensus([inner[w] for w in sorted(inner)])

@@ -23,6 +23,7 @@ from gossamer.methods.auto_outer import outer_note, resolve_outer
 from gossamer.methods.base import Method, training_of
 from gossamer.migrations.defaults import with_former_defaults
 from gossamer.migrations.tasks import tell_of_revision
+from gossamer.mixing.data_weights import shares_among
 from gossamer.outer.rule import outer_values_in
 from gossamer.runtime.identity.description import describe_task
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
@@ -393,10 +394,11 @@ def _result(run: RunState) -> SimulationResult:
         vectors = [
             (r.parameters, r.buffers, r.counters) for r in (run.replicas[w] for w in finished)
         ]
-        averaged = averaged_state(run.engine, vectors)
+        weights = shares_among(run.engine.data_weights, finished)
+        averaged = averaged_state(run.engine, vectors, weights)
         measured = {event["round"] for event in run.history if event["kind"] == "measure"}
         if run.num_rounds not in measured:  # a run that was resumed only to end where it was
-            figures = measure_replicas(run.engine, vectors, run.measure)
+            figures = measure_replicas(run.engine, vectors, run.measure, weights)
             run.emit("measure", {"round": run.num_rounds, "time_s": _ended_s(run), **figures})
     return SimulationResult(
         parameters=to_host(run.rows).contiguous(),

@@ -18,11 +18,18 @@ class LossWatch:
     """Compares a worker's losses with the first ones, and keeps the result in its history."""
 
     def __init__(
-        self, history: UpdateHistory, board: NormBoard, inner_steps: int, num_rounds: int
+        self,
+        history: UpdateHistory,
+        board: NormBoard,
+        inner_steps: int,
+        num_rounds: int,
+        *,
+        has_own_data: bool = False,
     ) -> None:
         self._history = history
         self._board = board
         self._num_rounds = num_rounds
+        self._has_own_data = has_own_data
         self._span = math.ceil(STEADY_STEPS / inner_steps)  # rounds that are compared together
 
     async def add(
@@ -58,7 +65,7 @@ class LossWatch:
             if self._is_high and rounds_completed < self._num_rounds:
                 history.trial = history.trial or trial
         history.divergence = None
-        if self._is_high and history.open_trial is None and not await self._is_far_below_a_peer():
+        if self._is_high and history.open_trial is None and not await self._is_due_to_a_peer():
             history.divergence = (
                 f"its training loss is {mean:.3g}, more than {RISE:g} times that of the run's start"
             )
@@ -73,9 +80,11 @@ class LossWatch:
     def _is_high(self) -> bool:
         return self.ratio > RISE
 
-    async def _is_far_below_a_peer(self) -> bool:
-        """Return whether a peer's trial may explain this loss: the model adapts to new data."""
+    async def _is_due_to_a_peer(self) -> bool:
+        """Return whether the model adapts to a peer's data: its own, or new data on trial."""
         peers = await self._board.read() or ()
+        if self._has_own_data and any(0 < peer.norms.loss_ratio < 1 for peer in peers):
+            return True
         return any(peer.norms.trial_loss > RISE * self._history.last_loss for peer in peers)
 
     async def _continue_trial(self, trial: Trial) -> None:

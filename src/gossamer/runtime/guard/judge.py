@@ -11,6 +11,9 @@ is dropped, and the next ones are kept on `trial`.
 
 A joiner begins with its peers' history. In the first round nobody has one, and an update is suspect
 if it is longer than the weights.
+
+Where workers have their own data, their norms may be far apart. A joiner then borrows no history,
+and a first update is suspect only at `RATIO` times the weights.
 """
 
 from __future__ import annotations
@@ -76,6 +79,7 @@ class Judge:
     Args:
         round_index: the index of its first round.
         emit: reports an event.
+        has_own_data: the run has data weights.
 
     Attributes:
         round_norm: the largest norm of the last round, dropped or not; None if none was measured.
@@ -92,6 +96,7 @@ class Judge:
         progress: Progress,
         board: NormBoard,
         emit: Callable[[str, dict[str, Any]], None],
+        has_own_data: bool = False,
     ) -> None:
         self._method = method
         self._spec = spec
@@ -99,10 +104,13 @@ class Judge:
         self._progress = progress
         self._board = board
         self._emit = emit
+        self._has_own_data = has_own_data
         self.history = UpdateHistory(**replica.update_history)
         self._borrows = round_index > 0 and not self.history.recent
         self._round = _Round(round_index, replica.steps_completed)
-        self._losses = LossWatch(self.history, board, method.inner_steps, spec.num_rounds)
+        self._losses = LossWatch(
+            self.history, board, method.inner_steps, spec.num_rounds, has_own_data=has_own_data
+        )
         replica.rate_sum = 0.0
         self._weights_norm: float | None = None  # before the first update
         self.round_norm: float | None = None
@@ -172,7 +180,8 @@ class Judge:
             return is_large and not await self._is_due_to_rate(norm, weights_norm)
         if self._weights_norm is None:
             self._weights_norm = await weights_norm()
-        return norm > (self._weights_norm or self._beyond_steps())
+        limit = self._weights_norm * (RATIO if self._has_own_data else 1)
+        return norm > (limit or self._beyond_steps())
 
     async def _is_due_to_rate(
         self, norm: float, weights_norm: Callable[[], Awaitable[float]]
@@ -292,7 +301,8 @@ class Judge:
         history = self.history
         known = [peer.norms for peer in await self._board.read() or ()]
         history.is_off = any(norms.is_off for norms in known)
-        if usual := max((norms.usual for norms in known), default=0.0):
+        usual = max((norms.usual for norms in known), default=0.0)
+        if usual and not self._has_own_data:
             history.recent = [usual]
             history.peak = max(norms.largest for norms in known)
             history.learning_rate = self._replica.learning_rate
