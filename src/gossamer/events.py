@@ -152,6 +152,8 @@ class Measurement(TypedDict):
     round: int
     eval_loss: NotRequired[float | None]
     replica: NotRequired[bool]
+    sites: NotRequired[list[dict[str, Any]]]  # this and the next: see `measure.pooled`
+    missing: NotRequired[list[int]]
     consensus_l2: NotRequired[float | None]
     js_distance: NotRequired[float | None]
 
@@ -163,6 +165,8 @@ class HeldOut(TypedDict):
     loss_sum: float
     count: float
     replica: bool
+    metrics: NotRequired[dict[str, list[float]]]  # the sum and count of each
+    data_weights: NotRequired[list[float]]
 
 
 class Disagreement(TypedDict):

@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 
+from gossamer.measure.pooled import missing_note
 from gossamer.membership.protocol import Status
 from gossamer.metrics import mean
 from gossamer.utils.units import format_duration
@@ -34,6 +35,7 @@ class Position:
     goodput: float | None
     held_out: float | None = None
     merges: int = 0
+    held_out_note: str = ""  # says if that loss is not of all sites' data
 
     def line(self, left_s: float | None = None) -> str:
         """Return the figures that are known as one line."""
@@ -43,7 +45,9 @@ class Position:
             f"step {self.step}",
             f"merge {self.merges} done" if self.merges else "",
             "" if self.loss is None else f"loss {self.loss:.4g}",
-            "" if self.held_out is None else f"held-out loss {self.held_out:.4g}",
+            ""
+            if self.held_out is None
+            else f"held-out loss {self.held_out:.4g}{self.held_out_note}",
             "" if self.goodput is None else f"goodput {self.goodput:.0%}",
             f"about {format_duration(left_s)} left" if left_s else "",
         ]
@@ -66,6 +70,7 @@ def position_of(status: Status) -> Position | None:
         loss=mean(losses) if losses else None,
         goodput=status.goodput,
         held_out=None if status.held_out is None else status.held_out.loss,
+        held_out_note=missing_note(status.held_out.missing if status.held_out else ()),
         merges=min((age.count for age in merges if age is not None), default=0),
     )
 

@@ -89,9 +89,3 @@ def warn_of_own_best(run: Run, option: str) -> None:
             f"the sites' best models may differ. The run's model is that of its last round "
             f"(`gossamer export`); early stopping ends the run for all",
         )
-
-
-def validation_loss(metrics: Mapping[str, Any], prefixes: tuple[str, ...]) -> float | None:
-    """Return the loss with the shortest name that begins so, such as "val_loss"; None for none."""
-    names = [name for name in metrics if name.startswith(prefixes) and "loss" in name]
-    return float(metrics[min(names, key=len)]) if names else None

@@ -21,9 +21,9 @@ from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.run_length import LENGTHS_APART
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.integrations.data import shuffle_anew
+from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import (
     StepFigures,
-    validation_loss,
     warn_of_own_best,
     wrap,
     wrapped,
@@ -45,7 +45,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
     `max_steps` or `num_train_epochs` give the run's length, and the run divides the dataset over
     the sites. After a restart the model, the optimizer, the schedule, `global_step` and the data
     continue where the run is. The other workers wait during evaluations and checkpoints.
-    Its evaluations are the run's held-out loss, and early stopping ends the run for all.
+    Its evaluations are the run's held-out loss, and early stopping follows their pooled value.
     If `train()` fails or is interrupted, the worker leaves the run at once.
 
     Args:
@@ -229,18 +229,6 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             control.should_training_stop |= self._run.over
         self._pause_for(control)
 
-    def on_evaluate(
-        self, args: Any, state: Any, control: Any, *, metrics: Mapping[str, Any], **others: Any
-    ) -> None:
-        """Report the held-out loss, which each rank has as the mean over the whole site."""
-        loss = validation_loss(metrics, ("eval",))
-        if self._part.has_started and not self._run.is_alone and loss is not None:
-            data = getattr(others.get("eval_dataloader"), "dataset", None)
-            is_sized = isinstance(data, Sized) and not isinstance(data, IterableDataset)
-            share = self._run._own.ranks_per_batch / self._run._site.size
-            count = share * (len(data or ()) if is_sized else 1)
-            self._run._note_held_out(loss * count, count)
-
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Announce an evaluation or checkpoint between epochs, so that the others wait."""
         self._pause_for(control)
@@ -284,6 +272,42 @@ def _tokenizer_of(trainer: Any) -> object:
     return getattr(trainer.data_collator, "tokenizer", None) if own is None else own
 
 
+def _monitored(args: Any) -> str:
+    return f"eval_{(args.metric_for_best_model or 'loss').removeprefix('eval_')}"
+
+
+def _report_evaluation(run: Run, trainer: Any, metrics: Mapping[str, Any]) -> None:
+    """Report the held-out metrics, which each rank has as means over the whole site."""
+    key = _monitored(trainer.args)
+    has_several = isinstance(trainer.eval_dataset, dict) and trainer.args.metric_for_best_model
+    if has_several and key not in metrics:  # the monitored dataset stands for the site
+        return
+    data = getattr(trainer.callback_handler.eval_dataloader, "dataset", None)
+    is_sized = isinstance(data, Sized) and not isinstance(data, IterableDataset)
+    share = run._own.ranks_per_batch / run._site.size
+    report_metrics(run, metrics, share * (len(data or ()) if is_sized else 1), [key])
+
+
+def _by_pooled(run: Run, args: Any) -> Callable[..., Any]:
+    """Return the hook by which an `EarlyStoppingCallback` sees pooled values, and their best."""
+    key, choose = _monitored(args), max if args.greater_is_better else min
+    monitor, seen = PooledMonitor(run, key), list[float]()
+
+    def on_evaluate(
+        check: Callable[..., Any], args: Any, state: Any, control: Any, metrics: Any, **others: Any
+    ) -> Any:
+        if (values := monitor.take(metrics)) is None:
+            return check(args, state, control, metrics=metrics, **others)
+        state = copy.copy(state)  # the Trainer's best is that of this site's checkpoints
+        for value in values:
+            state.best_metric = choose(seen, default=None)
+            check(args, state, control, metrics={**metrics, key: value}, **others)
+            seen.append(value)
+        return control
+
+    return on_evaluate
+
+
 def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
     """Let early stopping of a Hugging Face Trainer end the run, and warn of its other choices.
 
@@ -294,6 +318,7 @@ def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
         call: Callable[..., Any], args: Any, state: Any, control: Any, *given: Any, **named: Any
     ) -> Any:
         was_stopping = control.should_training_stop
+        _report_evaluation(run, trainer, given[0] if given else named["metrics"])
         control = call(args, state, control, *given, **named)
         if control.should_training_stop and not was_stopping and not run.over:
             run.end_early(f"early stopping by {args.metric_for_best_model or 'an evaluation'}")
@@ -301,6 +326,10 @@ def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
         return control
 
     hooks.enter_context(wrapped(trainer.callback_handler, "on_evaluate", _on_evaluate))
+    kind = import_module("transformers.trainer_callback").EarlyStoppingCallback
+    for stopping in trainer.callback_handler.callbacks:
+        if isinstance(stopping, kind):
+            hooks.enter_context(wrapped(stopping, "on_evaluate", _by_pooled(run, trainer.args)))
     if trainer.args.load_best_model_at_end:
         warn_of_own_best(run, "load_best_model_at_end")
     elif trainer.args.save_strategy == "best":

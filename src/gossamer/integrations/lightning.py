@@ -21,7 +21,8 @@ from gossamer.cluster.join.run import Run
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
 from gossamer.integrations.data import shuffle_anew
-from gossamer.integrations.hooks import tokens_of, validation_loss, warn_of_own_best, wrapped
+from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
+from gossamer.integrations.hooks import tokens_of, warn_of_own_best, wrapped
 from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
 from gossamer.integrations.trainer_run import MARK, TrainerRun
 
@@ -35,7 +36,7 @@ class LightningCallback:
     imported. `max_steps` or `max_epochs` give the run's length, and the run divides the dataset
     over the sites. After a restart the module, its optimizers and schedulers, `global_step`, the
     epoch and the data continue where the run is. The others wait during validation and checkpoints.
-    A logged `val_loss` is the run's held-out loss, and `EarlyStopping` ends the run for all.
+    A logged `val_loss` is the run's held-out loss, and `EarlyStopping` follows pooled values.
 
     Args:
         run: result of `gm.join`, not entered yet.
@@ -128,7 +129,7 @@ class LightningCallback:
         part.start(last_step, epochs)
         if not run.is_alone:
             part.check_schedule(last_step, is_constant=not schedulers or trainer.max_steps < 0)
-            _share_decisions(run, trainer, part.hooks)
+            _share_decisions(run, trainer, part.hooks, partial(self._report, trainer))
             if part.is_ordered:
                 self._follower = LoopFollower(part, trainer)
             elif not trainer.global_step and (run.steps_completed or run.worker):
@@ -224,11 +225,13 @@ class LightningCallback:
             self._num_validated += _batch_size(batch) or 1
 
     def on_validation_end(self, trainer: Any, pl_module: nn.Module) -> None:
-        """Report the validation loss that the module has logged."""
-        loss = validation_loss(trainer.callback_metrics, ("val", "eval", "loss/val"))
-        count = 0 if loss is None else self._num_validated  # other ranks may have logged one
+        """Report the validation metrics that the module has logged."""
         if not self._run.is_alone:
-            self._run._note_held_out((loss or 0.0) * count, count)
+            self._report(trainer)
+
+    def _report(self, trainer: Any) -> None:
+        monitors = [stopping.monitor for stopping in trainer.early_stopping_callbacks]
+        report_metrics(self._run, trainer.callback_metrics, self._num_validated or 1, monitors)
 
     def on_save_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
         """Announce the Trainer's checkpoint, so that the others wait."""
@@ -277,22 +280,33 @@ def _obstacle(trainer: Any, loader: object) -> str | None:
     return next((text for text, applies in found.items() if applies), None)
 
 
-def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
+def _share_decisions(run: Run, trainer: Any, hooks: ExitStack, report: Callable[[], None]) -> None:
     """Let Lightning's `EarlyStopping` end the run, and warn of monitored checkpoints."""
 
-    def check(monitor: str, hook: Callable[..., None], *given: Any) -> None:
-        was_stopping = trainer.should_stop
-        hook(*given)
+    def judge(value: float, criteria: Callable[[Tensor], Any], own: Tensor) -> Any:
+        return criteria(own.float().new_tensor(value))
+
+    def check(stopping: Any, pooled: PooledMonitor, hook: Callable[..., None], _: Any) -> None:
+        was_stopping, metrics = trainer.should_stop, trainer.callback_metrics
+        report()  # `EarlyStopping` may be the earlier callback, or work without a validation
+        own = metrics.get(stopping.monitor, 0)
+        is_broken = trainer.strategy.reduce_boolean_decision(not math.isfinite(own), all=False)
+        if is_broken or (values := pooled.take(metrics)) is None:
+            hook(trainer)
+        else:
+            for value in values:
+                with wrapped(stopping, "_evaluate_stopping_criteria", partial(judge, value)):
+                    hook(trainer)
         is_new = trainer.should_stop and not was_stopping and not run.over
         # A stop for NaN is no success: that worker leaves.
-        if is_new and math.isfinite(trainer.callback_metrics.get(monitor, 0)):
+        if is_new and not is_broken:
             trainer.should_stop = False
             if trainer.fit_loop._can_stop_early:  # by `min_steps` and `min_epochs`
-                run.end_early(f"early stopping by {monitor}")
+                run.end_early(f"early stopping by {stopping.monitor}")
 
     for stopping in trainer.early_stopping_callbacks:
-        for name in ("on_validation_end", "on_train_epoch_end"):
-            hooks.enter_context(wrapped(stopping, name, partial(check, stopping.monitor)))
+        around = partial(check, stopping, PooledMonitor(run, stopping.monitor))
+        hooks.enter_context(wrapped(stopping, "_run_early_stopping_check", around))
     for saving in trainer.checkpoint_callbacks:
         if (monitor := getattr(saving, "monitor", None)) not in (None, "step", "epoch"):
             warn_of_own_best(run, f"{type(saving).__name__}(monitor={monitor!r})")

@@ -24,6 +24,7 @@ from gossamer.launch.recipe_session import STORE, clear, first_round, step_offse
 from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.rollback import set_results_aside
 from gossamer.launch.session import Session, follow
+from gossamer.measure.pooled import measure_fields
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
 from gossamer.notices import notify
@@ -431,6 +432,7 @@ class ProgramSession(Session):
         summary = {
             "schema_version": SCHEMA_VERSION,
             **{key: value for key, value in figures.items() if key not in of_table},
+            **(measure_fields(status.held_out.model_dump()) if status.held_out else {}),
             "rounds": min(row.rounds_completed for row in rows if row.worker in self._finished),
             "goodput": status.goodput,
             "retries": max(figures["retries"], *(row.retries for row in rows)),

@@ -1,6 +1,7 @@
 """Measurements of a run's replicas: their loss, and how much they disagree.
 
 - `replicas`, `settings`: what is measured at a boundary, and the recipe's `[measure]` section.
+- `pooled`: one held-out result from those of all sites.
 - `consensus`, `divergence`: distances between parameters (L2) and predictions (Jensen-Shannon).
 - `sampled_divergence`: an estimate of the latter that takes few bytes.
 - `sensitivity`: the blocks of a model that cause the disagreement.

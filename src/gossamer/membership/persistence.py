@@ -44,8 +44,10 @@ def dump(membership: Membership, *, with_leases: bool = False) -> dict[str, Any]
     rollbacks = [back.model_dump(mode="json") for back in membership.rollbacks]
     saved_rounds = [list(pair) for pair in sorted(membership.saved.by_worker.items())]
     checkpoints = membership.checkpoints.model_dump(mode="json", exclude_defaults=True)
+    trained = [list(pair) for pair in sorted(membership.attendance.trained.items())]
     return {
         **leases,
+        **({"trained": trained} if trained else {}),
         **({"checkpoints": checkpoints} if checkpoints else {}),
         **({"rollbacks": rollbacks} if rollbacks else {}),
         **({"early_end": dict(membership.early_end)} if membership.early_end else {}),
@@ -106,6 +108,7 @@ def load(
 def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) -> None:
     """Take the places, the rollbacks, and the saved and planned rounds from a `dump`."""
     _take_places(membership, saved, now_s)
+    membership.attendance.trained = dict(saved.get("trained", ()))
     if "checkpoints" in saved:
         membership.checkpoints = CheckpointPlan.model_validate(saved["checkpoints"], strict=False)
     membership.go_back(rollbacks_in(saved), now_s)

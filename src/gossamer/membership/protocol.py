@@ -410,6 +410,7 @@ class View(Message):
     # Names whose certificates were revoked, each with the edition that is valid.
     editions: tuple[tuple[Short, Counter], ...] = ()
     early_end: EarlyEnd | None = None
+    lost_data: Text = ""  # spoils the result unless a site returns; see `missing_sites`
     rollbacks: tuple[Rollback, ...] = ()
     keep_checkpoints: Counter = CHECKPOINTS_KEPT
     milestone_every: Counter = 0
@@ -671,6 +672,21 @@ class DataAnswer(Message):
     answer: Answer
 
 
+class HeldOutLoss(Message):
+    """An evaluation, pooled over the sites; `replica`: each has evaluated its own weights."""
+
+    round: Counter
+    loss: float | None  # None: not finite, or not given
+    replica: bool
+    metrics: dict[Short, float | None] = Field(default_factory=dict)
+    sites: list[dict[Short, JsonValue]] = Field(default_factory=list)  # see `measure.pooled`
+    missing: list[Index] = Field(default_factory=list)  # workers with a data weight and no result
+
+    def value(self, name: str) -> float | None:
+        """Return "loss" or a named metric; None if no site has given it."""
+        return self.loss if name == "loss" else self.metrics.get(name)
+
+
 class Accepted(Message):
     """The answer to a request that was accepted; `revision` is that of the newest view."""
 
@@ -678,6 +694,7 @@ class Accepted(Message):
     earlier: SiteTime = SiteTime()  # to a report: of the site, before this process
     advice: tuple[Text, ...] = ()  # to a report: as in `Status`
     expiry: Text = ""  # names the expired certificates of processes that take part
+    held_out: tuple[HeldOutLoss, ...] = ()  # to an `EventBatch`
 
 
 class ReassignRequest(FromProcess):
@@ -780,6 +797,7 @@ class EventBatch(FromProcess):
 
     sender: Identity
     events: Annotated[tuple[SentEvent, ...], Field(max_length=EVENTS_SENT)]
+    held_out_from: Counter | None = None  # asks for the pooled evaluations from this round on
 
 
 class HistoryRequest(Message):
@@ -794,14 +812,6 @@ class HistoryPage(Message):
     run_id: Identity
     events: tuple[str, ...]
     last: Counter
-
-
-class HeldOutLoss(Message):
-    """The held-out loss over all sites; `replica`: each has evaluated its own weights."""
-
-    round: Counter
-    loss: float | None  # None: not finite
-    replica: bool
 
 
 class PreparedRun(Message):

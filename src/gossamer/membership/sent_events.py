@@ -50,6 +50,15 @@ class _HeldOut(_AtRound):
     loss_sum: float | None
     count: _Amount
     replica: bool
+    metrics: dict[str, list[float]] = Field(default_factory=dict, max_length=NAMES_MAX)
+    data_weights: list[_Amount] | None = None
+
+    @model_validator(mode="after")
+    def _check_metrics(self) -> Self:
+        for name, pair in self.metrics.items():
+            if not is_name(name) or len(pair) != 2 or pair[1] < 0:
+                raise ValueError("a metric has a short name, a sum and a count")
+        return self
 
 
 class _Disagreement(_AtRound):

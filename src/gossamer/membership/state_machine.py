@@ -50,6 +50,7 @@ from gossamer.membership.exchanges import split_of
 from gossamer.membership.goodput import Accounts
 from gossamer.membership.lineage import last_generation, restrict
 from gossamer.membership.member_log import MemberLog
+from gossamer.membership.missing_sites import Attendance
 from gossamer.membership.protocol import (
     LEAD_ROUNDS,
     CheckpointPlan,
@@ -118,6 +119,7 @@ class Membership:
         self.generation = 0  # see `Entry`
         self.rollbacks: tuple[Rollback, ...] = ()
         self.saved = SavedRounds()
+        self.attendance = Attendance()
         self.listing = BucketListing()
         self.checkpoints = CheckpointPlan(given=plan.founding.checkpoint_every)
         self.setback: Setback | None = None  # that keeps the run from beginning again
@@ -150,6 +152,16 @@ class Membership:
     def is_untouched(self) -> bool:
         """Return whether the run has not begun since this membership was made."""
         return self.phase == "gathering" and self.log.newest_started < 0
+
+    @property
+    def complete_round(self) -> int | None:
+        """Return the last round that had all sites; None unless one with its own data is away."""
+        return min(self.attendance.away(self.seats).values(), default=None)
+
+    @property
+    def lost_data(self) -> str:
+        """Return why the result is spoilt unless a site returns; see `missing_sites`."""
+        return self.attendance.failure(self.seats, self.plan.num_rounds)
 
     @property
     def is_stopping(self) -> bool:
@@ -377,6 +389,7 @@ class Membership:
         self.saved.note(record, self.generation)
         if request.cause == "finished":
             self.accounts.end(record.worker, "finished")
+            self.attendance.note(record.worker, self.plan.num_rounds)
             record.phase = "finished"
             record.suspicion = None
             record.settling = False
@@ -626,6 +639,8 @@ class Membership:
             if joiner not in still_early:
                 joiner.last_progress_s = now_s  # a lease begins
         entry = record.entry
+        if record.alive and takes_part and entry is not None and rounds_completed > entry.round:
+            self.attendance.note(record.worker, rounds_completed)
         if record.phase == "joining" and entry is not None and round_started >= entry.round:
             record.phase = "running"
             record.refused_donor = None
@@ -646,8 +661,12 @@ class Membership:
             attempt=record.attempts,
             generation=self.generation,
         )
+        if start in ("seed", "checkpoint") and not self.plan.num_syncers:
+            self.attendance.go_back(round_index)
         event = record.entry.model_dump(mode="json")
         goes_back = start == "checkpoint" and record.generation < last_generation(self.rollbacks)
+        if goes_back and not any(s.phase == "running" and s.round_started >= 0 for s in self.seats):
+            self.attendance.go_back(self.rollbacks[-1].to_round)
         if goes_back and record.role == "syncer":  # only it knows which merge that round means
             event |= {"start": "rollback", "round": self.rollbacks[-1].to_round}
         self._events.append(("entry", event))
@@ -759,6 +778,8 @@ class Membership:
         stopped = self.is_stopping and ("lost", "stopped") in {(s.phase, s.cause) for s in workers}
         if any(s.phase == "finished" for s in workers) and not (stopped and self.plan.num_syncers):
             self.phase = "ended"
+            if self.lost_data and not any(record.failure for record in workers):
+                self._spoil(next(s for s in workers if s.phase == "finished"), self.lost_data)
             self._check_mixing()
             self._turn_away()
         else:

@@ -194,6 +194,7 @@ def view_of(membership: Membership) -> View:
         entries=tuple(record.entry for record in membership.seats if record.entry is not None),
         losses=tuple(membership.losses),
         early_end=membership.early_end,
+        lost_data=membership.lost_data,
         leaving=tuple(sorted(membership.leaving)),
         has_long_rounds=membership.has_long_rounds and membership.is_stopping,
         overdue=tuple(membership.overdue),

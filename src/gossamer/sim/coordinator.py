@@ -150,6 +150,7 @@ class SimCoordinator:
             self._run.membership.revision = self.view.revision + 1  # newer than all that was sent
         else:
             self._run.membership = Membership(plan, self._run.membership.run_id, now_s=now_s)
+        self._run.membership.attendance.data_weights = self._run.engine.data_weights
         self._store = None
         self._loses_store = False
         for record in self._run.membership.seats:

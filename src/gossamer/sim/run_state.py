@@ -246,8 +246,12 @@ class RunState:
     def _new_membership(self, members: dict[str, Any] | None) -> Membership:
         plan = self.spec
         if members is not None:
-            return stored.load(plan, members, now_s=self.loop.time(), settled=True)
-        return stored.begun(plan, f"{derive_seed(self.seed, 'run'):032x}", now_s=self.loop.time())
+            made = stored.load(plan, members, now_s=self.loop.time(), settled=True)
+        else:
+            run_id = f"{derive_seed(self.seed, 'run'):032x}"
+            made = stored.begun(plan, run_id, now_s=self.loop.time())
+        made.attendance.data_weights = self.engine.data_weights
+        return made
 
     def _weigh(self, message: Outgoing) -> int:
         """Return the bytes that a message is charged with: its own, or of what it stands for."""

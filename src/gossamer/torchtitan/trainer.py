@@ -190,7 +190,7 @@ class SiteTrainer:
     def _report_validation(self, log: partial[Any]) -> None:
         log()
         share = self._share_of_site()
-        self._run._note_held_out(log.keywords["loss"] * share, share)
+        self._run._note_held_out({"loss": (log.keywords["loss"] * share, share)})
 
     def _share_of_site(self) -> float:
         """Return the part of a site's count that each rank reports, for the run to add up."""

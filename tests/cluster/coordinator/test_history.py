@@ -164,6 +164,9 @@ def test_the_held_out_loss_weights_sites_by_their_counts(run: Run) -> None:
         "round": 4,
         "loss": 0.5,
         "replica": True,
+        "metrics": {},
+        "missing": [],
+        "sites": [{"worker": 0, "loss": 0.5, "count": 1, "metrics": {}}],
     }
 
 

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.join.evaluation import sum_and_count
+from gossamer.cluster.join.evaluation import sums_of
 from gossamer.cluster.storage.selection import select_models
 from gossamer.comm.syncers.reports import Unmerged
 from gossamer.measure.sketches import sketch_parameters
@@ -164,10 +164,10 @@ def test_a_sketch_keeps_the_norm_of_a_vector_with_unequal_layers() -> None:
     assert sketch_parameters(vector).norm().item() == pytest.approx(vector.norm().item(), 0.1)
 
 
-@pytest.mark.parametrize("returned", [None, {"loss": 1.0}, torch.ones(3), (1, -1), (1, 2, 3)])
+@pytest.mark.parametrize("returned", [None, {"error": 1.0}, torch.ones(3), (1, -1), (1, 2, 3)])
 def test_another_result_of_evaluate_is_refused(returned: object) -> None:
     with pytest.raises(gm.ConfigError, match="loss_sum, count"):
-        sum_and_count(returned)
+        sums_of(returned)
 
 
 class Straggler(Loop):

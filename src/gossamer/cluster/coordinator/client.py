@@ -45,6 +45,7 @@ from gossamer.membership.protocol import (
     EarlyLosses,
     Effort,
     EventBatch,
+    HeldOutLoss,
     HistoryPage,
     HistoryRequest,
     JoinReply,
@@ -174,6 +175,7 @@ class Client:
         self.connected = False
         self._num_outages = 0
         self.outbox = Outbox()
+        self.held_out: tuple[HeldOutLoss, ...] = ()  # the run's pooled evaluations so far
         self.before_leaving: Callable[[], None] = lambda: None  # may add to the outbox
         self.answer = Accepted(revision=0)  # to the newest report
         self._follows = asyncio.Event()  # cleared between leaving the run and joining it again
@@ -417,17 +419,27 @@ class Client:
             _log.debug("the copy of the state is not exchanged: %s", error)
             return b""
 
-    async def send_events(self, timeout_s: float | None = None) -> None:
-        """Empty the outbox, until a call fails or takes `timeout_s`; the rest stays for later."""
-        while self.connected and (events := self.outbox.oldest()):
-            batch = EventBatch(**self._identity(), sender=self.outbox.name, events=events)
+    async def send_events(self, timeout_s: float | None = None, *, always: bool = False) -> None:
+        """Empty the outbox, until a call fails or takes `timeout_s`; the rest stays for later.
+
+        The answers renew `held_out`; `always` asks for one even if the outbox is empty.
+        """
+        while self.connected and ((events := self.outbox.oldest()) or always):
+            always, first = False, self.held_out[-1].round if self.held_out else 0
+            batch = EventBatch(
+                **self._identity(), sender=self.outbox.name, events=events, held_out_from=first
+            )
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self._call("Record", batch, Accepted)
+                    new = (await self._call("Record", batch, Accepted)).held_out
             except (_Away, ConfigError, TimeoutError) as error:  # reports meet and explain the same
                 _log.debug("events stay in the outbox: %s", error)
                 return
-            self.outbox.confirm(events[-1].number)
+            if new and new != self.held_out[-1:]:
+                known = {own.round: own for own in (*self.held_out, *new)}
+                self.held_out = tuple(known[index] for index in sorted(known))
+            if events:
+                self.outbox.confirm(events[-1].number)
 
     async def history(self, after: int = 0) -> HistoryPage:
         """Return the page of the run's history after an earlier one. Raises as `join` does."""

@@ -7,7 +7,7 @@ bounded number, however long the run is.
 An event is a flat dict with `kind`, `worker`, `generation` and `at_s`, the coordinator's Unix time.
 `RunFold` sums the sites up: "round", once all who take part have done it, and "measure", the
 held-out loss so far, which replaces an earlier one of its round. "thinned" says that rounds are
-hidden. Of "ages" only the newest is kept.
+hidden. Of "ages" only the newest is kept. "pooled" is an evaluation that waits for no further site.
 """
 
 from __future__ import annotations
@@ -25,7 +25,15 @@ from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import CheckpointError
 from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
-from gossamer.membership.protocol import MAX_MESSAGE_BYTES, Age, EventBatch, HistoryPage
+from gossamer.measure.pooled import measure_fields, pool_events
+from gossamer.membership.protocol import (
+    MAX_MESSAGE_BYTES,
+    PEERS_SHOWN,
+    Age,
+    EventBatch,
+    HeldOutLoss,
+    HistoryPage,
+)
 from gossamer.metrics import METRICS
 from gossamer.notices import NoticeRecord
 from gossamer.utils.files import to_json
@@ -37,6 +45,8 @@ INCIDENTS = ("lost", *TRAINING_INCIDENTS)
 CODES_MAX = 64  # of one process's problems; further ones are counted as "other"
 _NOBODY = -1  # the worker of the run's own events, in the tables
 _AGES_EVERY_S = 2.0
+_LAG_ROUNDS = 4  # by which sites that exchange in every round are apart at most, as a rule
+_UNSHOWN = ("held_out", "pooled")
 _SUMMED = ("samples", "bytes_sent")
 # The figures whose highest (1) or lowest (-1) values survive thinning; for sites see `METRICS`.
 _PEAKS = {
@@ -84,11 +94,31 @@ class History:
         return {worker: row for (kind, worker), row in self._newest.items() if kind == "boundary"}
 
     def latest_held_out(self) -> Row | None:
-        """Return the newest held-out `loss` of all sites, with its `round` and `replica`."""
-        row = self._newest.get(("measure", _NOBODY))
-        if row is None or is_abandoned(row, self._newest.get(("rollback", _NOBODY))):
-            return None
-        return {"round": row["round"], "loss": row["eval_loss"], "replica": row["replica"]}
+        """Return the fields of the newest `HeldOutLoss`; if possible, one that awaits no site."""
+        row = self._standing("measure")
+        if row is not None and row.get("missing"):
+            row = self._standing("pooled") or row
+        return row and _held_out_of(row) | {"sites": row.get("sites", [])[:PEERS_SHOWN]}
+
+    def evaluations(self, generation: int, first_round: int) -> tuple[HeldOutLoss, ...]:
+        """Return the next "pooled" evaluations of a generation, from a round on."""
+        newest = self._standing("pooled")
+        if newest is None or _position(newest) < (generation, first_round):
+            return ()
+        rows = [newest]
+        if newest["round"] > first_round:
+            found = self._store.query(
+                "SELECT document FROM history WHERE run = ? AND kind = 'pooled' AND generation = ? "
+                "AND round >= ? ORDER BY id LIMIT 32",
+                *(self._run_id, generation, first_round),
+            )
+            rows = [json.loads(document) for (document,) in found]
+        return tuple(HeldOutLoss(**_held_out_of(row)) for row in rows)
+
+    def _standing(self, kind: str) -> Row | None:
+        row = self._newest.get((kind, _NOBODY))
+        is_void = row is None or is_abandoned(row, self._newest.get(("rollback", _NOBODY)))
+        return None if is_void else row
 
     def latest_ages(self) -> Row | None:
         """Return the newest event of `note_ages`."""
@@ -216,6 +246,43 @@ class History:
             ):
                 self._insert(db, self._round_of(self._at("boundary", *position)))
 
+    def complete_evaluations(
+        self, taking_part: Sequence[int], generation: int, *, is_in_step: bool
+    ) -> None:
+        """Pool the evaluations that none of these workers can add to any more.
+
+        Sites may evaluate at different rounds, as Trainers with epochs of different lengths do. So
+        a "pooled" event has each site's newest evaluation since the last such event, and needs
+        one of every site that has ever evaluated. Other sites need only have passed the round.
+
+        Args:
+            is_in_step: the workers wait for each other, so one's round tells of the others'.
+        """
+        evaluated = {w: _position(r) for (k, w), r in self._newest.items() if k == "held_out"}
+        last = self._newest.get(("pooled", _NOBODY))
+        after = max((generation, -1), _position(last) if last else (0, -1))
+        awaited = evaluated.keys() & taking_part
+        newest = max(evaluated.values(), default=after)
+        if newest <= after or any(evaluated[worker] <= after for worker in awaited):
+            return
+        passed = {w: (row["generation"], row["round"] - 1) for w, row in self.latest().items()}
+        assumed = (generation, newest[1] - _LAG_ROUNDS) if is_in_step else after
+        reached = (max(evaluated.get(w, assumed), passed.get(w, after)) for w in taking_part)
+        parts: dict[int, Row] = {}
+        for position in self._store.query(
+            "SELECT DISTINCT generation, round FROM history WHERE run = ? AND kind = 'held_out' "
+            "AND (generation, round) > (?, ?) AND (generation, round) <= (?, ?) ORDER BY 1, 2",
+            *(self._run_id, *after, *min(reached, default=newest)),
+        ):
+            own = self._at("held_out", *position)
+            parts |= {site["worker"]: site for site in own}
+            if awaited <= parts.keys():
+                with self._writing() as db:
+                    if len(parts) > len(own):
+                        self._pool_held_out(db, list(parts.values()))
+                    self._insert(db, _pooled("pooled", list(parts.values())))
+                parts = {}
+
     def _summed_up(self) -> tuple[int, int]:
         row = self._newest.get(("round", _NOBODY))
         return (0, 0) if row is None else _position(row)
@@ -228,14 +295,16 @@ class History:
             row[f"{key}_total"] = before.get(f"{key}_total", 0) + added
         return row
 
-    def _pool_held_out(self, db: sqlite3.Connection, newest: Row) -> None:
-        sites = self._at("held_out", *_position(newest))
-        if "eval_loss" not in (row := _folded(sites)):
+    def _pool_held_out(self, db: sqlite3.Connection, sites: Sequence[Row]) -> None:
+        if not any(site["count"] for site in sites):
             return
+        row, last = _pooled("measure", sites), self._newest.get(("pooled", _NOBODY))
+        if last is not None and _position(last) == _position(row):  # late, or of the final average
+            self._insert(db, {**row, "kind": "pooled"})
         db.execute(
             "UPDATE history SET shown = 0 "
             "WHERE run = ? AND kind = 'measure' AND generation = ? AND round = ?",
-            (self._run_id, *_position(newest)),
+            (self._run_id, *_position(row)),
         )
         self._insert(db, row)
 
@@ -270,7 +339,7 @@ class History:
         series = kind, _NOBODY if row.get("worker") is None else row["worker"]
         index = db.execute(
             "INSERT INTO history VALUES (NULL, ?, ?, ?, ?, ?, ?, ?)",
-            (self._run_id, *series, *_position(row), kind != "held_out", document),
+            (self._run_id, *series, *_position(row), kind not in _UNSHOWN, document),
         ).lastrowid
         count = self._counts[series] = self._counts.get(series, 0) + 1
         if kind == "measure" and _position(row) < _position(self._newest.get(series, row)):
@@ -284,7 +353,7 @@ class History:
         )
         self._written.append(row)
         if kind == "held_out":
-            self._pool_held_out(db, row)
+            self._pool_held_out(db, self._at("held_out", *_position(row)))
         elif kind != "ages" and count > 4 * self._num_spans and count % (2 * self._num_spans) == 0:
             self._thin(db, *series)
 
@@ -323,7 +392,7 @@ def _peaks(kind: str, rows: Sequence[Row]) -> list[list[float]]:
 
 
 def _folded(sites: Sequence[Row]) -> Row:
-    """Return the "round" or "measure" for the sites' events of one round."""
+    """Return the "round" for the sites' events of one round."""
     fold = RunFold(len(sites))
     for site in sorted(sites, key=lambda site: site["at_s"]):
         fields = {key: value for key, value in site.items() if key not in _SUMMED}
@@ -331,6 +400,18 @@ def _folded(sites: Sequence[Row]) -> Row:
     (row,) = fold.events()
     row["at_s"] = row.pop("time_s")
     return {**row, "generation": sites[0]["generation"]}
+
+
+def _pooled(kind: str, sites: Sequence[Row]) -> Row:
+    generation, index = max(map(_position, sites))
+    about = {"kind": kind, "generation": generation, "round": index}
+    return {**about, "at_s": max(s["at_s"] for s in sites), **measure_fields(pool_events(sites))}
+
+
+def _held_out_of(row: Row) -> Row:
+    values = {key.removeprefix("eval_"): row[key] for key in row if key.startswith("eval_")}
+    about = {"round": row["round"], "replica": row["replica"], "missing": row.get("missing", [])}
+    return {**about, "loss": values.pop("loss"), "metrics": values}
 
 
 def _position(row: Mapping[str, Any]) -> tuple[int, int]:

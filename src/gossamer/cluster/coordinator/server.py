@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import grpc
 import grpc.aio
@@ -291,7 +291,10 @@ class Coordinator:
 
     def _complete_rounds(self) -> None:
         running = (record for record in self.membership.seats if record.phase == "running")
-        self.history.complete_rounds([r.worker for r in running if r.role == "worker"])
+        workers = [record.worker for record in running if record.role == "worker"]
+        self.history.complete_rounds(workers)
+        generation, is_in_step = self.membership.generation, not self.settings.syncers
+        self.history.complete_evaluations(workers, generation, is_in_step=is_in_step)
 
     def _begin_revisions(self, newest: int, *, known: int) -> None:
         """Start a range of revisions that no earlier coordinator of the run can have used.
@@ -471,6 +474,7 @@ class Coordinator:
             index, loss, l2 = event["round"], event["eval_loss"], event["consensus_l2"]
             generation = self.membership.generation if index else 0  # the start is before all
             fields = {"round": index, "eval_loss": loss, "replica": False}
+            fields |= {key: event[key] for key in ("sites", "missing") if key in event}
             self.history.add("measure", fields, generation)
             if l2:
                 fields = {"round": index, "l2": l2, "js": event["js_distance"]}
@@ -522,6 +526,7 @@ class Coordinator:
     def _commit(self) -> None:
         """Store what has changed, broadcast the view, and dial workers whose connection is lost."""
         membership = self.membership
+        membership.attendance.data_weights = self.data_weights
         newest = (membership.revision, membership.log.newest_started, membership.history)
         lazy = self._stored is not None and newest[0] == self._stored[0]
         if newest != self._stored:
@@ -972,7 +977,15 @@ class Coordinator:
             raise EventRefused(FORGOTTEN, "these events are not of this run", permanent=False)
         self.history.receive(request)
         self._complete_rounds()
-        return Accepted(revision=self.membership.revision)
+        if self.membership.seats[request.worker].phase == "running":
+            for event in request.events:  # which lag less than reports
+                if (event.kind, event.generation) == ("boundary", self.membership.generation):
+                    self.membership.attendance.note(
+                        request.worker, cast(int, event.fields["round"])
+                    )
+        generation, first = self.membership.generation, request.held_out_from
+        held_out = () if first is None else self.history.evaluations(generation, first)
+        return Accepted(revision=self.membership.revision, held_out=held_out)
 
     async def _history_page(self, request: HistoryRequest, context: Any) -> HistoryPage:
         return self.history.page(request.after)

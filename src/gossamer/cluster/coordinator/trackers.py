@@ -19,7 +19,7 @@ class TrackerFeed:
             Tracking(tracker, name=name, folder=folder, settings=settings.configuration)
             for tracker in settings.track
         ]
-        self._evaluations: dict[int, float | None] = {}  # by round; sites may still add to them
+        self._evaluations: dict[int, dict[str, Any]] = {}  # by round; sites may still add to them
 
     def __call__(self, row: Mapping[str, Any]) -> None:
         """Log the figures of an event."""
@@ -33,7 +33,10 @@ class TrackerFeed:
                 self._log_evaluations(before=row["round"])
                 self._log(row["round"], {k: row[k] for k in row if k not in ("at_s", "generation")})
             case "measure":
-                self._evaluations[row["round"]] = row["eval_loss"]
+                values = {key: row[key] for key in row if key.startswith("eval_")}
+                if row.get("missing"):
+                    values["eval_missing_sites"] = len(row["missing"])
+                self._evaluations[row["round"]] = values
             case "disagreement":
                 self._log(row["round"], {"consensus_l2": row["l2"], "js_distance": row.get("js")})
 
@@ -45,7 +48,7 @@ class TrackerFeed:
 
     def _log_evaluations(self, *, before: float) -> None:
         for index in sorted(index for index in self._evaluations if index < before):
-            self._log(index, {"eval_loss": self._evaluations.pop(index)})
+            self._log(index, self._evaluations.pop(index))
 
     def _log(self, round_index: int, values: Mapping[str, Any]) -> None:
         for tracker in self._trackers:

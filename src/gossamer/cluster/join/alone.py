@@ -19,7 +19,8 @@ from gossamer.cluster.join.evaluation import (
     Evaluate,
     evaluation_mode,
     leaving_no_trace,
-    sum_and_count,
+    over_ranks,
+    sums_of,
 )
 from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.loop_exit import is_left_by_break
@@ -31,7 +32,8 @@ from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.logged import checked_values
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import SiteData
+from gossamer.measure.pooled import Sums
+from gossamer.membership.protocol import HeldOutLoss, SiteData
 from gossamer.methods.base import Method
 from gossamer.methods.data_parallel import DataParallel
 from gossamer.notices import notify
@@ -137,6 +139,11 @@ class AloneRun(Loops):
         """See `Run.log`; the means are in `summary["history"]`."""
         for name, number in checked_values(values).items():
             self._results.logged.add(name, number)
+
+    @property
+    def held_out(self) -> tuple[HeldOutLoss, ...]:
+        """See `Run.held_out`."""
+        return tuple(self._results.held_out)
 
     def end_early(self, reason: str = "early stopping") -> None:
         """End the training with the next step, or with the present call of `evaluate=`."""
@@ -287,11 +294,13 @@ class AloneRun(Loops):
     def _end_round(self) -> None:
         self.rounds_completed += 1
         totals = self._results.take_totals()
-        held_out = 0.0, 0.0
+        held_out: Sums = {}
         if self._evaluate is not None:
             with leaving_no_trace(self._model), evaluation_mode(self._model):
-                held_out = sum_and_count(self._evaluate(self._model))
-        self._results.add_round(self.steps_completed, self._sum([*totals, *held_out]))
+                held_out = sums_of(self._evaluate(self._model))
+        self._results.add_round(
+            self.steps_completed, self._sum(totals), over_ranks(held_out, self._sum)
+        )
         if self._ends_early or self._started().is_over:
             self.over = True
             self._results.finish(self._model, self._tokenizer)

@@ -24,6 +24,8 @@ from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import ConfigError
 from gossamer.events import Boundary, ProcessTotals
+from gossamer.measure.pooled import Sums
+from gossamer.membership.protocol import HeldOutLoss
 from gossamer.notices import notify
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import exported_tensors
@@ -39,6 +41,7 @@ class AloneResults:
         self.home = None if folder is None else Home.of(folder)
         self.logged = LoggedValues()
         self.summary: dict[str, Any] | None = None
+        self.held_out: list[HeldOutLoss] = []
         self._events = events
         self._run_id = uuid.uuid4().hex
         self._history: list[dict[str, Any]] = []
@@ -68,16 +71,21 @@ class AloneResults:
         self._train_s += time.monotonic() - self._round_began_s
         return totals
 
-    def add_round(self, step: int, sums: Sequence[float]) -> None:
-        """Record a round from all ranks' `take_totals`, and their held-out sum and count."""
-        loss_sum, num_losses, samples, held_out, count = sums
+    def add_round(self, step: int, sums: Sequence[float], held_out: Sums) -> None:
+        """Record a round from all ranks' `take_totals`, and their held-out sums."""
+        loss_sum, num_losses, samples = sums
         self._samples = round(samples)
         loss = loss_sum / num_losses if num_losses else None
         if self._is_leader and not math.isfinite(loss_sum):
             notify("loss_not_finite", f"the training loss is {loss}")
         totals, logged = self._totals(), self.logged.take()
         point = {"step": step, "time_s": totals["time_s"], "train_loss": loss, "logged": logged}
-        self._history.append(point | {"eval_loss": held_out / count if count else None})
+        means = {name: total / count for name, (total, count) in held_out.items()}
+        self._history.append(point | {"eval_loss": None} | {f"eval_{k}": means[k] for k in means})
+        finite: dict[str, float | None] = {k: v for k, v in means.items() if math.isfinite(v)}
+        if (mean := finite.pop("loss", None)) is not None:
+            index = len(self._history)
+            self.held_out.append(HeldOutLoss(round=index, loss=mean, replica=False, metrics=finite))
         boundary = Boundary(
             **totals,
             delay_s=0.0,
@@ -90,8 +98,8 @@ class AloneResults:
             logged=logged,
         )
         self._emit("boundary", dict(boundary))
-        if count and self._is_leader:
-            report_held_out(self._emit, len(self._history), held_out, count, is_own=False)
+        if held_out and self._is_leader:
+            report_held_out(self._emit, len(self._history), held_out, is_own=False)
         self._round_began_s = time.monotonic()
 
     def finish(self, model: nn.Module, tokenizer: object) -> None:
@@ -104,7 +112,7 @@ class AloneResults:
             "method": ALONE,
             "rounds_completed": len(self._history),
             "train_loss": losses[-1] if losses else None,
-            "eval_loss": self._history[-1]["eval_loss"],
+            **{key: value for key, value in self._history[-1].items() if key.startswith("eval_")},
             "utilization": 1.0,
             "goodput": 1.0,
             **self._totals(),

@@ -21,7 +21,8 @@ from gossamer.cluster.join.evaluation import (
     Evaluate,
     evaluation_mode,
     leaving_no_trace,
-    sum_and_count,
+    over_ranks,
+    sums_of,
 )
 from gossamer.cluster.join.generators import GlobalGenerators
 from gossamer.cluster.join.handoff import Asked, EndOfPart, Handoff
@@ -44,6 +45,7 @@ from gossamer.cluster.join.user_state import UserState
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.storage.user_state import RankStates, StateSource
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
+from gossamer.measure.pooled import Sums
 from gossamer.membership.settings import StateOn
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import to_device, to_host
@@ -286,7 +288,7 @@ class UserEngine:
         log_probs = log_probabilities(self._ask(Asked("predict")), positions_max)
         return to_device(log_probs.cpu(), self.replica.parameters.device)
 
-    def held_out(self) -> tuple[float, float] | None:
+    def held_out(self) -> Sums | None:
         """See `gossamer.cluster.process.evaluation.EvaluatingEngine`."""
         return None if self.evaluate is None else self._ask(Asked("evaluate"))
 
@@ -525,7 +527,7 @@ class UserEngine:
             self._answer(self._measure(self._predict))
         if command.what == "evaluate":
             self.rounds_completed = command.rounds_completed
-            self._answer(self.over_site(*sum_and_count(self._measure(self.evaluate))))
+            self._answer(self.over_site(sums_of(self._measure(self.evaluate))))
         if command.what == "state":
             with self.copying():
                 self.values.give(self._all_slots - self._behind)
@@ -731,10 +733,9 @@ class UserEngine:
         with leaving_no_trace(self.values.model):
             return self._call_on_model(function)
 
-    def over_site(self, loss_sum: float, count: float) -> tuple[float, float]:
-        """Return the ranks' held-out losses added up; a batch that they share counts once."""
-        loss_sum, count = self.site.sum([loss_sum, count])
-        return loss_sum / self.ranks_per_batch, count / self.ranks_per_batch
+    def over_site(self, own: Sums) -> Sums:
+        """Return the ranks' held-out sums added up; a batch that they share counts once."""
+        return over_ranks(own, lambda each: [v / self.ranks_per_batch for v in self.site.sum(each)])
 
 
 def _each(given: T | Sequence[T] | None) -> tuple[T, ...]:

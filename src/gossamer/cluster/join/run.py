@@ -14,14 +14,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import operator
 import os
 import sys
 import threading
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from functools import partial
+from itertools import takewhile
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
@@ -67,12 +69,14 @@ from gossamer.cluster.join.watchdog import RankWatchdog
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
-from gossamer.cluster.process.evaluation import report_held_out
+from gossamer.cluster.process.evaluation import DELIVERY_S
 from gossamer.cluster.process.logged import checked_values
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.storage.remote import Home
 from gossamer.errors import ConfigError, Interrupted
+from gossamer.measure.pooled import Sums
+from gossamer.membership.protocol import HeldOutLoss
 from gossamer.membership.settings import Interval, StateOn
 from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
@@ -163,9 +167,10 @@ def join(
             if this is needed and missing.
         predict: function that returns the model's logits on a fixed batch, for methods that compare
             predictions, and for the JS distance between replicas.
-        evaluate: function that takes the model and returns its held-out `(loss_sum, count)`, or
-            the mean. `Run.step` calls it every `measure.every` rounds and at the end, on each rank,
-            in `eval` mode and without gradients. The others wait for up to an hour.
+        evaluate: function that takes the model and returns its held-out `(loss_sum, count)`, the
+            mean, or a dict of either with "loss" and other metrics; see `Run.held_out`. `Run.step`
+            calls it every `measure.every` rounds and at the end, on each rank, in `eval` mode and
+            without gradients. The others wait for up to an hour.
         site: process group that trains the model. Each of its processes keeps and exchanges a part
             of the model. Rank 0 communicates with the coordinator, and calls `events`. Default:
             all processes of torchrun, if the worker's index comes from the environment.
@@ -360,6 +365,9 @@ class Run(Registration):
     _has_logged_late = False
     _is_at_boundary = True  # no step has been done in this round
     _noted_round: int | None = None  # of a Trainer's newest evaluation
+    _last_known: tuple[HeldOutLoss, ...] = ()  # rank 0's source of `held_out`
+    held_out: tuple[HeldOutLoss, ...] = ()
+    """The evaluations since the run began or resumed, pooled over the sites; oldest first."""
 
     def __init__(
         self, see: Callable[..., UserEngine], method: Method, options: Options, site: Site
@@ -661,9 +669,13 @@ class Run(Registration):
                 continues = self._own.step(float("nan") if loss is None else loss, num_samples)
         self._is_at_boundary = self.rounds_completed != rounds_before
         if continues:
+            if self._is_at_boundary and self._options.evaluate is not None:
+                self._renew_held_out()
             self._note_epoch_end(self._epoch() != self._given_epoch)
             return True
         self._raise_failure()
+        if self._options.evaluate is not None and not (self._has_reported_end or self._has_left):
+            self._renew_held_out()
         self._has_reported_end = True
         return False
 
@@ -701,17 +713,34 @@ class Run(Registration):
         if self._process is not None:
             self._in_network_thread(self._process.end_early, str(reason))
 
-    def _note_held_out(self, loss_sum: float, count: float) -> None:
+    def _note_held_out(self, own: Sums) -> None:
         """Record a Trainer's own evaluation, the first in each round; called on all ranks."""
         if not self._is_inside or self.over or self._options.evaluate is not None:
             return
-        loss_sum, count = self._own.over_site(loss_sum, count)
-        if self._process is not None and count and self._noted_round != self.rounds_completed:
+        sums = self._own.over_site(own)
+        if self._process is not None and sums and self._noted_round != self.rounds_completed:
+            assert self._loop is not None
             self._noted_round = self.rounds_completed
             is_apart = self._process.has_peers and not self._is_at_boundary
             is_own = is_apart or self._process.has_own_replica
-            emit = partial(self._in_network_thread, self._process._emit)
-            report_held_out(emit, self.rounds_completed, loss_sum, count, is_own=is_own)
+            report = self._process._evaluator.report(self.rounds_completed, sums, is_own=is_own)
+            # The network thread may have ended, which the next step reports.
+            with contextlib.suppress(RuntimeError, CancelledError, TimeoutError):
+                asyncio.run_coroutine_threadsafe(report, self._loop).result(2 * DELIVERY_S)
+        self._renew_held_out()
+
+    def _renew_held_out(self) -> None:
+        """Give all ranks the same `held_out`, so that they decide alike."""
+
+        def changes() -> dict[str, Any]:
+            known = self._process._client.held_out if self._process is not None else ()
+            same = takewhile(bool, map(operator.is_, known, self._last_known))
+            kept, self._last_known = len(list(same)), known
+            return {"kept": kept, "new": [own.model_dump() for own in known[kept:]]}
+
+        found = self._site.broadcast(changes)
+        new = (HeldOutLoss(**own) for own in found["new"])
+        self.held_out = (*self.held_out[: found["kept"]], *new)
 
     def _in_network_thread(self, call: Callable[..., None], *args: Any) -> None:
         assert self._loop is not None

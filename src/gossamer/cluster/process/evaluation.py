@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
+from contextlib import suppress
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
@@ -14,7 +15,9 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import StepEngine
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.events import HeldOut
+from gossamer.measure.pooled import Sums
 from gossamer.measure.sketches import POSITIONS, sketch_parameters, sketch_predictions
+from gossamer.metrics import NAMES_MAX, is_name
 from gossamer.notices import notify
 from gossamer.training.engine import Engine
 from gossamer.training.replica import EARLY_STEPS, Replica
@@ -23,14 +26,16 @@ from gossamer.utils.tensors import is_finite
 R = TypeVar("R")
 
 EVALUATION_S = 3600.0  # for which the others wait; a user's function extends it by `Run.busy`
+DELIVERY_S = 1.0  # for which training waits while the coordinator takes an evaluation
+_LAST_POOLED_S = 10.0  # for which a site that has finished waits for the others' evaluations
 
 
 @runtime_checkable
 class EvaluatingEngine(Protocol):
     """A training whose model is evaluated by the user's own functions."""
 
-    def held_out(self) -> tuple[float, float] | None:
-        """Return the sum of the held-out losses and their count; None without a function."""
+    def held_out(self) -> Sums | None:
+        """Return the held-out sums and their counts; None without a function."""
 
     def probe(self, positions_max: int) -> Tensor | None:
         """Return log-probabilities on the probe batch; None without a function."""
@@ -39,17 +44,28 @@ class EvaluatingEngine(Protocol):
 def report_held_out(
     emit: Callable[[str, dict[str, Any]], None],
     round_index: int,
-    loss_sum: float,
-    count: float,
+    sums: Sums,
     *,
     is_own: bool,
-) -> None:
-    """Emit the event of an evaluation; `is_own`: other sites have other weights."""
-    if not math.isfinite(loss_sum):
-        notify("held_out_not_finite", f"the held-out loss of round {round_index} is {loss_sum}")
-        return
-    fields = dict(HeldOut(round=round_index, loss_sum=loss_sum, count=count, replica=is_own))
-    emit("held_out", fields)
+    data_weights: Sequence[float] | None = None,
+) -> bool:
+    """Emit an evaluation unless its loss is not finite; `is_own`: other sites' models differ."""
+    finite = {}
+    for name, pair in sums.items():
+        if math.isfinite(pair[0]):
+            finite[name] = list(pair)
+            continue
+        notify("held_out_not_finite", f"the held-out {name} of round {round_index} is {pair[0]}")
+        if name == "loss":
+            return False
+    loss_sum, count = finite.pop("loss", (0.0, 0.0))
+    fields = HeldOut(round=round_index, loss_sum=loss_sum, count=count, replica=is_own)
+    if finite:
+        fields["metrics"] = finite
+    if data_weights is not None:
+        fields["data_weights"] = list(data_weights)
+    emit("held_out", dict(fields))
+    return True
 
 
 class Evaluator:
@@ -64,7 +80,10 @@ class Evaluator:
         progress: ProcessProgress,
         client: Client,
         emit: Callable[[str, dict[str, Any]], None],
+        data_weights: Sequence[float] | None = None,
     ) -> None:
+        self._data_weights = data_weights
+        self._awaited: tuple[int, bool] | None = None
         self._engine = engine
         self._replica = replica
         self._thread = thread
@@ -81,9 +100,31 @@ class Evaluator:
         if self._evaluated == (round_index, is_own):
             return
         self._evaluated = round_index, is_own
-        found = await self._announced(self._held_out)
-        if found is not None and found[1]:
-            report_held_out(self._emit, round_index, *found, is_own=is_own)
+        if found := await self._announced(self._held_out):
+            is_sent = await self.report(round_index, found, is_own=is_own)
+            self._awaited = self._evaluated if is_sent else None
+
+    async def report(self, round_index: int, sums: Sums, *, is_own: bool) -> bool:
+        """Send an evaluation at once, so that the last site to do so has the pooled result."""
+        is_sent = report_held_out(
+            self._emit, round_index, sums, is_own=is_own, data_weights=self._data_weights
+        )
+        self._progress.count()
+        await self._client.send_events(DELIVERY_S)
+        return is_sent
+
+    async def await_pooled(self) -> None:
+        """Wait briefly until the last evaluation is pooled, for a program that reads it."""
+        client = self._client
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LAST_POOLED_S):
+                while self._awaited is not None and client.connected:
+                    index, is_own = self._awaited
+                    if any(e.round >= index and e.replica <= is_own for e in client.held_out):
+                        return
+                    self._progress.count()
+                    await asyncio.sleep(0.05)
+                    await client.send_events(DELIVERY_S, always=True)
 
     async def sketch(self, round_index: int) -> None:
         """Send a sketch once for each round, in the background, as the coordinator may be away."""
@@ -123,11 +164,13 @@ class Evaluator:
             self._progress.count()
         return result
 
-    def _held_out(self) -> tuple[float, float] | None:
+    def _held_out(self) -> Sums | None:
         engine, own = self._engine, self._replica
-        if isinstance(engine, Engine):  # all sites have the same batches, and so equal weight
+        if isinstance(engine, Engine):  # without data weights all sites have the same batches
             vectors = engine.renewed(own.parameters, own.buffers, own.counters, own.worker)
-            return engine.evaluate(*vectors).loss, 1
+            report = engine.evaluate(*vectors)
+            named = [item for item in report.metrics.items() if is_name(item[0])][:NAMES_MAX]
+            return {name: (value, 1) for name, value in (*named, ("loss", report.loss))}
         return engine.held_out() if isinstance(engine, EvaluatingEngine) else None
 
     def _sketches(self) -> tuple[Tensor, Tensor | None]:

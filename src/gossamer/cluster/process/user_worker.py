@@ -62,6 +62,7 @@ class UserWorkerProcess(WorkerProcess):
             tasks.append(asyncio.create_task(watch))
         try:
             await self._train_and_average(state)
+            await self._evaluator.await_pooled()
             if self.position is not None:
                 self.drift = self.drift or await self.position.check_coverage()
         finally:

@@ -480,6 +480,7 @@ class WorkerProcess(Process, Worker):
             loss=progress.loss,
             goodput=self._goodput(),
             held_out=self._held_out,
+            held_out_note=" (at this site)" if self.data_weights else "",
         )
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
@@ -583,6 +584,7 @@ class WorkerProcess(Process, Worker):
     def _new_context(self) -> WorkerContext:
         ctx = super()._new_context()
         self._next_boundary = 0
+        self._client.held_out = ()  # the run may have gone back
         self._evaluator = Evaluator(
             self._engine,
             self._replica,
@@ -590,6 +592,7 @@ class WorkerProcess(Process, Worker):
             progress=self.progress,
             client=self._client,
             emit=self._emit,
+            data_weights=self.data_weights,
         )
         self._transport.inbox.extender = ctx.patience = Patience(
             self.peer_id,
@@ -947,6 +950,12 @@ class WorkerProcess(Process, Worker):
                 "(with `gm.join`: `run.worker` of `run.num_workers`, known before `with`)",
             )
 
+    def _lost_data(self) -> str:
+        """Return the verdict on sites that are away, unless they can still return."""
+        view = self._newest_view()
+        ends_apart = self._method.num_syncers and not self._ends_with_average
+        return "" if ends_apart and len(view.running_workers()) > 1 else view.lost_data
+
     def _earlier_failure(self) -> str | None:
         """Return what spoilt its result, if it had finished before and did no round since."""
         if self.root is None or self._entered.round < self._last_round:
@@ -972,9 +981,11 @@ class WorkerProcess(Process, Worker):
             "goodput": self._goodput(),
             **progress.totals(),
             **progress.of_failures(),
-            "failure": self.drift or self._earlier_failure(),
+            "failure": self.drift or self._lost_data() or self._earlier_failure(),
             "digest": self.state_digest(state),
         }
+        if pooled := self._client.held_out:
+            summary["held_out"] = pooled[-1].model_dump(exclude={"sites"})
         if self.root is not None:
             self.job.write_model(self.root, self._replica)
             write_summary(self.root, summary)

@@ -16,6 +16,7 @@ from typing import Any
 
 from gossamer.cluster.storage.totals import RunTotals
 from gossamer.events import ENDINGS
+from gossamer.measure.pooled import measure_fields, pool_events
 from gossamer.metrics import over_sites, site_metrics
 
 Event = dict[str, Any]
@@ -229,10 +230,8 @@ class RunFold:
             time_s = max(part["time_s"] for part in parts.values())
             event = {"kind": "measure", "round": index, "time_s": time_s}
             sites = [part for worker, part in parts.items() if worker is not None]
-            if count := sum(site["count"] for site in sites):
-                sums = [site["loss_sum"] for site in sites]  # a file has None for NaN
-                event["eval_loss"] = None if None in sums else sum(sums) / count
-                event["replica"] = any(site["replica"] for site in sites)
+            if any(site["count"] for site in sites):
+                event |= measure_fields(pool_events(sites))
             if None in parts:
                 event.update(consensus_l2=parts[None]["l2"], js_distance=parts[None].get("js"))
             found.append(event)

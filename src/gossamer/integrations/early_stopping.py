@@ -1,0 +1,76 @@
+"""Gives a Trainer's evaluations to the run, and the pooled results to its early stopping."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from numbers import Real
+from typing import Any
+
+from torch import Tensor
+
+from gossamer.cluster.join.run import Run
+from gossamer.measure.pooled import workers_named
+from gossamer.metrics import NAMES_MAX, is_name
+from gossamer.notices import notify
+
+_HELD_OUT = ("val", "eval", "loss/val")
+_TIMINGS = ("_runtime", "_per_second", "_preparation_time")
+
+
+def _run_name(key: str, metrics: Mapping[str, Any]) -> str:
+    """Return the run's name for a Trainer's metric; the shortest held-out loss is "loss"."""
+    losses = [name for name in metrics if name.startswith(_HELD_OUT) and "loss" in name]
+    if key == min(losses, key=len, default=None):
+        return "loss"
+    if not key.startswith(_HELD_OUT):
+        return "train_loss" if key == "loss" else key
+    short = re.sub(r"^e?val[_/]", "", key)
+    return key if short in (*metrics, "loss") else short
+
+
+def report_metrics(
+    run: Run, metrics: Mapping[str, Any], count: float, monitors: Iterable[str]
+) -> None:
+    """Report the held-out and the monitored means of `count` examples; called on all ranks."""
+    keys = [key for key in metrics if key.startswith(_HELD_OUT) and not key.endswith(_TIMINGS)]
+    sums = {}
+    for key in (*monitors, *sorted(keys, key=lambda key: "loss" not in key)):
+        value, name = metrics.get(key), _run_name(key, metrics)
+        is_number = isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1)
+        if is_number and is_name(name):
+            sums[name] = float(metrics[key]) * count, count
+    run._note_held_out(dict(islice(sums.items(), NAMES_MAX)))
+
+
+class PooledMonitor:
+    """Hands out each pooled value of a monitored metric once, from the present round on."""
+
+    def __init__(self, run: Run, key: str) -> None:
+        self._run, self._key = run, key
+        self._next_round = run.rounds_completed
+        self._told: set[str] = set()
+
+    def take(self, metrics: Mapping[str, Any]) -> list[float] | None:
+        """Return the new values that have all sites; None if this site has to judge by its own."""
+        run, name = self._run, _run_name(self._key, metrics)
+        if run.num_workers == 1 or self._key not in metrics:
+            return None
+        if run.held_out and run.held_out[-1].value(name) is None:
+            self._tell(f"follows this site alone, as the run's evaluations have no {name!r}")
+            return None
+        values = []
+        for result in run.held_out:
+            if result.round >= self._next_round:
+                self._next_round = result.round + 1
+                if result.missing:
+                    self._tell(f"skips evaluations that lack {workers_named(result.missing)}")
+                elif (value := result.value(name)) is not None:
+                    values.append(value)
+        return values
+
+    def _tell(self, text: str) -> None:
+        if text not in self._told and self._run._site.is_leader:
+            self._told.add(text)
+            notify("early_stopping", f"early stopping by {self._key} {text}")
