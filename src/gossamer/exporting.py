@@ -40,6 +40,7 @@ from gossamer.cluster.storage.selection import (
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.state import below
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.mixing.data_weights import shares_among
 from gossamer.mixing.merge import mean_of
 from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
 from gossamer.report.run_folder import RunFolder
@@ -131,7 +132,7 @@ def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exp
         return Exported(selection, _statistics_note(out))
     if about := program_tensors_in(read_label(paths[0].parent)):
         _refuse_recipe(recipe)
-        _write_by_name(paths, *shapes_in(about), out)
+        _write_by_name(selection, *shapes_in(about), out)
         return Exported(selection, "; ".join(filter(None, (_TRAINED_ONLY, _statistics_note(out)))))
     own = paths[0].parent if selection.is_final else paths[0].parent.parent
     run = RunFolder(own.parent)
@@ -143,7 +144,7 @@ def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exp
             raise
         _copy_model(run, out)  # which the launcher has made of the same files
     else:
-        write_averaged(paths, _with_data(engine), out)
+        write_averaged(paths, _with_data(engine), out, selection.weights)
     return Exported(selection)
 
 
@@ -176,12 +177,13 @@ def shapes_in(about: Mapping[str, str]) -> tuple[Shapes, Shapes]:
     return parameters, buffers
 
 
-def _write_by_name(paths: Sequence[Path], parameters: Shapes, buffers: Shapes, out: Path) -> None:
+def _write_by_name(selection: Selection, parameters: Shapes, buffers: Shapes, out: Path) -> None:
     """Write the average of flat vectors as named tensors; `buffers` has the float ones first.
 
     One parameter at a time is in memory: the model of a site may not fit into this machine's.
     """
-    no_parameters, *left = read_average(paths, slice(0, 0))
+    paths, weights = list(selection.paths.values()), selection.weights
+    no_parameters, *left = read_average(paths, slice(0, 0), weights)
     sizes = [[math.prod(shape) for _, shape in shapes] for shapes in (parameters, buffers)]
     if list(map(sum, sizes)) != [num_parameters_in(paths[0]), sum(map(len, left))]:
         raise ConfigError(
@@ -199,7 +201,7 @@ def _write_by_name(paths: Sequence[Path], parameters: Shapes, buffers: Shapes, o
     try:
         with written_atomically(out) as folder:
             file = folder / "model.safetensors"
-            write_tensors(file, state, lambda name: read_average(paths, parts[name])[0])
+            write_tensors(file, state, lambda name: read_average(paths, parts[name], weights)[0])
     except OSError as error:
         raise OSError(f"cannot write {out}: {error}") from None
 
@@ -298,10 +300,10 @@ def _export_checkpoint(run: RunFolder, out: Path, recipe: Path | None) -> Export
     selection = _select_simulated(checkpoint, document)
     paths = list(selection.paths.values())
     if recipe is not None or (run.has_begun and run.settings()["task.name"] != "program"):
-        write_averaged(paths, _with_data(_engine_of(run, recipe)), out)
+        write_averaged(paths, _with_data(_engine_of(run, recipe)), out, selection.weights)
         return Exported(selection)
     shapes = [(name, shape) for name, shape, _ in document["header"]["layout"]]
-    _write_by_name(paths, shapes, (), out)
+    _write_by_name(selection, shapes, (), out)
     return Exported(selection, _TRAINED_ONLY)
 
 
@@ -326,7 +328,8 @@ def _select_simulated(checkpoint: Path, document: Mapping[str, Any]) -> Selectio
         if done.get(worker) != newest
     }
     paths = {worker: file for worker, file in files.items() if worker not in left_out}
-    return Selection(newest, False, paths, left_out)
+    weights = shares_among(document.get("data_weights"), paths)
+    return Selection(newest, False, paths, left_out, weights)
 
 
 # -------------------------------------------------------------------------------------- the model

@@ -18,7 +18,7 @@ from gossamer.cluster.job import Job
 from gossamer.cluster.storage.selection import select_models
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.mixing.merge import mean_of
+from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.notices import notify
 from gossamer.sharding import ShardedTensor, gathered
 from gossamer.tasks.models.portable import make_portable
@@ -74,7 +74,9 @@ def num_parameters_in(path: Path) -> int:
     return _stored_vectors(path).form("parameters")[0].numel()
 
 
-def read_average(paths: Sequence[Path], part: slice = _ALL) -> Vectors:
+def read_average(
+    paths: Sequence[Path], part: slice = _ALL, weights: Sequence[float] | None = None
+) -> Vectors:
     """Return the average of the workers' vectors in files; see `read_vectors`.
 
     The bits are those of `gossamer.measure.replicas.average`, but one file is read at a time: the
@@ -82,15 +84,17 @@ def read_average(paths: Sequence[Path], part: slice = _ALL) -> Vectors:
     """
     first, numel = read_vectors(paths[0], part), num_parameters_in(paths[0])
     differences, small = torch.zeros_like(first[0]), [first[1:]]
-    for path in paths[1:]:
+    shares = [weight / max(weights) for weight in weights] if weights else [1.0] * len(paths)
+    for path, share in zip(paths[1:], shares[1:], strict=True):
         own = read_vectors(path, part)
         if num_parameters_in(path) != numel or [v.shape for v in own] != [v.shape for v in first]:
             raise CheckpointError(f"{path} is of another model than {paths[0]}")
-        differences += own[0] - first[0]
+        differences.add_(own[0] - first[0], alpha=share)
         small.append(own[1:])
     buffers, counters = zip(*small, strict=True)
-    parameters = differences.div_(len(paths)).add_(first[0])
-    return parameters, mean_of(buffers), torch.stack(counters).amax(dim=0)
+    parameters = differences.div_(sum(shares)).add_(first[0])
+    floats = weighted_average(buffers, weights) if weights else mean_of(buffers)
+    return parameters, floats, torch.stack(counters).amax(dim=0)
 
 
 def export_averaged(run: Path, job: Job, out: Path) -> Path:
@@ -110,7 +114,8 @@ def export_averaged(run: Path, job: Job, out: Path) -> Path:
     """
     selection = select_models(run)
     check_is_new(out)
-    write_averaged(list(selection.paths.values()), job.on_host().build_evaluator(), out)
+    engine = job.on_host().build_evaluator()
+    write_averaged(list(selection.paths.values()), engine, out, selection.weights)
     if selection.left_out or not selection.is_final:
         lines = [selection.used_line(), *selection.left_out_lines()]
         notify("exported_model", f"{out} has the model of {'; '.join(lines)}", severity="info")
@@ -125,12 +130,14 @@ def check_is_new(out: Path) -> None:
         )
 
 
-def write_averaged(paths: Sequence[Path], engine: Engine, out: Path) -> None:
+def write_averaged(
+    paths: Sequence[Path], engine: Engine, out: Path, weights: Sequence[float] | None = None
+) -> None:
     """Write the average of the workers' vectors in files as the engine's model.
 
     Raises `CheckpointError` if a file is damaged or of another model, and as `save_model` does.
     """
-    vectors, buffers = read_average(paths), engine.buffer_layout
+    vectors, buffers = read_average(paths, weights=weights), engine.buffer_layout
     sizes = [engine.layout.numel, buffers.num_floats, buffers.num_integers]
     for name, vector, size in zip(VECTORS, vectors, sizes, strict=True):
         if vector.numel() != size:

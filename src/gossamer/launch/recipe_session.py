@@ -15,7 +15,7 @@ from gossamer.cluster.changes import step_offset
 from gossamer.cluster.export import Vectors, read_vectors
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.abandoned import read_rollbacks
-from gossamer.cluster.storage.selection import read_label, select_models
+from gossamer.cluster.storage.selection import Selection, read_label, select_models
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.launch.programs import Program, RecipeProgram
@@ -24,6 +24,7 @@ from gossamer.launch.session import Session
 from gossamer.measure.replicas import averaged_state, is_measured_first, measure_replicas, sha256_of
 from gossamer.membership.lineage import restrict, series_of
 from gossamer.membership.protocol import Role
+from gossamer.mixing.data_weights import shares_among
 from gossamer.notices import notify
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView
@@ -143,8 +144,9 @@ class RecipeSession(Session):
     async def _measure(self, event: Mapping[str, Any], workers: Sequence[int]) -> None:
         """Evaluate a round from the workers' checkpoints of it, while the run continues."""
         about = {"round": event["round"], "time_s": event["time_s"]}
+        weights = shares_among(self._coordinator.data_weights, workers)
         try:
-            fields = await self._measurer.of_round(event["round"], workers)
+            fields = await self._measurer.of_round(event["round"], workers, weights)
         except CheckpointError as error:
             self._record("not_measured", {**about, "reason": str(error)})
             return
@@ -166,7 +168,7 @@ class RecipeSession(Session):
         self._measurer.close()
         super()._record_stop()
 
-    def _final_vectors(self) -> list[Vectors]:
+    def _final_models(self) -> Selection:
         """Return the results that make up the run's model. Raises `RunFailed` without them."""
         folder = self._plan.folder.path
         paths = [worker_folder(folder, worker) / FINAL for worker in sorted(self._finished)]
@@ -180,7 +182,7 @@ class RecipeSession(Session):
             raise RunFailed(f"the newest model in {folder} is that of {selection.used_line()}")
         for line in selection.left_out_lines():
             notify("worker_left_out", f"in the final model, {line}")
-        return [read_vectors(path) for path in selection.paths.values()]
+        return selection
 
     async def _finish(self) -> dict[str, Any]:
         """Evaluate the workers' final models, write the results, and return the summary."""
@@ -189,8 +191,9 @@ class RecipeSession(Session):
         await asyncio.gather(*self._measuring)
         if not self._finished:
             raise RunFailed("no worker has finished; each one's log.txt says why")
-        vectors = self._final_vectors()
-        measured = await self._measurer.of(vectors)
+        models = self._final_models()
+        vectors = [read_vectors(path) for path in models.paths.values()]
+        measured = await self._measurer.of(vectors, models.weights)
         engine = self._measurer.engine
         totals = self._fold.totals()
         rows = torch.stack([v[0] for v in vectors])
@@ -220,7 +223,7 @@ class RecipeSession(Session):
             "parameters_sha256": sha256_of(rows),
         }
         self._record("end", {"summary": summary})
-        averaged = self._measurer.averaged_state(vectors)
+        averaged = self._measurer.averaged_state(vectors, models.weights)
         plan.folder.write_parameters(plan.recipe, rows, averaged)
         plan.folder.export_model(engine.task, averaged)
         plan.folder.write_summary(summary)
@@ -314,29 +317,39 @@ class Measurer:
             return fields
         return await loop.run_in_executor(self._thread, self._on_host, work)
 
-    async def of_round(self, rounds: int, workers: Sequence[int]) -> dict[str, Any]:
+    async def of_round(
+        self, rounds: int, workers: Sequence[int], weights: Sequence[float] | None = None
+    ) -> dict[str, Any]:
         """Evaluate checkpoints. Raises `CheckpointError` where one is missing."""
 
         def work() -> dict[str, Any]:
             name = f"{round_name(rounds)}/worker.safetensors"
             return self._evaluate(
-                [read_vectors(worker_folder(self._folder, w) / name) for w in workers]
+                [read_vectors(worker_folder(self._folder, w) / name) for w in workers], weights
             )
 
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
-    async def of(self, vectors: Sequence[Vectors]) -> dict[str, Any]:
+    async def of(
+        self, vectors: Sequence[Vectors], weights: Sequence[float] | None = None
+    ) -> dict[str, Any]:
         """Return the loss of the averaged model, and how far the workers are apart."""
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._thread, self._evaluate, vectors)
+        return await loop.run_in_executor(self._thread, self._evaluate, vectors, weights)
 
-    def _evaluate(self, vectors: Sequence[Vectors]) -> dict[str, Any]:
+    def _evaluate(
+        self, vectors: Sequence[Vectors], weights: Sequence[float] | None = None
+    ) -> dict[str, Any]:
         settings = self._plan.recipe.measure
-        return self._with_engine(lambda engine: measure_replicas(engine, vectors, settings))
+        return self._with_engine(
+            lambda engine: measure_replicas(engine, vectors, settings, weights)
+        )
 
-    def averaged_state(self, vectors: Sequence[Vectors]) -> dict[str, torch.Tensor]:
+    def averaged_state(
+        self, vectors: Sequence[Vectors], weights: Sequence[float] | None = None
+    ) -> dict[str, torch.Tensor]:
         """Return the state dict of the averaged model, in host memory."""
-        return self._with_engine(lambda engine: averaged_state(engine, vectors))
+        return self._with_engine(lambda engine: averaged_state(engine, vectors, weights))
 
     def close(self) -> None:
         """Cancel the pending evaluations, and end the thread."""

@@ -211,6 +211,7 @@ class CheckpointWriter:
             "schema_version": SCHEMA_VERSION,
             "header": json.loads(run.header),
             "model": run.model,
+            **({"data_weights": list(shares)} if (shares := run.engine.data_weights) else {}),
             "round": self.round_index,
             "time_ns": self.begun_ns,
             "begun": self.begun,

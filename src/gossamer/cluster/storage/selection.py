@@ -20,6 +20,7 @@ from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
+from gossamer.mixing.data_weights import shares_among
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, WORKER_GLOB, WORKER_PREFIX, worker_name
@@ -35,6 +36,7 @@ class SavedModel:
         generation: None if the files do not record it.
         left_out: workers without which an average of that round was repeated.
         failure: why the worker considers its result spoilt.
+        data_weights: the shares of all workers' own data by then, if the run has any.
     """
 
     worker: int
@@ -45,6 +47,7 @@ class SavedModel:
     generation: int | None = None
     left_out: tuple[int, ...] = ()
     failure: str | None = None
+    data_weights: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -56,12 +59,14 @@ class Selection:
         is_final: the workers had finished the run.
         paths: the path of each model, by worker.
         left_out: why each other worker is not among them.
+        weights: of the models in their average, in the order of `paths`; None: equal.
     """
 
     rounds: int | None
     is_final: bool
     paths: Mapping[int, Path]
     left_out: Mapping[int, str] = field(default_factory=dict)
+    weights: Sequence[float] | None = None
 
     def used_line(self) -> str:
         """Return which round and workers are used, in words."""
@@ -150,7 +155,8 @@ def select_models(
                     f"the run went back to round {back[-1].to_round}, as {record} records",
                     severity="info",
                 )
-            return Selection(chosen[0].rounds, chosen[0].is_final, paths, left_out)
+            weights = shares_among(chosen[0].data_weights or None, paths)
+            return Selection(chosen[0].rounds, chosen[0].is_final, paths, left_out, weights)
         verified.update(chosen)
         models = [model for model in models if model not in damaged]
     if abandoned:
@@ -195,6 +201,7 @@ def _saved_in(folder: Path, worker: int, result: str | None) -> list[SavedModel]
             run_id=label.get("run_id"),
             generation=label.get("generation", 0),
             left_out=tuple(label.get("left_out", ())),
+            data_weights=tuple(label.get("data_weights") or ()),
         )
         if label or _is_valid(model):  # which warns of the damage
             models.append(model)
@@ -210,6 +217,7 @@ def _saved_in(folder: Path, worker: int, result: str | None) -> list[SavedModel]
             generation=summary.get("generation", max(own, default=None)),  # older ones have none
             left_out=tuple(summary.get("left_out", ())),
             failure=summary.get("failure"),
+            data_weights=tuple(summary.get("data_weights") or ()),
         )
         models.append(final)
     return models
