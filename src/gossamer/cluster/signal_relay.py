@@ -39,7 +39,11 @@ class SignalRelay:
         """Take connections for as long as this process lives."""
         while True:
             line = self._listener.accept()[0]
-            threading.Thread(target=self._hold, args=[line], daemon=True).start()
+            if _is_of_this_user(line):
+                self.joined.add(line)
+                threading.Thread(target=self._hold, args=[line], daemon=True).start()
+            else:
+                line.close()
 
     def send(self, number: int) -> None:
         """Signal the joined processes, and those that join later."""
@@ -55,10 +59,8 @@ class SignalRelay:
 
     def _hold(self, line: socket.socket) -> None:
         with line, suppress(OSError):
-            if _is_of_this_user(line):
-                self.joined.add(line)
-                line.send(self.sent)
-                line.recv(1)
+            line.send(self.sent)
+            line.recv(1)
         self.joined.discard(line)
 
 

@@ -78,7 +78,9 @@ def _run(directory: str, words: Sequence[str], relay: SignalRelay) -> int:
         signal.signal(number, lambda received, _: _in_thread(pass_on, received))
     launcher.start()
     _in_thread(relay.serve)
-    code = child.wait()
+    # A blocking wait would not run the handler of a signal that comes just before it.
+    while (code := child.poll()) is None:
+        time.sleep(2 * PAUSE_S)
     if not relay.sent and code in (-signal.SIGTERM, 128 + signal.SIGTERM):
         relay.send(signal.SIGTERM)  # a scheduler signals all processes, a wrapper perhaps first
     if relay.sent:

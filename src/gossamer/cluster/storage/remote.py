@@ -225,7 +225,10 @@ class UrlCopy:
 
     def _copy_checkpoint(self, number: int, folder: Path, names: Sequence[str]) -> None:
         """Upload a checkpoint, and remove incomplete ones from the URL."""
-        held = None if self._is_copied(folder / STATE) else self._hold(folder)
+        try:
+            held = None if self._is_copied(folder / STATE) else self._hold(folder)
+        except FileNotFoundError:
+            held = None
         if held is None:
             return  # already copied, or replaced by a newer one, which is copied next
         remote = self._checkpoints(names)
@@ -252,8 +255,11 @@ class UrlCopy:
                 if number not in kept:
                     self._remove(name)
 
-    def _hold(self, folder: Path) -> Path | None:
-        """Return links to a checkpoint's files, which may be deleted before they are copied."""
+    def _hold(self, folder: Path) -> Path:
+        """Return links to a checkpoint's files, which may be deleted before they are copied.
+
+        Raises `FileNotFoundError` if that has happened already.
+        """
         held = self._held
         remove(held)
         stamp = _file_stamp(folder / STATE)
@@ -261,9 +267,12 @@ class UrlCopy:
             shutil.copytree(folder, held, copy_function=os.link)
         except OSError:  # no links on this disk
             remove(held)
-            if not folder.exists():
-                return None
-            shutil.copytree(folder, held)
+            try:
+                shutil.copytree(folder, held)
+            except OSError:
+                if _file_stamp(folder / STATE) == stamp:
+                    raise
+                return self._hold(folder)
         # A syncer replaces a round's folder when another learner passes it.
         return held if _file_stamp(held / STATE) == stamp else self._hold(folder)
 
@@ -281,10 +290,12 @@ class UrlCopy:
 
     def _other_files(self) -> Iterator[Path]:
         """Yield the files that are not part of a checkpoint."""
-        for path in sorted(self._folder.rglob("*")):
+        # Checkpoints and hidden folders are not entered, as they vanish at any time.
+        skipped = (self._stem, SyncerCheckpoints.stem, "abandoned-", ".")
+        tops = (top for top in self._folder.glob("*") if not top.name.startswith(skipped))
+        for path in sorted(path for top in tops for path in (top, *top.rglob("*"))):
             parts = path.relative_to(self._folder).parts
-            is_checkpoint = parts[0].startswith((self._stem, SyncerCheckpoints.stem, "abandoned-"))
-            if path.is_file() and not is_checkpoint and not any(p.startswith(".") for p in parts):
+            if path.is_file() and not any(part.startswith(".") for part in parts):
                 yield path
 
     def _is_copied(self, path: Path) -> bool:
