@@ -1,7 +1,8 @@
-"""The environment variables that gRPC must find when it is imported."""
+"""The environment that gRPC must find when it is imported, and in a forked process."""
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 
@@ -13,3 +14,12 @@ os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 # ends one in seven by a segmentation fault (grpc/grpc#32992).
 MAY_CRASH_FORKS = "grpc" in sys.modules and "GRPC_ENABLE_FORK_SUPPORT" not in os.environ
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
+
+def _keep_inherited_objects() -> None:
+    # A fork lacks gRPC's threads, and hangs or crashes if it collects its parent's closed channel.
+    if "grpc" in sys.modules:
+        gc.freeze()
+
+
+os.register_at_fork(after_in_child=_keep_inherited_objects)
