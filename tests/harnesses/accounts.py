@@ -9,7 +9,7 @@ recorded against them.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -218,10 +218,11 @@ class AccountedDiLoCo(DecoupledDiLoCo):
         part: Fragment,
         answers: list[Letter],
         merge: Callable[[list[Tensor], list[float]], None],
+        shares: Sequence[float] | None = None,
     ) -> list[tuple[int, int]]:
         p, before = part.index, int(state.versions[part.index])
         merged = state.merged_in[p].clone()
-        found = super()._commit(state, part, answers, merge)
+        found = super()._commit(state, part, answers, merge, shares)
         after = int(state.versions[p])
         check(
             bool(torch.isfinite(state.point).all()), "a merge has made values that are not finite"
