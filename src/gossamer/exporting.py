@@ -28,9 +28,11 @@ from gossamer.cluster.export import (
     save_model,
     write_averaged,
 )
+from gossamer.cluster.storage.best_record import NO_BEST
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.cluster.storage.selection import (
     Selection,
+    Which,
     newest_in,
     read_label,
     result_in,
@@ -45,6 +47,7 @@ from gossamer.mixing.merge import mean_of
 from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
 from gossamer.report.run_folder import RunFolder
 from gossamer.runtime.identity.description import program_tensors_in
+from gossamer.sim.best_model import read_best
 from gossamer.sim.checkpoint import VERSIONS
 from gossamer.tasks.data.tokenizer import FILE as TOKENIZER
 from gossamer.tasks.data.tokenizer import Tokenizer
@@ -55,6 +58,8 @@ from gossamer.training.norm_statistics import NO_DATA, NUM_BATCHES, STALE
 from gossamer.training.task import Prepares
 from gossamer.utils.checkpoint_folders import complete, newest_whole, written_atomically
 from gossamer.utils.run_files import (
+    BEST,
+    BEST_SIMULATED,
     DELIVERED,
     DELIVERED_RECIPE,
     PROGRAM_MODEL,
@@ -82,11 +87,14 @@ class Exported:
     note: str | None = None
 
 
-def export_run(folder: Path, out: Path, recipe: Path | None = None) -> Exported:
+def export_run(
+    folder: Path, out: Path, recipe: Path | None = None, which: Which = None
+) -> Exported:
     """Write the newest model of the run in `folder` to `out`, a new or empty folder.
 
     Args:
         recipe: the recipe of the run, if its folder does not record how to build the model.
+        which: a kept round, or "best", in place of the newest.
 
     Raises `ConfigError` if there is no model or no way to build it, `CheckpointError` if files are
     damaged, and `OSError` if `out` cannot be written; no incomplete files are left.
@@ -96,11 +104,18 @@ def export_run(folder: Path, out: Path, recipe: Path | None = None) -> Exported:
     check_is_new(out)
     if (folder / DELIVERED).is_dir():  # of all sites, while those beside it may be only some
         folder = max((folder / DELIVERED, folder), key=newest_in)
+    if which == BEST and folder.name == DELIVERED and (folder / BEST).is_dir():
+        folder /= BEST
     if worker_folders_of(folder):
-        return export_selected(select_models(folder, result=result_in(folder)), out, recipe)
+        selection = select_models(folder, result=result_in(folder), which=which)
+        return export_selected(selection, out, recipe)
     if not complete(folder):
         _refuse_runs_in(folder)
     run = RunFolder(folder)
+    if which == BEST:
+        return _export_best(run, out, recipe)
+    if which is not None:
+        raise ConfigError("--round is for real runs; a simulation has its newest model and --best")
     if run.is_finished:
         return _export_finished(run, out, recipe)
     if run.has_result:
@@ -271,6 +286,21 @@ def _export_finished(run: RunFolder, out: Path, recipe: Path | None) -> Exported
             left_out.pop(event["worker"], None)
     paths = dict.fromkeys(sorted(workers - left_out.keys()), run.path / "model.safetensors")
     return Exported(Selection(summary["rounds"], True, paths, left_out))
+
+
+def _export_best(run: RunFolder, out: Path, recipe: Path | None) -> Exported:
+    """Export the average that the run has written at its lowest held-out loss."""
+    best, shapes = read_best(path := run.path / BEST_SIMULATED)
+    if best is None:
+        raise ConfigError(NO_BEST)
+    paths = dict.fromkeys(best.workers, path)
+    is_final = run.is_finished and run.summary()["rounds"] == best.round
+    selection = Selection(best.round, is_final, paths, is_named=True, best=best)
+    if recipe is None and run.settings()["task.name"] == "program":
+        _write_by_name([path], shapes[0], shapes[1], out)
+        return Exported(selection, _TRAINED_ONLY)
+    write_averaged([path], _with_data(_engine_of(run, recipe)), out)
+    return Exported(selection)
 
 
 def _copy_model(run: RunFolder, out: Path) -> None:

@@ -25,7 +25,7 @@ from gossamer.cluster.storage.abandoned import ROLLBACKS
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.cluster.storage.mirror import BucketMirror, SiteMirror
 from gossamer.cluster.storage.model_files import FileRequest
-from gossamer.cluster.storage.selection import Selection, newest_in
+from gossamer.cluster.storage.selection import Selection, Which, newest_in
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.exporting import Exported, export_run, export_selected
 from gossamer.launch.site_file import SiteFile, explaining_refusal, read_site_file, started_in
@@ -40,9 +40,9 @@ _ATTEMPTS = 5  # a running run may replace its checkpoints in the bucket while t
 _PAUSE_S = 0.5
 
 
-def export_url(url: str, out: Path, recipe: Path | None = None) -> Exported:
+def export_url(url: str, out: Path, recipe: Path | None = None, which: Which = None) -> Exported:
     """Write the newest model at a run's URL to `out`. Raises as `export_run` does."""
-    if exported := _export_bucket(url, out, recipe):
+    if exported := _export_bucket(url, out, recipe, which):
         return exported
     raise ConfigError(
         f"{without_secrets(url)} has no result and no whole checkpoint in a worker-NNN; give the "
@@ -51,7 +51,7 @@ def export_url(url: str, out: Path, recipe: Path | None = None) -> Exported:
 
 
 def export_prepared(
-    path: Path, out: Path, recipe: Path | None = None, proxy: str | None = None
+    path: Path, out: Path, recipe: Path | None = None, proxy: str | None = None, which: Which = None
 ) -> Exported:
     """Write the model of a site file's run: the sites', or else the newest here or in the bucket.
 
@@ -62,7 +62,7 @@ def export_prepared(
     with _staging(out) as folder:
         selection = None
         if file.name == COORDINATOR:
-            selection, why = asyncio.run(_ask_sites(path, file, folder, proxy))
+            selection, why = asyncio.run(_ask_sites(path, file, folder, proxy, which))
         newest = max((home / DELIVERED, home), key=newest_in)
         # Sites that wait for the run to resume may have old checkpoints.
         if selection and (not why or newest_in(folder) >= newest_in(newest)):
@@ -73,7 +73,8 @@ def export_prepared(
             key = (*newest_in(newest), 0) if newest.name == DELIVERED else newest_in(newest)
             url = file.bucket
             try:
-                if found := _export_bucket(url, out, recipe, own=own, home=home, newer_than=key):
+                found = _export_bucket(url, out, recipe, which, own=own, home=home, newer_than=key)
+                if found:
                     return _with_origin(found, without_secrets(url), why)
             except CheckpointError as error:
                 if not newest_in(newest):
@@ -87,12 +88,13 @@ def export_prepared(
             f"{why}, and there is no model in {places}; export while the run trains, or give the "
             f"folder or URL that was the --out of its coordinator or a site"
         )
-    return _with_origin(export_run(newest, out, recipe), str(newest), why)
+    return _with_origin(export_run(newest, out, recipe, which), str(newest), why)
 
 
 def _with_origin(exported: Exported, origin: str, why: str) -> Exported:
     note = f"this model is from {origin}"
-    note += "" if exported.selection.is_final else f", as {why}; the sites may have a newer one"
+    if not exported.selection.is_final and not exported.selection.is_named:
+        note += f", as {why}; the sites may have a newer one"
     return replace(exported, note="\n".join(filter(None, (note, exported.note))))
 
 
@@ -106,7 +108,7 @@ def _staging(out: Path) -> Iterator[Path]:
 
 
 async def _ask_sites(
-    path: Path, file: SiteFile, folder: Path, proxy: str | None
+    path: Path, file: SiteFile, folder: Path, proxy: str | None, which: Which
 ) -> tuple[Selection | None, str]:
     """Fetch the sites' models; return them, and why a newer one may be elsewhere, if so."""
     address, credentials = file.coordinator, file.credentials()
@@ -126,10 +128,12 @@ async def _ask_sites(
         try:
             workers, tables = json.loads(await ask(None))
             (folder / DELIVERED_RECIPE).write_text(json.dumps(tables), "utf-8")
-            selection = await SiteMirror(folder, ask, workers).fetch()
+            selection = await SiteMirror(folder, ask, workers).fetch(which)
         except (CheckpointError, ConnectionError) as error:
             return None, str(error)
         except ConfigError:
+            if which is not None and status.phase == "running":
+                raise
             return None, "no connected site has a checkpoint (see cluster.checkpoint_every)"
     return selection, "" if status.phase == "running" else "the run does not train now"
 
@@ -146,6 +150,7 @@ def _export_bucket(
     url: str,
     out: Path,
     recipe: Path | None,
+    which: Which,
     *,
     own: dict[str, Any] | None = None,
     home: Path | None = None,
@@ -168,7 +173,7 @@ def _export_bucket(
             for record in home.glob(f"*.{ROLLBACKS}") if home else ():
                 shutil.copy(record, folder)
             try:
-                selection = mirror.fetch_models()
+                selection = mirror.fetch_models(which)
             except ConfigError as error:
                 if attempts_left:
                     continue

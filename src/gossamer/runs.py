@@ -32,6 +32,7 @@ from gossamer.tasks.settings import SIZES, ProgramSettings
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
 from gossamer.utils.dataframes import frame, rounds_of
+from gossamer.utils.run_files import BEST_SIMULATED
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -136,6 +137,7 @@ def _simulate_in(out: Path, given: dict[str, Any]) -> SimulationResult:
     given["listener"] = FolderListener(folder, given["listener"])
     if given["numerics"] == "real":
         given["checkpoint_dir"] = given["checkpoint_dir"] or folder.checkpoints
+        given["best_file"] = folder.path / BEST_SIMULATED
     try:
         with _stopping(given["stop"]) as given["stop"]:
             result = simulator.simulate(**given)

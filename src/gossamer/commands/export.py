@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 import typer
 
@@ -38,6 +38,13 @@ def export(
             "moved, or an earlier release has not saved their paths.",
         ),
     ] = None,
+    best: Annotated[
+        bool, typer.Option("--best", help="Write the saved round with the lowest held-out loss.")
+    ] = False,
+    round_number: Annotated[
+        int | None,
+        typer.Option("--round", metavar="N", min=1, help="Write this kept round of a real run."),
+    ] = None,
     proxy: ProxyOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -58,6 +65,9 @@ def export(
     from gossamer.exporting import export_run
     from gossamer.utils.files import SCHEMA_VERSION, refuse_url
 
+    if best and round_number is not None:
+        raise ConfigError("--best and --round both choose the round; give one of them")
+    which: Literal["best"] | int | None = "best" if best else round_number
     path, is_url = Path(folder), "://" in str(folder)
     is_file = not is_url and not path.is_dir() and (path.suffix == ".json" or path.is_file())
     out = out or (Path() if is_url or is_file else path) / "export"
@@ -71,9 +81,9 @@ def export(
         fetch = (
             partial(export_url, folder) if is_url else partial(export_prepared, path, proxy=proxy)
         )
-        exported = fetch(out, recipe)
+        exported = fetch(out, recipe, which=which)
     else:
-        exported = export_run(path, out, recipe)
+        exported = export_run(path, out, recipe, which)
     selection = exported.selection
     if json:
         print_json(
@@ -82,6 +92,7 @@ def export(
                 "out": str(out),
                 "round": selection.rounds,
                 "finished": selection.is_final,
+                **({"eval_loss": selection.best.loss} if selection.best else {}),
                 "workers": list(selection.paths),
                 "left_out": [{"worker": w, "reason": why} for w, why in selection.left_out.items()],
             }

@@ -230,6 +230,7 @@ def _plan(
 def _launch_recipe(
     plan: LaunchPlan, on: On, gpus: int | None, *, json: bool, metrics: str | None
 ) -> None:
+    from gossamer.cluster.storage.best_record import BestRecord
     from gossamer.measure.overshoot import overshoot_warning
     from gossamer.report.outcomes import check_learned, row_of
     from gossamer.report.tables import comparison_table, stdout_console
@@ -243,7 +244,9 @@ def _launch_recipe(
             severity="info",
         )
     summary = _run(plan, on, gpus, metrics)
-    if warning := overshoot_warning(plan.folder.events(), plan.recipe.method.identity()):
+    verdict = BestRecord.read(plan.folder.path, None).verdict
+    kept = verdict.best.round if verdict and verdict.best else None
+    if warning := overshoot_warning(plan.folder.events(), plan.recipe.method.identity(), kept):
         notify("overshoot", f"{warning}")
     row = row_of(plan.folder)
     if json:

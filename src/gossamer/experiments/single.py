@@ -28,6 +28,7 @@ from gossamer.sim.run_state import count_peers
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.devices import auto_note, find_device
 from gossamer.training.layout import ParameterLayout
+from gossamer.utils.run_files import BEST_SIMULATED
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.signals import handling_signals
 
@@ -69,6 +70,7 @@ def run_simulation(
             listener=FolderListener(folder, progress),
             stop=stop,
             checkpoint_dir=folder.checkpoints,
+            best_file=folder.path / BEST_SIMULATED,
             resume=resume,
         )
         folder.write_results(prepared.recipe, prepared.task, result)
@@ -137,6 +139,7 @@ def simulate_prepared(
     listener: Listener,
     stop: StopFlag,
     checkpoint_dir: Path | None = None,
+    best_file: Path | None = None,
     resume: Path | None = None,
 ) -> SimulationResult:
     """Run a prepared recipe in the simulator.
@@ -154,6 +157,7 @@ def simulate_prepared(
             listener=listener,
             checkpoint_every=recipe.run.checkpoint_rounds,
             checkpoint_dir=checkpoint_dir,
+            best_file=best_file,
             resume=resume,
             stop=stop,
         )

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from gossamer.membership.protocol import SERIES_REPORTED, Rollback, Series
 from gossamer.membership.records import MemberRecord
 
+ALL_SITES = "all_sites"  # in a checkpoint's document
 Labels = Mapping[int, Mapping[str, Any]]
 """The documents of checkpoints, by their rounds."""
 
@@ -22,6 +23,7 @@ class Retention(NamedTuple):
     newest: int | None
     milestone_every: int = 0
     older: tuple[int, ...] = ()
+    best: tuple[int, ...] = ()  # the best round, and those that may turn out to be
 
     def is_milestone(self, completed: int) -> bool:
         """Return whether the checkpoint of this round is to stay."""
@@ -31,7 +33,13 @@ class Retention(NamedTuple):
         """Return the checkpoints to keep. Milestones are marked, so they outlast another rule."""
         newest = sorted(labels)[-(self.newest or len(labels)) :]
         marked = (number for number, label in labels.items() if label.get("milestone"))
-        return {*newest, *marked, *(labels.keys() & self.older)}
+        named = {*self.older, *self.best, whole_round(labels)}
+        return {*newest, *marked, *(labels.keys() & named)}
+
+
+def whole_round(labels: Labels) -> int | None:
+    """Return the newest checkpoint that had all sites, in a run whose sites have their own data."""
+    return max((number for number, label in labels.items() if label.get(ALL_SITES)), default=None)
 
 
 def series_of(labels: Labels) -> tuple[Series, ...]:

@@ -9,6 +9,7 @@ tell each other what is wrong.
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from enum import IntEnum
 from functools import cached_property
 from typing import Annotated, Any, Literal, TypeVar
@@ -110,6 +111,29 @@ class Series(Message):
 Kept = Annotated[tuple[Series, ...], Field(max_length=SERIES_REPORTED)]
 
 
+class BestRound(Message):
+    """The saved round with the lowest held-out loss, and the workers that have its model."""
+
+    round: Counter
+    loss: float
+    workers: tuple[Index, ...]
+    replica: bool = False  # the loss is that of the sites' own models, not of their average
+
+
+class Verdict(Message):
+    """The best of the rounds up to `judged`; see `cluster.coordinator.best_round`."""
+
+    generation: Counter
+    began: Counter = 0  # the round that this generation has resumed from
+    judged: Counter = 0
+    best: BestRound | None = None
+
+    @staticmethod
+    def newest(verdicts: Iterable[Verdict | None]) -> Verdict | None:
+        """Return the verdict that replaces the others."""
+        return max(filter(None, verdicts), key=lambda v: (v.generation, v.judged), default=None)
+
+
 class Saving(Message):
     """A worker's checkpoint settings, and its recent times (0: unknown); see `checkpoint_plan`."""
 
@@ -120,6 +144,8 @@ class Saving(Message):
     is_large: bool = False
     stored_interval: Interval | None = None  # `CheckpointPlan.given` in its newest checkpoint
     stored_kept: Annotated[tuple[Counter, ...], Field(max_length=16)] = ()  # likewise
+    verdict: Verdict | None = None  # the newest that it knows
+    whole_round: Counter = 0  # with own data: of its newest checkpoint that had all sites
     round_s: Annotated[float, Field(ge=0, lt=1e9)] = 0.0
     save_s: Annotated[float, Field(ge=0, lt=1e7)] = 0.0  # to copy and write one
     upload_s: Annotated[float, Field(ge=0, lt=1e7)] = 0.0
@@ -139,6 +165,7 @@ class CheckpointPlan(Message):
     given: Interval | None = None  # the run's setting
     periods: Annotated[tuple[Period, ...], Field(min_length=1)] = (Period(),)
     kept: tuple[Counter, ...] = ()  # beside the newest ones and milestones
+    verdict: Verdict | None = None
     round_s: Seconds = 0.0  # when the interval was chosen; 0: nothing is timed yet
 
     @property
@@ -695,6 +722,7 @@ class Accepted(Message):
     advice: tuple[Text, ...] = ()  # to a report: as in `Status`
     expiry: Text = ""  # names the expired certificates of processes that take part
     held_out: tuple[HeldOutLoss, ...] = ()  # to an `EventBatch`
+    verdict: Verdict | None = None  # to a process that leaves, and so gets no further view
 
 
 class ReassignRequest(FromProcess):

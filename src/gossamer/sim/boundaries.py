@@ -9,6 +9,7 @@ Checkpoints begin at boundaries too; `sim.snapshots` has them.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,9 +19,11 @@ from torch import Tensor
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import state_scalars, state_tensors, with_tensors
 from gossamer.measure.consensus import l2_consensus
-from gossamer.measure.replicas import measure_replicas
+from gossamer.measure.replicas import average, measure_replicas
+from gossamer.membership.protocol import BestRound
 from gossamer.mixing.data_weights import shares_among
 from gossamer.runtime.context import WorkerContext
+from gossamer.sim.best_model import read_best, write_best
 from gossamer.sim.checkpoint import Content, Saved
 from gossamer.sim.ending import Ending
 from gossamer.sim.run_state import RunState
@@ -166,6 +169,12 @@ class Boundaries:
         if len(inner) > 1:
             fields["consensus_l2_inner"] = l2_consensus([inner[w] for w in sorted(inner)])
         self._run.emit("measure", fields)
+        path, loss, engine = self._run.best_file, fields["eval_loss"], self._run.engine
+        if path is not None and math.isfinite(loss) and not fields.get("missing"):
+            best, workers = read_best(path)[0], tuple(sorted(boundary.passed_ns))
+            if best is None or loss <= best.loss:
+                best = BestRound(round=boundary.round_index, loss=loss, workers=workers)
+                write_best(path, best, engine, engine.renewed(*average(vectors)))
 
     def _vectors(self, boundary: Boundary, worker: int) -> Vectors:
         replica = self._run.replicas[worker]

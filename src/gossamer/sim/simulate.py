@@ -27,6 +27,7 @@ from gossamer.mixing.data_weights import shares_among
 from gossamer.outer.rule import outer_values_in
 from gossamer.runtime.identity.description import describe_task
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
+from gossamer.sim.best_model import read_best
 from gossamer.sim.checkpoint import load_checkpoint, saved_method, saved_revision
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
@@ -108,6 +109,7 @@ def simulate(
     stop: StopFlag | None = None,
     cuts_averages: bool = True,
     founding: FoundingSettings | None = None,
+    best_file: Path | None = None,
 ) -> SimulationResult:
     """Train with `method` on simulated workers; `gossamer.simulate` describes the arguments.
 
@@ -156,7 +158,7 @@ def simulate(
         stop=stop or StopFlag(),
         saved=None if resume is None else load_checkpoint(Path(resume), header, model),
     )
-    simulation.state.model = model
+    simulation.state.model, simulation.state.best_file = model, best_file
     if plan is not None and plan.is_large:
         simulation.state.emit("memory", {"message": str(plan)})
     return _run(simulation, is_alone=not isinstance(batched, JointPass), resumes=resume is not None)
@@ -213,7 +215,8 @@ def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> Simulation
         _explain(error, run)
         raise
     result = _result(run)
-    if warning := overshoot_warning(run.history, dict(run.method)):
+    best, _ = read_best(run.best_file)
+    if warning := overshoot_warning(run.history, dict(run.method), best.round if best else None):
         run.advise("overshoot", warning)
     run.emit("end", {"summary": result.summary})
     return result

@@ -8,6 +8,9 @@ RUN/worker-NNN/summary.json         the figures of the finished worker
 RUN/syncer-NNN/                     a syncer's checkpoints and summary
 RUN/syncer-NNN/round-NNNNNN/        a merge that it keeps for rollbacks
 RUN/delivered/worker-NNN/           at the coordinator: the models of a finished or stopped run
+RUN/delivered/best/worker-NNN/      those of its best round, if that is an earlier one
+RUN/worker-NNN/best.json            names the best round; a launched recipe also has RUN/best.json
+RUN/best.safetensors                the best model of a simulated run
 RUN/*/rollbacks.json                the run's rollbacks; abandoned-generation-N/ has what they undid
 
 Stored runs have these names, so a change needs a migration.
@@ -16,10 +19,13 @@ Stored runs have these names, so a change needs a migration.
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Final
 
 SUMMARY = "summary.json"
 FINAL = "final.safetensors"
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
+BEST: Final = "best"
+BEST_RECORD, BEST_SIMULATED = "best.json", "best.safetensors"
 DELIVERED = "delivered"
 DELIVERED_RECIPE = "recipe-1.json"  # beside fetched workers' folders; the number is its version
 

@@ -78,6 +78,7 @@ from gossamer.membership.protocol import (
     StateCopy,
     Status,
     StatusRequest,
+    Verdict,
     View,
     WatchRequest,
     decode,
@@ -168,6 +169,7 @@ class Client:
         self.calls: Counter[str] = Counter()  # made so far, by kind
         self.me: JoinReply | None = None
         self.kept: Callable[[], tuple[Series, ...]] = tuple  # returns its process's checkpoints
+        self.on_verdict: Callable[[Verdict | None], None] = lambda _: None  # when it has left
         self.saving = Saving()
         self._joined: JoinRequest | None = None
         self._view: View | None = None  # the newest
@@ -484,7 +486,8 @@ class Client:
         try:
             await self.send_events(_LAST_EVENTS_S)  # first, as the coordinator ends with its run
             async with asyncio.timeout(timeout_s):
-                await self._call_with_retries("Leave", request, Accepted)
+                answer = await self._call_with_retries("Leave", request, Accepted)
+            self.on_verdict(answer.verdict)
             await self.send_events(_LAST_EVENTS_S)  # to one that has only just come back
             return True
         except TimeoutError:

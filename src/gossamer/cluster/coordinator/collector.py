@@ -24,6 +24,7 @@ from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.channels import common_name_of, open_channel
 from gossamer.cluster.storage.mirror import SiteMirror, lack_of_room
 from gossamer.cluster.storage.model_files import FileRequest
+from gossamer.cluster.storage.selection import Selection, Which
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.protocol import MAX_MESSAGE_BYTES, Counter, Message, Text
 from gossamer.membership.records import LEFT_IN_ORDER
@@ -32,7 +33,7 @@ from gossamer.membership.state_machine import Membership
 from gossamer.notices import notify
 from gossamer.printing import printable
 from gossamer.utils.checkpoint_folders import remove, written_atomically
-from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE
+from gossamer.utils.run_files import BEST, DELIVERED, DELIVERED_RECIPE
 
 MODELS = "gossamer.Models"
 HELLO, REQUEST, ANSWER, FAILURE, RELEASE = b"h", b"q", b"a", b"f", b"r"
@@ -86,6 +87,7 @@ class ModelCollector:
         self._seen: set[int] = set()  # workers that are waited for if their stream breaks
         self._has_served = False
         self._collecting: asyncio.Task[bytes] | None = None
+        self.failure = ""  # of the delivery
 
     def handlers(
         self, membership: Callable[[], Membership], admit: Callable[[Any], None], restart: Restart
@@ -226,7 +228,8 @@ class ModelCollector:
                 raise CheckpointError("no site that has finished answers")
         except (CheckpointError, ConfigError, OSError) as error:
             if has_ended or not isinstance(error, ConfigError):  # else stopped before a checkpoint
-                notify("model_not_delivered", not_delivered(error), severity="error")
+                self.failure = not_delivered(error)
+                notify("model_not_delivered", self.failure, severity="error")
                 return str(error).encode()
         return b""
 
@@ -241,13 +244,23 @@ class ModelCollector:
     async def _store(self, workers: list[int], *, is_final: bool) -> None:
         for left_over in self._folder.parent.glob(f".{DELIVERED}.*.partial"):
             remove(left_over)
-        with written_atomically(self._folder) as folder:
-            selection = await SiteMirror(folder, self._ask, workers).fetch()
-            (folder / DELIVERED_RECIPE).write_text(json.dumps(self._recipe), "utf-8")
+        selection = await self._mirror(self._folder, workers)
         lines = "; ".join([selection.used_line(), *selection.left_out_lines()])
         notify("model_delivered", f"{self._folder} has the model of {lines}", severity="info")
         if is_final and not selection.is_final:
             raise CheckpointError("only a checkpoint has arrived")
+        verdict = self._membership().checkpoints.verdict
+        if verdict and verdict.best and verdict.best.round != selection.rounds:
+            try:
+                await self._mirror(self._folder / BEST, workers, BEST)
+            except (CheckpointError, ConfigError, OSError) as error:
+                notify("model_not_fetched", f"the best round stays at the sites: {error}")
+
+    async def _mirror(self, target: Path, workers: list[int], which: Which = None) -> Selection:
+        with written_atomically(target) as folder:
+            selection = await SiteMirror(folder, self._ask, workers).fetch(which)
+            (folder / DELIVERED_RECIPE).write_text(json.dumps(self._recipe), "utf-8")
+        return selection
 
 
 def content_of(frame: bytes) -> bytes:

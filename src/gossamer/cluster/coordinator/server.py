@@ -39,6 +39,7 @@ from gossamer.cluster.coordinator.admission import (
     refusal,
 )
 from gossamer.cluster.coordinator.adviser import Adviser
+from gossamer.cluster.coordinator.best_round import evaluations, judge
 from gossamer.cluster.coordinator.bucket import RunBucket
 from gossamer.cluster.coordinator.client import AWAY_PATIENCE_S, FORGOTTEN, SERVICE
 from gossamer.cluster.coordinator.clock import Clock
@@ -76,8 +77,10 @@ from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
 from gossamer.cluster.storage.abandoned import write_beside_store
+from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.events import Leaving, Restored
+from gossamer.measure.overshoot import overshoot_warning
 from gossamer.membership import early_end
 from gossamer.membership import persistence as stored
 from gossamer.membership.checkpoint_plan import interval_line
@@ -295,6 +298,17 @@ class Coordinator:
         self.history.complete_rounds(workers)
         generation, is_in_step = self.membership.generation, not self.settings.syncers
         self.history.complete_evaluations(workers, generation, is_in_step=is_in_step)
+        judge(self.membership, self._store, self.history, has_own_data=bool(self.data_weights))
+
+    def _warn_of_overshoot(self) -> None:
+        """Say if the run has ended far above its lowest loss; a recipe's launcher does so later."""
+        run, method = self.membership, dict(self.settings.method or {})
+        trains = any(own.role == "worker" and own.phase == "running" for own in run.seats)
+        if not trains and not self.settings.evaluated_every:
+            rows, verdict = evaluations(self._store, run), run.checkpoints.verdict
+            kept = verdict.best.round if verdict and verdict.best else None
+            if line := overshoot_warning(rows, method, kept, has_own_data=bool(self.data_weights)):
+                self.notices.notify("overshoot", line)
 
     def _begin_revisions(self, newest: int, *, known: int) -> None:
         """Start a range of revisions that no earlier coordinator of the run can have used.
@@ -476,6 +490,10 @@ class Coordinator:
             fields = {"round": index, "eval_loss": loss, "replica": False}
             fields |= {key: event[key] for key in ("sites", "missing") if key in event}
             self.history.add("measure", fields, generation)
+            self._complete_rounds()
+            if verdict := self.membership.checkpoints.verdict:  # the workers may have ended
+                record = BestRecord(run_id=self.membership.run_id, verdict=verdict)
+                record.write(self.settings.store.parent)
             if l2:
                 fields = {"round": index, "l2": l2, "js": event["js_distance"]}
                 self.history.add("disagreement", fields, generation)
@@ -1004,7 +1022,10 @@ class Coordinator:
         self._complete_rounds()
         if request.effort is not None and request.effort.rounds:
             self._offsets.note_leave(request.worker, request.effort.rounds)
-        return Accepted(revision=self.membership.revision)
+        run = self.membership
+        if request.cause == "finished" and run.seats[request.worker].role == "worker":
+            self._warn_of_overshoot()
+        return Accepted(revision=run.revision, verdict=run.checkpoints.verdict)
 
     async def _drain(self, request: DismissRequest, context: Any) -> Dismissed:
         """Drain one worker, or all processes.
@@ -1166,6 +1187,9 @@ async def serve(
         finally:
             for wait in waits:
                 wait.cancel()
-        return coordinator.status()
+        status = coordinator.status()
+        if models is not None and models.failure and status.phase == "ended":
+            return status.model_copy(update={"failure": status.failure or models.failure})
+        return status
     finally:
         await coordinator.close()

@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
-from gossamer.migrations.stores import TO_VERSION_2, upgrade_store
+from gossamer.migrations.stores import UPGRADES, upgrade_store
 from gossamer.notices import notify
 
 APPLICATION_ID = 0x476F7373  # "Goss"
-SCHEMA_VERSION = 2
-_VERSIONS = (1, SCHEMA_VERSION)
+SCHEMA_VERSION = 3
+_VERSIONS = (*UPGRADES, SCHEMA_VERSION)
 ADDRESS_SUFFIX = ".address"
 RETRY_S = 5.0  # between attempts to return to a disk that was full
 _WITHOUT = "the coordinator then gets the run from its workers"
@@ -45,7 +45,7 @@ CREATE TABLE event (
     document TEXT NOT NULL
 );
 PRAGMA application_id = {APPLICATION_ID};
-{TO_VERSION_2}
+{UPGRADES[1]}
 COMMIT;
 """
 
@@ -162,8 +162,9 @@ class Store:
             self._db.execute("PRAGMA wal_checkpoint")  # for `is_store`
         elif application != APPLICATION_ID:
             raise ConfigError(f"{self.path} is an SQLite file of another program")
-        elif version == 1:
-            self._db.executescript(f"BEGIN IMMEDIATE; {TO_VERSION_2} COMMIT;")
+        elif version in UPGRADES:
+            self._db.executescript(f"BEGIN IMMEDIATE; {UPGRADES[version]} COMMIT;")
+            self._db.execute("PRAGMA wal_checkpoint")  # for `check_store_version`
         elif version != SCHEMA_VERSION:
             raise UnknownVersion.of(self.path, version, _VERSIONS)
         # Takes the lock, which stays until the process ends.

@@ -24,6 +24,7 @@ from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import ConfigError
 from gossamer.events import Boundary, ProcessTotals
+from gossamer.measure.overshoot import overshoot_warning
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import HeldOutLoss
 from gossamer.notices import notify
@@ -119,6 +120,9 @@ class AloneResults:
             "failure": None,
             "history": self._history,
         }
+        points = [{**own, "kind": "measure", "round": n} for n, own in enumerate(self._history, 1)]
+        if self._is_leader and (warning := overshoot_warning(points, {})):
+            notify("overshoot", warning)
         if self.home is not None:
             state = self._gathered(model)
             if self._is_leader:

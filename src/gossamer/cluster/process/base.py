@@ -501,6 +501,7 @@ class Process(Participant):
         """Keep these checkpoints by the run's rules, and report them."""
         self._keeper = Keeper(checkpoints, self._copies, self._emit)
         self._client.kept = self._keeper.kept
+        self._client.on_verdict = self._keeper.take_verdict
 
     def _new_journal(self, root: Path, **more: int) -> Journal:
         job = self.job

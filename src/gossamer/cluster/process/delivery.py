@@ -37,8 +37,8 @@ class ModelDelivery:
         self._writing = asyncio.Lock()
         self._serving = asyncio.create_task(self._serve())
 
-    async def finish(self, *, is_copied: bool) -> None:
-        """Wait until the coordinator has the model or does not want it; warn of a failure."""
+    async def finish(self, *, is_copied: bool) -> str:
+        """Wait until the coordinator has the model or does not want it; return any failure."""
         url = self._hello.url if is_copied else ""
         self._hello = self._hello.model_copy(update={"is_ending": True, "url": url})
         if self._call is not None:
@@ -48,6 +48,7 @@ class ModelDelivery:
             notify("delivering_model", text, severity="info")
         if (failure := await self._serving) and not url:
             notify("model_not_delivered", collector.not_delivered(failure), severity="error")
+        return "" if url else failure
 
     async def aclose(self) -> None:
         """Close the stream and the files."""

@@ -5,21 +5,27 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cached_property
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 from gossamer.cluster.storage.abandoned import abandoned_name, read_rollbacks, write_rollbacks
-from gossamer.cluster.storage.checkpoint import Checkpoints
+from gossamer.cluster.storage.best_record import BestRecord
+from gossamer.cluster.storage.checkpoint import Checkpoints, WorkerCheckpoints
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.user_state import has_objects
 from gossamer.membership.checkpoint_plan import OLDER_KEPT
 from gossamer.membership.lineage import Retention, last_generation, series_of
-from gossamer.membership.protocol import Rollback, Series, View
+from gossamer.membership.protocol import Rollback, Series, Verdict, View
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import newest_whole
 from gossamer.utils.units import format_bytes
+
+# Checkpoints that wait for a verdict, as a learner is ahead or the coordinator away.
+WAITING_MIN, WAITING_MAX, WAITING_BYTES = 2, 32, 2**30  # the bytes are those of their parameters
 
 
 class Keeper:
@@ -51,7 +57,37 @@ class Keeper:
         """Take the run's retention. While it stops for a rollback, nothing is removed."""
         is_pending = self._checkpoints.generation < last_generation(view.rollbacks)
         newest = None if is_pending else view.keep_checkpoints
-        retention = Retention(newest, view.milestone_every, view.checkpoints.kept)
+        self._retain(Retention(newest, view.milestone_every, view.checkpoints.kept))
+        self.take_verdict(view.checkpoints.verdict)
+
+    @cached_property
+    def best(self) -> BestRecord:
+        """Return the record of the best round; the first use follows the fetch from the URL."""
+        return BestRecord.read(self._checkpoints.root, self._checkpoints.run_id)
+
+    def hold(self, number: int, loss: float, model_bytes: int) -> None:
+        """Keep an evaluated checkpoint until a verdict; of too many, those of the lowest losses."""
+        most = min(max(WAITING_BYTES // max(1, model_bytes), WAITING_MIN), WAITING_MAX)
+        waiting = sorted((self.best.waiting | {number: loss}).items(), key=itemgetter(1))
+        self._note_best(self.best.verdict, dict(waiting[:most]))
+
+    def take_verdict(self, verdict: Verdict | None) -> None:
+        """Keep a worker's best round, and release the others that a new verdict covers."""
+        verdict = Verdict.newest([verdict, self.best.verdict])
+        is_worker = isinstance(self._checkpoints, WorkerCheckpoints)
+        if is_worker and verdict is not None and verdict != self.best.verdict:
+            waiting = {n: loss for n, loss in self.best.waiting.items() if n > verdict.judged}
+            self._note_best(verdict, waiting)
+
+    def _note_best(self, verdict: Verdict | None, waiting: dict[int, float]) -> None:
+        self.best = BestRecord(run_id=self.best.run_id, verdict=verdict, waiting=waiting)
+        self._retain(self._checkpoints.retention)
+        self.best.write(self._checkpoints.root)
+        if self._copies is not None:
+            self._copies.push()
+
+    def _retain(self, retention: Retention) -> None:
+        retention = retention._replace(best=self.best.rounds)
         self._checkpoints.retention = retention
         if self._copies is not None:
             self._copies.retention = retention
@@ -101,7 +137,7 @@ class Keeper:
             beside: the number of others of that size, such as a syncer's newest merges.
         """
         checkpoints = self._checkpoints
-        newest, milestone_every, older = checkpoints.retention
+        newest, milestone_every, older, best = checkpoints.retention
         is_told = self._told_older >= min(len(older), OLDER_KEPT)
         if is_told or newest is None or not (labels := checkpoints.labels()):
             return
@@ -111,11 +147,12 @@ class Keeper:
             milestones += num_rounds // milestone_every - last // milestone_every
         to_come = -((last - num_rounds) // every) if every else 0  # with the last round
         newest_given, newest = newest, min(newest, len(labels) + to_come)
-        count = newest + len(older) + milestones + 1  # one is being written
+        count = newest + len(older) + bool(best) + milestones + 1  # one is being written
         with suppress(OSError):  # the next checkpoint says what is wrong with the disk
             size, free = checkpoints.size_of(last), shutil.disk_usage(checkpoints.root).free
             self._told_older = len(older)
             also = f", {len(older)} older" if older else ""
+            also += ", the best" if best else ""
             message = (
                 f"checkpoints in {checkpoints.root} need up to "
                 f"{format_bytes((count + beside) * size)} (the newest {newest}{also} and "

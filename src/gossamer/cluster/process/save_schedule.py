@@ -37,6 +37,14 @@ class SaveSchedule:
         is_planned = self.own_rounds is None and plan.is_due(completed)
         return is_planned or any(every and completed % every == 0 for every in periods)
 
+    def is_evaluated(self, view: View, completed: int, every: int) -> bool:
+        """Return whether a round is a multiple of `every`, or the first saved one since that."""
+        if not every or completed < every:
+            return False
+        since = range(completed - completed % every, completed + 1)
+        saved = (number for number in since if self.is_due(view, number, is_end=False))
+        return completed in (since[0], next(saved, None))
+
     def warn_of_conflict(self, plan: CheckpointPlan) -> None:
         """Say which interval applies, if the worker and the run were given different ones."""
         own = self._fixed.given

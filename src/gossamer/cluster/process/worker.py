@@ -47,8 +47,9 @@ from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import settle, shared_tensors, state_tensors
 from gossamer.comm.syncers.letters import NOTHING
 from gossamer.comm.traffic import CONTROL
-from gossamer.errors import ConfigError, Interrupted, OutOfSync
+from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed
 from gossamer.events import Boundary, Joined, SettingsChanged
+from gossamer.membership.lineage import ALL_SITES, whole_round
 from gossamer.membership.protocol import (
     PEERS_SHOWN,
     Busy,
@@ -274,12 +275,24 @@ class WorkerProcess(Process, Worker):
             self._delivery = ModelDelivery(self.root, self._link, hello)
 
     async def _deliver(self) -> None:
-        """Let the coordinator fetch the model after the run's end or stop, but not at a signal."""
+        """Let the coordinator fetch the model after the run's end or stop, but not at a signal.
+
+        Raises `RunFailed` if the final model is not where the user expects it.
+        """
         delivery, self._delivery = self._delivery, None
+        is_copied, failure = bool(self._copies and self._copies.is_complete), ""
         if delivery is not None:
             async with aclosing(delivery):
                 if self.summary is not None or self._is_drained:
-                    await delivery.finish(is_copied=bool(self._copies and self._copies.is_complete))
+                    failure = await delivery.finish(is_copied=is_copied)
+        if self.summary is None or self.summary.get("failure"):
+            return
+        if failure or (self._copies is not None and not is_copied):
+            place = "the coordinator" if self._copies is None else self._copies.url
+            raise RunFailed(
+                f"training has finished, but the model has not reached {place}; keep {self.root}, "
+                f"from which `gossamer export` writes it"
+            )
 
     async def _close(self) -> None:
         self._end_training()
@@ -345,7 +358,11 @@ class WorkerProcess(Process, Worker):
         """Put the settings and times of checkpoints into the next messages to the coordinator."""
         if self._saver is not None:
             times = self._saver.cost_s, None if self._copies is None else self._copies.upload_s
-            self._client.saving = self._schedule.report(self._checkpoint_plan, *times)
+            assert self._keeper is not None and self._checkpoints is not None
+            whole = whole_round(self._checkpoints.labels()) or 0
+            kept = {"verdict": self._keeper.best.verdict, "whole_round": whole}
+            saving = self._schedule.report(self._checkpoint_plan, *times)
+            self._client.saving = saving.model_copy(update=kept)
 
     def _changes_since(self, round_index: int) -> Changes:
         assert self._checkpoints is not None
@@ -486,6 +503,7 @@ class WorkerProcess(Process, Worker):
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "held_out" and fields["count"]:
             self._held_out = fields["loss_sum"] / fields["count"]
+            self._hold(fields["round"], fields["loss_sum"] / fields["count"])
         super()._emit(kind, fields)
 
     def _warn_of_cut_off(self) -> None:
@@ -838,10 +856,15 @@ class WorkerProcess(Process, Worker):
             if self._checkpoints is not None:
                 done.add_note(f"saved in {self.root}; the same command comes back")
             raise done
-        if index < ctx.num_rounds and self._measure_every and index % self._measure_every == 0:
-            await self._measure(index)
-        elif index >= ctx.num_rounds:
+        if index >= ctx.num_rounds:
             await self._measure(index, is_end=True)
+        elif self._schedule.is_evaluated(self._newest_view(), index, self._measure_every):
+            await self._measure(index)
+
+    def _hold(self, index: int, loss: float) -> None:
+        """Keep an evaluated round's checkpoint, if it has one, as it may be the best."""
+        if self._keeper is not None and index and self._is_due(index):
+            self._keeper.hold(index, loss, self._model_bytes)
 
     @property
     def has_peers(self) -> bool:
@@ -856,6 +879,8 @@ class WorkerProcess(Process, Worker):
 
     async def _measure(self, index: int, *, is_end: bool = False) -> None:
         """Measure the replica, if this process has trained it."""
+        if not self._evaluates and self._newest_view().evaluated_every:
+            self._hold(index, 0.0)  # for the launcher, which evaluates the oldest first
         if not self._evaluates or index == self._entered.round:
             return
         if self.has_own_replica:
@@ -924,6 +949,12 @@ class WorkerProcess(Process, Worker):
     def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
         snapshot = Snapshot.at_boundary(self._replica, state, left_out)
         snapshot.document.update(self._schedule.label(self._checkpoint_plan))
+        if self.data_weights is not None:
+            last = max(0, snapshot.number - 1)
+            here = {w for w in self._log.of_round(last).workers if self._log.takes_part(w, last)}
+            here |= {peer.worker for peer in self._newest_view().peers if peer.phase == "finished"}
+            needed = {worker for worker, share in enumerate(self.data_weights) if share}
+            snapshot.document[ALL_SITES] = needed <= here.difference(left_out)
         return snapshot
 
     def _workers_here(self) -> int:

@@ -23,7 +23,13 @@ from pydantic import TypeAdapter, ValidationError
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
 from gossamer.cluster.storage.model_files import BLOCK_BYTES, FileRequest
-from gossamer.cluster.storage.selection import SavedModel, Selection, result_in, select_models
+from gossamer.cluster.storage.selection import (
+    SavedModel,
+    Selection,
+    Which,
+    result_in,
+    select_models,
+)
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
@@ -36,7 +42,7 @@ Ask = Callable[[FileRequest], Coroutine[Any, Any, bytes]]  # raises `CheckpointE
 
 _WORKER = r"worker-[0-9]{3,9}"
 _PART = r"/(?!\.\.?(/|$))[^/\\\x00-\x1f\x7f-\x9f]{1,200}"  # of a path that stays in its folder
-_LABEL = re.compile(rf"{_WORKER}/(summary|rollbacks|round-[0-9]{{6,16}}/state)\.json")
+_LABEL = re.compile(rf"{_WORKER}/(summary|rollbacks|best|round-[0-9]{{6,16}}/state)\.json")
 _CONTENT = re.compile(
     rf"{_WORKER}/(final\.safetensors|(model|round-[0-9]{{6,16}})({_PART}){{1,8}})"
 )
@@ -79,9 +85,10 @@ class Mirror(ABC):
                 path.touch()
                 self._names.append(name)
 
-    def fetch_models(self) -> Selection:
-        """Fetch the newest models, and drop the others' labels. Raises as `select_models` does."""
-        selection = select_models(self.folder, result=result_in(self.folder), is_valid=self._fetch)
+    def fetch_models(self, which: Which = None) -> Selection:
+        """Fetch a round's models, and drop the others' labels. Raises as `select_models` does."""
+        result = result_in(self.folder)
+        selection = select_models(self.folder, result=result, is_valid=self._fetch, which=which)
         used = [own for path in selection.paths.values() for own in (path, path.parent)]
         for worker in self.folder.glob(WORKER_GLOB):
             for path in (*complete(worker).values(), *(worker / name for name in RESULTS[:-1])):
@@ -149,11 +156,11 @@ class SiteMirror(Mirror):
         self._by_digest: dict[str, Path] = {}
         self._is_closed = False
 
-    async def fetch(self) -> Selection:
+    async def fetch(self, which: Which = None) -> Selection:
         """Fetch labels and models in a thread. Raises as `fetch_models` does."""
         try:
             await asyncio.to_thread(self.fetch_labels)
-            return await asyncio.to_thread(self.fetch_models)
+            return await asyncio.to_thread(self.fetch_models, which)
         finally:
             closing = [asyncio.wrap_future(self._send("close", name)) for name in self._workers]
             self._is_closed = True

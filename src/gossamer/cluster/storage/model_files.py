@@ -15,13 +15,14 @@ from pathlib import Path
 from typing import BinaryIO, Literal
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
+from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.membership.protocol import Counter, Index, Message, Short
-from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.utils.checkpoint_folders import STATE, complete
-from gossamer.utils.run_files import ROUND_PREFIX
+from gossamer.utils.run_files import BEST_RECORD, ROUND_PREFIX
 
 BLOCK_BYTES = 1 << 19
+_NEWEST = 16  # checkpoints; each takes two open files
 _OF_MODEL = ("parameters", "buffers", "counters", "kept")
 
 
@@ -36,15 +37,17 @@ class FileRequest(Message):
 
 
 class ModelFiles:
-    """The result and the newest checkpoints in a worker's folder, as they are now."""
+    """The result and the newest and best checkpoints in a worker's folder, as they are now."""
 
     def __init__(self, root: Path) -> None:
         self._files: dict[str, BinaryIO] = {}
         self._ranges: dict[str, list[tuple[BinaryIO, int, int]]] = {}  # file, start and size
         self._described: dict[str, bytes] = {}
-        newest = list(complete(root).values())[-CHECKPOINTS_KEPT:]
-        paths = [folder / name for folder in newest for name in (WorkerCheckpoints.file, STATE)]
-        for name in (*RESULTS, ROLLBACKS):
+        saved = complete(root)
+        numbers = {*list(saved)[-_NEWEST:], *BestRecord.read(root, None).rounds}
+        served = [folder for number, folder in saved.items() if number in numbers]
+        paths = [folder / name for folder in served for name in (WorkerCheckpoints.file, STATE)]
+        for name in (*RESULTS, ROLLBACKS, BEST_RECORD):
             paths += [root / name, *(root / name).rglob("*")]
         for path in paths:
             with suppress(FileNotFoundError, IsADirectoryError):

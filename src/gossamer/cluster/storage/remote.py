@@ -37,7 +37,7 @@ from gossamer.utils.checkpoint_folders import (
 )
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.metrics_file import METRICS
-from gossamer.utils.run_files import SUMMARY
+from gossamer.utils.run_files import BEST_RECORD, SUMMARY
 from gossamer.utils.urls import COPIED_TO, HIDDEN, split_query, without_secrets
 
 WARN_EVERY_S = 30.0  # between warnings while a process waits for its copies
@@ -209,7 +209,7 @@ class UrlCopy:
         """Return whether an older checkpoint is skipped yet to stay, or changed after its copy."""
         if number not in self.labels:
             is_milestone = _label((folder / STATE).read_bytes()).get("milestone")
-            return bool(is_milestone) or number in self.retention.older
+            return bool(is_milestone) or number in (*self.retention.older, *self.retention.best)
         return f"{folder.name}/{STATE}" in self._copied and not self._is_copied(folder / STATE)
 
     def _abort_uploads(self) -> None:
@@ -357,7 +357,7 @@ class UrlCopy:
     def _fetch(self, damaged: Container[int]) -> None:
         names = self._store.names()
         remote = self._checkpoints(names)
-        for path in (self._folder / METRICS, self._folder / ROLLBACKS):
+        for path in (self._folder / name for name in (METRICS, ROLLBACKS, BEST_RECORD)):
             if path.name in names and not path.is_file():
                 self._store.get(path.name, partial_of(path))
                 partial_of(path).rename(path)

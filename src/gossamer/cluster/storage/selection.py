@@ -12,18 +12,23 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from gossamer.cluster.storage.abandoned import newest_record, records_in, records_of_stores
+from gossamer.cluster.storage.best_record import best_in
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import CheckpointError, ConfigError
-from gossamer.membership.protocol import Rollback
+from gossamer.membership.lineage import is_abandoned
+from gossamer.membership.protocol import BestRound, Rollback
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.mixing.data_weights import shares_among
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
 from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, WORKER_GLOB, WORKER_PREFIX, worker_name
+
+Which = int | Literal["best"] | None
+"""The round to export; None: the newest."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +65,8 @@ class Selection:
         paths: the path of each model, by worker.
         left_out: why each other worker is not among them.
         weights: of the models in their average, in the order of `paths`; None: equal.
+        is_named: the round was asked for, and may not be the newest.
+        best: the round's record, if the best one was asked for.
     """
 
     rounds: int | None
@@ -67,6 +74,8 @@ class Selection:
     paths: Mapping[int, Path]
     left_out: Mapping[int, str] = field(default_factory=dict)
     weights: Sequence[float] | None = None
+    is_named: bool = False
+    best: BestRound | None = None
 
     def used_line(self) -> str:
         """Return which round and workers are used, in words."""
@@ -74,6 +83,11 @@ class Selection:
         if self.rounds is None:
             return f"the results of {workers}, whose round is unknown without their summary.json"
         state = "the end of the run" if self.is_final else "the run has not finished"
+        if self.best is not None:
+            whose = " of the sites' own models" if self.best.replica else ""
+            state = f"the best saved round: held-out loss {self.best.loss:.4g}{whose}"
+        elif self.is_named and not self.is_final:
+            state = "a checkpoint"
         return f"round {self.rounds} ({state}), from {workers}"
 
     def left_out_lines(self) -> list[str]:
@@ -110,6 +124,7 @@ def select_models(
     result: str | None = FINAL,
     run_id: str | None = None,
     is_valid: Callable[[SavedModel], bool] | None = None,
+    which: Which = None,
 ) -> Selection:
     """Return the models in the workers' folders that make up the newest model of their run.
 
@@ -121,6 +136,7 @@ def select_models(
         result: the name of the trained model in a worker's folder; None: only checkpoints count.
         run_id: the id of the run; None: the folders must all be of one.
         is_valid: fetches and checks a chosen model, if the folders have only its label.
+        which: another round than the newest.
 
     Raises `ConfigError` if there is no model, or if there are several runs.
     """
@@ -132,6 +148,10 @@ def select_models(
     home = next((own.parent for own in folders.values()), run)
     stores = records_of_stores(home) if run_id is None else []
     back, record = newest_record([*records_in(home), *stores], of_run)
+    if which is not None:
+        live = [m for m in models if not is_abandoned(back, m.generation or 0, m.rounds or 0)]
+        wanted = which if isinstance(which, int) else best_in(home, of_run)
+        return _select_round(live, wanted, folders, is_valid)
     abandoned = [model for model in models if back and not _follows(model, back[-1])]
     models = [model for model in models if model not in abandoned]
     verified: set[SavedModel] = set()  # membership tests only
@@ -146,15 +166,11 @@ def select_models(
                 if worker not in paths
             }
             for worker in {m.worker for m in abandoned} - {m.worker for m in models}:
-                left_out[worker] = (
-                    f"it has no model since the rollback to round {back[-1].to_round}"
-                )
+                to_round = back[-1].to_round
+                left_out[worker] = f"it has no model since the rollback to round {to_round}"
             if back and (chosen[0].generation or 0) < back[-1].generation:
-                notify(
-                    "rolled_back",
-                    f"the run went back to round {back[-1].to_round}, as {record} records",
-                    severity="info",
-                )
+                text = f"the run went back to round {back[-1].to_round}, as {record} records"
+                notify("rolled_back", text, severity="info")
             weights = shares_among(chosen[0].data_weights or None, paths)
             return Selection(chosen[0].rounds, chosen[0].is_final, paths, left_out, weights)
         verified.update(chosen)
@@ -170,6 +186,27 @@ def select_models(
         f"{run} has {no_result}no checkpoint of a worker; if the workers ran on "
         f"other machines, copy their folders to it"
     )
+
+
+def _select_round(
+    models: Sequence[SavedModel],
+    wanted: int | BestRound,
+    workers: Iterable[int],
+    is_valid: Callable[[SavedModel], bool],
+) -> Selection:
+    """Return the models of one round. Raises `ConfigError` if there are none."""
+    number, best = (wanted, None) if isinstance(wanted, int) else (wanted.round, wanted)
+    workers = set(best.workers if best else workers)
+    chosen = _choose([m for m in models if m.rounds == number and m.worker in workers])
+    if not (paths := {model.worker: model.path for model in chosen if is_valid(model)}):
+        others = sorted({model.rounds for model in models if model.rounds} - {number})
+        raise ConfigError(
+            f"no whole model of round {number}{', the best,' if best else ''} is here; --round "
+            f"can be {', '.join(map(str, others[-20:])) or 'none yet'}"
+        )
+    left_out = dict.fromkeys(workers - paths.keys(), f"its model of round {number} is not here")
+    weights = shares_among(chosen[0].data_weights or None, paths)
+    return Selection(number, chosen[0].is_final, paths, left_out, weights, is_named=True, best=best)
 
 
 def _follows(model: SavedModel, back: Rollback) -> bool:
