@@ -9,7 +9,7 @@ from typing import Any
 
 _RISE = 0.05  # as a share of the lowest loss
 _OF_RANGE = 0.02  # and of the range of all losses: near zero, any noise is a large share
-_OF_NOISE, _NOISE_WINDOW = 5, 30  # and as a multiple of the noise in the last evaluations
+_OF_NOISE, _NOISE_WINDOW = 8, 30  # and as a multiple of the noise in the last evaluations
 
 
 def comparable_losses(measured: Sequence[Mapping[str, Any]], *, has_own_data: bool) -> list[float]:

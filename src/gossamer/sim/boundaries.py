@@ -174,7 +174,7 @@ class Boundaries:
             best, workers = read_best(path)[0], tuple(sorted(boundary.passed_ns))
             if best is None or loss <= best.loss:
                 best = BestRound(round=boundary.round_index, loss=loss, workers=workers)
-                write_best(path, best, engine, engine.renewed(*average(vectors)))
+                write_best(path, best, engine, engine.renewed(*average(vectors, weights)))
 
     def _vectors(self, boundary: Boundary, worker: int) -> Vectors:
         replica = self._run.replicas[worker]

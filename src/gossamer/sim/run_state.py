@@ -135,6 +135,7 @@ class RunState:
     """
 
     model: dict[str, Any] | None = None  # its description, for checkpoints
+    best_file: Path | None = None  # see `sim.best_model`
 
     def __init__(
         self,

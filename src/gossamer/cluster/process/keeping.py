@@ -63,7 +63,9 @@ class Keeper:
     @cached_property
     def best(self) -> BestRecord:
         """Return the record of the best round; the first use follows the fetch from the URL."""
-        return BestRecord.read(self._checkpoints.root, self._checkpoints.run_id)
+        checkpoints = self._checkpoints  # a coordinator with a new store has yet to take their id
+        ids = (label.get("run_id") for label in checkpoints.labels().values())
+        return BestRecord.read(checkpoints.root, next(ids, checkpoints.run_id))
 
     def hold(self, number: int, loss: float, model_bytes: int) -> None:
         """Keep an evaluated checkpoint until a verdict; of too many, those of the lowest losses."""
@@ -80,7 +82,7 @@ class Keeper:
             self._note_best(verdict, waiting)
 
     def _note_best(self, verdict: Verdict | None, waiting: dict[int, float]) -> None:
-        self.best = BestRecord(run_id=self.best.run_id, verdict=verdict, waiting=waiting)
+        self.best = BestRecord(run_id=self._checkpoints.run_id, verdict=verdict, waiting=waiting)
         self._retain(self._checkpoints.retention)
         self.best.write(self._checkpoints.root)
         if self._copies is not None:

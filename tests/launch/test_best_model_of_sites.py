@@ -1,0 +1,98 @@
+"""`gossamer export --best` after runs of processes, and the exit codes of a failed delivery."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from cluster.join.test_best_round import exported
+from gossamer.report.run_folder import RunFolder
+from harnesses.command_line import folder, gossamer
+from harnesses.polling import wait_until
+from launch.test_fetched_models import COORDINATOR, SITES
+from launch.test_fetched_models import exported as newest
+from launch.test_started_sites import Machines, machines
+
+__all__ = ["folder", "gossamer", "machines"]
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
+
+PROGRAM = """
+import os, time, torch, gossamer as gm
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+with gm.join(model=model, evaluate=lambda model: (model.weight.item() - 12) ** 2) as run:
+    while not run.over:
+        while run.rounds_completed == 18 and os.path.exists("hold"):
+            print("holds", flush=True)
+            time.sleep(0.1)
+        with torch.no_grad():
+            model.weight += 1
+        run.step(1.0 + run.worker)
+"""
+
+
+def start(gossamer: Any, machines: Machines) -> None:
+    Path("train.py").write_text(PROGRAM)
+    method = "--method=diloco:inner_steps=1,outer_learning_rate=1,outer_momentum=0"
+    run = method, "--workers=2", "--rounds=24", "--out=run"
+    assert gossamer("prepare", *run, "--coordinator", machines.address).code == 0
+    machines.start(COORDINATOR, "--out=disk")
+    for site in SITES:
+        machines.start(site, "--out=sites", "--", sys.executable, "train.py")
+
+
+def test_the_coordinator_gets_the_best_model(gossamer: Any, machines: Machines) -> None:
+    Path("hold").touch()
+    start(gossamer, machines)
+    for site in SITES:
+        machines.await_line(site, "holds")
+    wait_until(
+        lambda: any('"loss"' in own.read_text() for own in Path("sites").glob("*/best.json"))
+    )
+    assert exported(gossamer, COORDINATOR) == (10, 10.0, 4.0)
+    Path("hold").unlink()
+    logs = [machines.end(file, 0) for file in (*SITES, COORDINATOR)]
+    assert logs[-1].count("well above its lowest") == 1
+    shutil.rmtree("sites")
+    assert exported(gossamer, COORDINATOR) == exported(gossamer, "disk") == (10, 10.0, 4.0)
+    assert newest(gossamer, COORDINATOR)[1]["weight"].item() == 24
+
+
+@pytest.mark.scheduled
+def test_sites_fail_if_nobody_takes_their_model(gossamer: Any, machines: Machines) -> None:
+    Path("hold").touch()
+    start(gossamer, machines)
+    for site in SITES:
+        machines.await_line(site, "holds")
+    for own in Path("sites").glob("worker-*"):
+        (own / "rollbacks.json").write_text("damaged")
+    Path("hold").unlink()
+    assert all("not delivered" in machines.end(file, 3) for file in (*SITES, COORDINATOR))
+
+
+@pytest.mark.scheduled
+def test_a_rollback_chooses_the_best_round_again(gossamer: Any, folder: Path) -> None:
+    def best_of(run: str) -> tuple[int, dict[str, torch.Tensor]]:
+        shutil.rmtree("model", ignore_errors=True)
+        outcome = gossamer("export", run, "--best", "--out=model", "--json")
+        assert outcome.code == 0, outcome.err
+        losses = {e["round"]: e["eval_loss"] for e in RunFolder(Path(run)).events("measure")}
+        assert outcome.json["eval_loss"] == losses[outcome.json["round"]] == min(losses.values())
+        return outcome.json["round"], load_file("model/model.safetensors")
+
+    changes = "train.workers=2", "train.rounds=8", "measure.every=1", "method.outer_learning_rate=9"
+    run = "recipe.toml", *(f"--set={change}" for change in changes)
+    gossamer("train", *run, "--out=simulated")
+    gossamer("launch", *run, "--set=cluster.milestone_every=1", "--out=real")
+    expected = best_of("simulated")
+    torch.testing.assert_close(best_of("real"), expected)
+    assert gossamer("rollback", "real", f"--to={expected[0] - 1}").code == 0
+    assert "the best," in gossamer("export", "real", "--best").error_line
+    gossamer("launch", "--resume=real")
+    torch.testing.assert_close(best_of("real"), expected)
