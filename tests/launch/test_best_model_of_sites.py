@@ -86,7 +86,7 @@ def test_a_rollback_chooses_the_best_round_again(gossamer: Any, folder: Path) ->
         assert outcome.json["eval_loss"] == losses[outcome.json["round"]] == min(losses.values())
         return outcome.json["round"], load_file("model/model.safetensors")
 
-    changes = "train.workers=2", "train.rounds=8", "measure.every=1", "method.outer_learning_rate=9"
+    changes = "train.workers=2", "train.rounds=8", "measure.every=1", "method.outer_learning_rate=1"
     run = "recipe.toml", *(f"--set={change}" for change in changes)
     gossamer("train", *run, "--out=simulated")
     gossamer("launch", *run, "--set=cluster.milestone_every=1", "--out=real")

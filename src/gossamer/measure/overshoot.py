@@ -51,7 +51,8 @@ def overshoot_warning(
     if not losses or not all(map(math.isfinite, losses)):
         return None
     last, lowest = losses[-1], min(losses)
-    noise = _OF_NOISE * _noise(losses[-_NOISE_WINDOW:])
+    if noise := _OF_NOISE * _noise(losses[-_NOISE_WINDOW:]):  # the lowest is then partly luck
+        noise += min(median(losses[n : n + 3]) for n in range(len(losses) - 2)) - lowest
     if last - lowest <= max(noise, _RISE * abs(lowest), _OF_RANGE * (max(losses) - lowest)):
         return None
     momentum = method.get("outer_momentum")

@@ -47,7 +47,7 @@ def judge(run: Membership, store: Store, history: History, *, has_own_data: bool
     for row, loss in zip(rows, comparable_losses(rows, has_own_data=has_own_data), strict=True):
         is_lower = row["round"] > judged and (best is None or loss <= best.loss)
         judged = row["round"]
-        if is_lower and (holders := _holders(workers, judged)):
+        if is_lower and (holders := _holders(workers, judged, _evaluators(store, run, row))):
             best = BestRound(
                 round=judged, loss=row["eval_loss"], replica=row["replica"], workers=holders
             )
@@ -80,13 +80,24 @@ def _passed(worker: MemberRecord, boundary: Row | None, generation: int) -> int:
     return min(evaluated, worker.kept[-1].rounds[-1]) if worker.kept else evaluated
 
 
-def _holders(workers: Sequence[MemberRecord], number: int) -> tuple[int, ...]:
-    """Return the workers with a round's model; none if one that has trained it has not kept it."""
+def _evaluators(store: Store, run: Membership, row: Row) -> set[int]:
+    """Return the workers that have evaluated this very round; all, if a launcher has."""
+    found = store.query(
+        "SELECT worker FROM history "
+        "WHERE run = ? AND kind = 'held_out' AND generation = ? AND round = ?",
+        *(run.run_id, row["generation"], row["round"]),
+    )
+    return {worker for (worker,) in found} or {own.worker for own in run.seats}
+
+
+def _holders(workers: Sequence[MemberRecord], number: int, needed: set[int]) -> tuple[int, ...]:
+    """Return the workers with a round's model; none if a `needed` one has not kept its own."""
     holders = []
     for own in workers:
         is_result = own.phase == "finished" and number >= max(w.rounds_completed for w in workers)
+        has_trained = (own.entry.round if own.entry else 0) < number < own.rounds_completed
         if is_result or any(number in series.rounds for series in own.kept):
             holders.append(own.worker)
-        elif own.kept and (own.entry.round if own.entry else 0) < number < own.rounds_completed:
+        elif own.kept and has_trained and own.worker in needed:
             return ()
     return tuple(holders)
