@@ -297,7 +297,7 @@ def _export_best(run: RunFolder, out: Path, recipe: Path | None) -> Exported:
     is_final = run.is_finished and run.summary()["rounds"] == best.round
     selection = Selection(best.round, is_final, paths, is_named=True, best=best)
     if recipe is None and run.settings()["task.name"] == "program":
-        _write_by_name([path], shapes[0], shapes[1], out)
+        _write_by_name(Selection(best.round, is_final, {0: path}), shapes[0], shapes[1], out)
         return Exported(selection, _TRAINED_ONLY)
     write_averaged([path], _with_data(_engine_of(run, recipe)), out)
     return Exported(selection)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -12,6 +12,9 @@ from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import ProxyOption, require_cluster_extra
 from gossamer.errors import ConfigError
 from gossamer.utils.shell import print_note
+
+if TYPE_CHECKING:
+    from gossamer.exporting import Exported
 
 
 def export(
@@ -63,7 +66,7 @@ def export(
         gossamer export s3://bucket/run --out model
     """
     from gossamer.exporting import export_run
-    from gossamer.utils.files import SCHEMA_VERSION, refuse_url
+    from gossamer.utils.files import refuse_url
 
     if best and round_number is not None:
         raise ConfigError("--best and --round both choose the round; give one of them")
@@ -84,6 +87,12 @@ def export(
         exported = fetch(out, recipe, which=which)
     else:
         exported = export_run(path, out, recipe, which)
+    _print_export(exported, out, json=json)
+
+
+def _print_export(exported: Exported, out: Path, *, json: bool) -> None:
+    from gossamer.utils.files import SCHEMA_VERSION
+
     selection = exported.selection
     if json:
         print_json(
