@@ -137,13 +137,17 @@ class Round(TypedDict):
 
 
 class Activity(TypedDict):
-    """A worker's use of a round; `hidden_s` is training that overlaps communication."""
+    """A worker's use of a round; `hidden_s` is training that overlaps communication.
+
+    `work` has the round's steps, samples and epochs; see `gossamer.measure.site_shares.SiteWork`.
+    """
 
     round: int
     training_s: float
     hidden_s: float
     blocked_s: float
     sent_to: list[int]
+    work: NotRequired[dict[str, float]]
 
 
 class Measurement(TypedDict):

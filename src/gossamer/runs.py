@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import signal
 import threading
+import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
@@ -21,6 +22,7 @@ from gossamer.recipe.loading import Recipe, RunSettings
 from gossamer.report.progress import Display
 from gossamer.report.records import Record, differing_settings, read_records, table_rows, whole_runs
 from gossamer.report.run_folder import FolderListener, RunFolder, how_to_resume
+from gossamer.runtime import data_balance
 from gossamer.sim import simulate as simulator
 from gossamer.sim.checkpoint import saved_history
 from gossamer.sim.compute import Timing
@@ -114,13 +116,23 @@ def simulate(
         return simulator.simulate(**given) if out is None else _simulate_in(Path(out), given)
 
 
+class _ProgramDisplay(Display):
+    """A display that makes a Python warning of the notice that the call lacks an argument."""
+
+    def notify(self, code: str, text: str) -> None:
+        if code == data_balance.CODE:
+            warnings.warn_explicit(text, UserWarning, "gossamer.simulate", 0)
+        else:
+            super().notify(code, text)
+
+
 @contextmanager
 def _listener_or_progress(listener: Listener | None, label: str) -> Iterator[Listener]:
     """Yield the program's listener or, if it has none, one that shows progress."""
     if listener is not None:
         yield listener
         return
-    with Display(1) as display:
+    with _ProgramDisplay(1) as display:
         progress = display.run(label)
         yield progress
         display.finish(progress)

@@ -47,7 +47,7 @@ def status(
     """Show the state of a run between machines: workers, what they wait for, recent events.
 
     It also shows the newest held-out loss and incidents, the recent throughput between each pair of
-    processes, which pairs are relayed, and each site's versions and device.
+    processes, which pairs are relayed, and each site's versions, device and share of the data.
 
     Examples:
 
@@ -71,12 +71,15 @@ def status(
     )
     from gossamer.report.event_lines import event_line
     from gossamer.report.pair_rates import pairs_of_status, rate_table
+    from gossamer.report.share_table import share_table
     from gossamer.report.tables import stdout_console
 
     console = stdout_console()
     for line in filter(None, (*_headlines(answer), goodput_line(answer), held_out_line(answer))):
         console.print(line, markup=False, highlight=False, soft_wrap=True)
     console.print(worker_table(answer, {}))
+    if (shares := share_table(answer["shares"], answer["held_out"])) is not None:
+        console.print("", shares.for_terminal())
     if (
         rates := rate_table(pairs_of_status(answer), left_out=answer["pairs_left_out"])
     ) is not None:

@@ -6,6 +6,7 @@
 - `sampled_divergence`: an estimate of the latter that takes few bytes.
 - `sensitivity`: the blocks of a model that cause the disagreement.
 - `overshoot`: the warning for a run that ends well above its lowest loss.
+- `site_shares`: each site's share of the samples, and the weight of its data.
 - `round_complexity`: the rounds that convex methods need in theory.
 
 May import `mixing`, `training` and the layers below them; never `comm`.

@@ -25,6 +25,7 @@ from pydantic import (
     field_validator,
 )
 
+from gossamer.measure.site_shares import SiteShare
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.sent_events import SENT
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S, Interval, StateOn
@@ -876,6 +877,7 @@ class Status(Message):
     goodput: float | None = None  # of all sites; None: nobody has trained
     data_weights: tuple[float, ...] | None = None  # the shares of the sites' own data
     examples: tuple[Counter | None, ...] = ()  # in each planned site's dataset; None: unknown
+    shares: tuple[SiteShare, ...] = ()  # of the sites that have completed a round
     measure_every: Counter = 0  # rounds between the workers' evaluations
     advice: tuple[Text, ...] = ()  # what has held the run back, and the settings that help
     outer: tuple[float, float] | None = None  # learning rate and momentum, if the method has them

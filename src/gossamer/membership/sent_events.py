@@ -10,6 +10,7 @@ from typing import Annotated, Self
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, model_validator
 
+from gossamer.measure.site_shares import SiteWork
 from gossamer.metrics import METRICS, NAMES_MAX, is_name
 from gossamer.notices import CODE_MAX, TEXT_MAX, Severity
 
@@ -33,6 +34,7 @@ class _SiteRound(_AtRound):
     sent_to: list[_Count] = Field(default_factory=list)
     samples: _Amount = 0
     bytes_sent: _Amount = 0
+    work: SiteWork | None = None
 
     @model_validator(mode="after")
     def _check_metrics(self) -> Self:

@@ -322,6 +322,11 @@ class Method(Settings):
         return self.takes_newcomers and not self.is_elastic  # a user's method may set only that
 
     @property
+    def weighs_by_batch(self) -> bool:
+        """Return whether updates are averaged by `train.batch_sizes`, which gossip ignores."""
+        return self.workers_agree or (self.sends is not None and self.sends.averages)
+
+    @property
     def weighs_by_samples(self) -> bool:
         """Return whether merges weight workers by the tokens or samples that their steps report."""
         return False

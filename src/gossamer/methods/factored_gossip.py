@@ -165,6 +165,10 @@ class FactoredGossip(OuterMethod):
         return "method.js_threshold decides from predictions"
 
     @property
+    def weighs_by_batch(self) -> bool:
+        return (self.mix1 if self.mix2 == "none" else self.mix2) == "global"
+
+    @property
     def sends(self) -> Sends:
         return Sends(points=self.mix1 != "none", averages="global" in (self.mix1, self.mix2))
 

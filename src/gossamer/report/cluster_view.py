@@ -12,6 +12,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
+from gossamer.report.share_table import pooled_line
 from gossamer.report.tables import plain_table
 from gossamer.report.time_left import ROUNDS_TIMED, time_left_s
 from gossamer.utils.shell import printable
@@ -164,11 +165,7 @@ def goodput_line(status: Status) -> str:
 
 def held_out_line(status: Status) -> str:
     """Return the newest held-out loss as a line; empty if there is none."""
-    if (newest := status["held_out"]) is None:
-        return ""
-    loss = "not finite" if newest["loss"] is None else f"{newest['loss']:.4g}"
-    whose = " (of the sites' own replicas)" if newest["replica"] else ""
-    return f"held-out loss {loss} after round {newest['round']}{whose}"
+    return "" if status["held_out"] is None else pooled_line(status["held_out"])
 
 
 def newest_events(status: Status) -> list[Mapping[str, Any]]:

@@ -20,8 +20,9 @@ from gossamer.cluster.coordinator.history import INCIDENTS, is_abandoned
 from gossamer.recipe.loading import flat
 from gossamer.report.ages import age_lines
 from gossamer.report.event_lines import event_line
-from gossamer.report.pair_rates import pairs_of_status
+from gossamer.report.pair_rates import RateTable, pairs_of_status
 from gossamer.report.records import Event, Record
+from gossamer.report.share_table import recorded_table, share_table, with_pooled
 from gossamer.utils.shell import printable
 
 _CURVES = ("boundary", "round", "measure", "disagreement")
@@ -104,6 +105,15 @@ class RunHistory:
             return []
         passed_s = max(0.0, self.read_s - noted[-1]["at_s"])
         return age_lines(noted[-1]["processes"], self._name, passed_s)
+
+    def shares(self) -> RateTable | None:
+        """Return the table of the sites' data."""
+        if self.status is not None:
+            held_out = self.status["held_out"]
+            return with_pooled(share_table(self.status["shares"], held_out), held_out)
+        totals = {event["worker"]: event for event in self.of("boundary")}
+        measures = [e for e in self.series.get(("measure", None), ()) if not e["is_abandoned"]]
+        return recorded_table(list(totals.values()), measures)
 
     def line(self, event: Event) -> str:
         """Return an event in words, after its local time."""

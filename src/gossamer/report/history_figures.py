@@ -54,8 +54,30 @@ def history_plots(history: RunHistory, name: str) -> dict[str, Plot]:
         if rows:
             is_own = title == _HELD_OUT and any(row["replica"] for row in rows)
             shown = f"{title} of the sites' own replicas" if is_own else title
-            plots[shown] = _plot(f"{name}-{key}", shown, key, {"all sites": rows}, marks)
+            curves = _held_out_curves(rows, key, "loss")
+            plots[shown] = _plot(f"{name}-{key}", shown, key, curves, marks)
+    measures = history.series.get(("measure", None), ())
+    named = {n for row in measures for site in row.get("sites", ()) for n in site["metrics"]}
+    for index, metric in enumerate(sorted(named)):
+        title, key = f"{printable(metric)} (held out)", f"eval_{metric}"
+        if curves := _held_out_curves(measures, key, metric):
+            plots[title] = _plot(f"{name}-held-out-{index}", title, key, curves, marks)
     return plots | site_plots(sites, name, marks)
+
+
+def _held_out_curves(rows: Sequence[Event], key: str, metric: str) -> dict[str, list[Event]]:
+    """Return the pooled curve, apart from it the rounds that lack a site, and each site's own."""
+    curves: dict[str, list[Event]] = {}
+    for row in rows:
+        values = {"some sites missing" if row.get("missing") else "all sites": row.get(key)}
+        for site in row.get("sites", ()):
+            own = site["loss"] if metric == "loss" else site["metrics"].get(metric)
+            values[f"worker {site['worker']}"] = own
+        for label, value in values.items():
+            if value is not None:
+                curves.setdefault(label, []).append({**row, key: value})
+    # Workers come first, so that each has the colour of its other curves.
+    return dict(sorted(curves.items(), key=lambda c: ("worker" not in c[0], len(c[0]), c[0])))
 
 
 def site_plots(

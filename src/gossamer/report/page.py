@@ -25,7 +25,7 @@ from gossamer.report.figures import (
 )
 from gossamer.report.history import RunHistory
 from gossamer.report.history_figures import history_plots, site_plots
-from gossamer.report.pair_rates import rate_table
+from gossamer.report.pair_rates import RateTable, rate_table
 from gossamer.report.plots import Look, looks_of
 from gossamer.report.records import (
     DEAD,
@@ -34,10 +34,13 @@ from gossamer.report.records import (
     differing_settings,
     pairs_by_run,
     table_rows,
+    whole_runs,
 )
+from gossamer.report.share_table import recorded_table
 from gossamer.report.swept import swept_settings
 from gossamer.report.tables import remarks, table_cells
 from gossamer.report.time_left import RunStanding
+from gossamer.runtime import data_balance
 from gossamer.utils.files import to_json
 from gossamer.utils.shell import needs_extra, printable
 from gossamer.utils.units import format_duration
@@ -216,7 +219,7 @@ class Page:
                 *remarks(rows),
                 *(f"{r.label}: {_THINNED}" for r in self.records if r.is_thinned),
             ],
-            rates=rates,
+            tables=[self._shares(), rates],
             incidents=[
                 (h.label, len(events), [h.line(event) for event in events[-_FAULTS_SHOWN:]])
                 for h in self.histories
@@ -225,8 +228,22 @@ class Page:
             faults=faults[:_FAULTS_SHOWN] + ([f"and {more} more"] if more > 0 else []),
         )
 
+    def _shares(self) -> dict[str, RateTable]:
+        """Return each run's table of its sites' data: from its history, or else from its rounds."""
+        tables = {history.label: history.shares() for history in self.histories}
+        for run in whole_runs(self.records):
+            if not run.is_thinned and (not self.histories if run.is_real else _has_own_data(run)):
+                tables[run.label] = recorded_table(run.of("activity"), run.of("measure"))
+        return {label: table for label, table in tables.items() if table is not None}
+
     def _named(self, record: Record) -> str:
         return f"{record.label}: " if len(self.records) > 1 else ""
+
+
+def _has_own_data(run: Record) -> bool:
+    """Return whether a simulation has data weights, or was warned that it lacks them."""
+    is_warned = any(event.get("code") == data_balance.CODE for event in run.of("warning"))
+    return is_warned or bool(run.settings.get("train.data_weights"))
 
 
 def _interest(record: Record) -> tuple[bool, bool, int, float]:

@@ -215,8 +215,9 @@ class WorkerContext(Outlet, Mail):
         self.round_loss: float | None = None  # mean training loss since the boundary before
         self.round_activity: dict[str, Any] | None = None  # see `Activity.end_round`
         self.left_out: list[int] = []  # members without which an average of this round was repeated
+        self.round_steps = self.round_samples = 0  # of the same time as `round_loss`
         self._loss_sum = 0.0
-        self._loss_steps = 0
+        self._loss_steps = self._loss_samples = 0
         progress.forget_round()
 
     # ------------------------------------------------------------------------------------ questions
@@ -665,6 +666,7 @@ class WorkerContext(Outlet, Mail):
             self._guard.note_steps(report)
         self._loss_sum += report.loss * report.num_steps
         self._loss_steps += report.num_steps
+        self._loss_samples += report.num_samples
         self.progress.samples += report.num_samples
 
     # ----------------------------------------------------------------------------------- boundaries
@@ -684,8 +686,9 @@ class WorkerContext(Outlet, Mail):
         self.round_loss = self._loss_sum / self._loss_steps if self._loss_steps else None
         if self.round_loss is not None:
             progress.loss = self.round_loss if math.isfinite(self.round_loss) else None
+        self.round_steps, self.round_samples = self._loss_steps, self._loss_samples
         self._loss_sum = 0.0
-        self._loss_steps = 0
+        self._loss_steps = self._loss_samples = 0
         self.round_activity = progress.end_round()
         progress.counter += 1
         progress.rounds_completed = state.rounds_completed

@@ -17,6 +17,7 @@ from gossamer.comm.ledger import Ledger
 from gossamer.comm.state import progress_of, put_back, tensors_by_name
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
+from gossamer.measure.site_shares import SiteWork
 from gossamer.membership import persistence as stored
 from gossamer.membership.protocol import ModelSize, SiteTime
 from gossamer.membership.records import LEFT_IN_ORDER
@@ -27,6 +28,7 @@ from gossamer.methods.base import Method
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.bottlenecks import BottleneckWatch
+from gossamer.runtime.data_balance import CODE, BalanceWatch
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
 from gossamer.runtime.progress import Progress
 from gossamer.sim.clock import VirtualLoop, sleep_until_ns
@@ -199,7 +201,12 @@ class RunState:
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
+        self._begin_watching(num_peers)
+
+    def _begin_watching(self, num_peers: int) -> None:
         self._bottlenecks = BottleneckWatch(self.method, self.num_workers)
+        self.work = [SiteWork()] * num_peers  # since the run was begun or resumed
+        self._balance = BalanceWatch(self.method, self.num_workers)
         self.advice = MethodAdvice(self.method, self.advise, self._has_no_faults, knows_faults=True)
 
     def _has_no_faults(self, peer_id: int) -> bool:
@@ -356,6 +363,8 @@ class RunState:
         rates = partial(self.network.rates.take, self.loop.time_ns())
         for line in self._bottlenecks.look(sums, rates, size):
             self.advise("bottleneck", line)
+        if warning := self._balance.look({worker: self.work[worker] for worker in sums}):
+            self.advise(CODE, warning)
 
     def _just_finished(self) -> set[int]:
         """Return the workers that have done the last round, unless each counts its own rounds."""

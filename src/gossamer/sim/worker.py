@@ -9,6 +9,7 @@ from typing import Any
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state
 from gossamer.errors import OutOfSync
+from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import (
     Entry,
     JoinRequest,
@@ -21,6 +22,7 @@ from gossamer.membership.protocol import (
 )
 from gossamer.membership.views import view_of
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.data_balance import DatasetSize, activity_with_work
 from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 from gossamer.runtime.peers import Peers
@@ -281,9 +283,11 @@ class SimWorker(Worker):
         if self._run.engine.real:
             check_state(state, self._replica)  # now, and not when it is saved at the run's end
         await self._at_boundary(ctx, state)
-        if ctx.round_activity is not None:
+        size = DatasetSize.of_task(self._run.engine, self._replica)
+        if (activity := activity_with_work(self._method, ctx, size)) is not None:
+            self._run.work[self.peer_id] += SiteWork.of(activity)
             about = {"worker": self.peer_id, "round": state.rounds_completed}
-            self._run.emit("activity", {**about, "time_s": ctx.now(), **ctx.round_activity})
+            self._run.emit("activity", {**about, "time_s": ctx.now(), **activity})
         entry = self._newest_view().entry(self.peer_id)
         self._disk.save(
             self._replica, state, 0 if entry is None else entry.generation, ctx.left_out

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+from gossamer.cluster.coordinator.history import Row
 from gossamer.cluster.coordinator.learning_rates import RateComparison
 from gossamer.cluster.coordinator.same_batches import SameBatches
-from gossamer.membership.protocol import EarlyLosses, ModelSize, Report, RoundSums
+from gossamer.measure.site_shares import SiteWork
+from gossamer.membership.protocol import Agreement, EarlyLosses, ModelSize, Report, RoundSums
 from gossamer.membership.records import MemberRecord, workers_of
 from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.runtime.bottlenecks import BottleneckWatch, Rates
+from gossamer.runtime.data_balance import BalanceWatch
 
 PERIOD_LEAST_S = 2.0
 
 
 class Adviser:
-    """The coordinator's watch for bottlenecks, equal batches and unequal learning rates.
+    """The coordinator's watch for bottlenecks, equal batches, and unequal rates or data.
 
     Args:
         method: the run's; None: it is unknown, and there is no advice.
@@ -29,6 +32,7 @@ class Adviser:
         self._watch: BottleneckWatch | None = None
         if method is not None:
             self._watch = BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
+        self._balance = BalanceWatch(method, num_workers)
         self._same_batches = SameBatches()
         self._learning_rates = RateComparison()
         self._sums: dict[int, RoundSums] = {}
@@ -48,6 +52,17 @@ class Adviser:
     def compare(self, early: EarlyLosses) -> None:
         """Warn if a worker's first losses are those of another."""
         if line := self._same_batches.warning(early.worker, early.losses):
+            self.lines += (line,)
+            notify("advice", line)
+
+    def compare_data(
+        self, records: Sequence[MemberRecord], latest: Mapping[int, Row], agreed: Agreement | None
+    ) -> None:
+        """Warn if a site's own data is out of balance, by each site's newest round."""
+        if agreed and agreed.sites and all(site.is_shared for site in agreed.sites):
+            return
+        running = (s.worker for s in workers_of(records) if s.phase == "running")
+        if line := self._balance.look({w: SiteWork.of(latest.get(w, {})) for w in running}):
             self.lines += (line,)
             notify("advice", line)
 

@@ -26,6 +26,7 @@ from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import CheckpointError
 from gossamer.events import INCIDENTS as TRAINING_INCIDENTS
 from gossamer.measure.pooled import measure_fields, pool_events
+from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     PEERS_SHOWN,
@@ -225,6 +226,10 @@ class History:
                     )
                 number = event.number
                 row = {**event.fields, **row}
+                if event.kind == "boundary":  # stored as totals, as rounds are thinned
+                    before = self._newest.get(("boundary", batch.worker), {})
+                    work = SiteWork.of(before) + SiteWork.of(row)
+                    row["work"] = work.model_dump(exclude_defaults=True)
                 self._insert(db, row)
                 if event.kind == "boundary" and _position(row) <= self._summed_up():
                     self._late.update({key: row[key] for key in _SUMMED})

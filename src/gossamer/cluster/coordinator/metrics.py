@@ -57,6 +57,9 @@ def _of_rounds(membership: Membership, history: History, started_s: float) -> It
     yield _gauge("loss", "Mean training loss of the newest round.", newest.get("train_loss"))
     held_out = history.latest_held_out() or {}
     yield _gauge("held_out_loss", "Newest held-out loss.", held_out.get("loss"))
+    missing = len(held_out.get("missing", ())) if held_out else None
+    yield _gauge("held_out_missing_sites", "Weighted sites that this loss lacks.", missing)
+    yield _gauges("held_out_metric", "Newest pooled value.", held_out.get("metrics", {}), "name")
     losses = {row["round"]: row["train_loss"] for row in rounds if row["train_loss"] is not None}
     if trend := loss_trend(list(losses.values())):
         yield _gauge("loss_recent", "Lowest loss of the last three rounds.", trend.recent)

@@ -81,6 +81,7 @@ from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.events import Leaving, Restored
 from gossamer.measure.overshoot import overshoot_warning
+from gossamer.measure.site_shares import site_shares, summed_work
 from gossamer.membership import early_end
 from gossamer.membership import persistence as stored
 from gossamer.membership.checkpoint_plan import interval_line
@@ -283,6 +284,9 @@ class Coordinator:
     def _on_stored(self, row: dict[str, Any]) -> None:
         """Pass an event of the history to the trackers, and a worker's alarm to the listener."""
         self._trackers(row)
+        if row["kind"] == "round":
+            agreed, latest = self._declarations.agreed, self.history.latest()
+            self._adviser.compare_data(self.membership.seats, latest, agreed)
         if row["kind"] in GUARD_EVENTS and self._listener is not None:
             self._listener(row["kind"], {key: row[key] for key in row if key != "kind"})
 
@@ -478,6 +482,7 @@ class Coordinator:
         held_out = self.history.latest_held_out()
         return {
             "incidents": _aged(self.history.incidents()[-KEPT_EVENTS:]),
+            "shares": site_shares(summed_work(self.history.latest().values())),
             "problems": _aged(self.history.problems()),
             "held_out": held_out and HeldOutLoss(**held_out),
         }

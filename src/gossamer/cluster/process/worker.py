@@ -67,6 +67,7 @@ from gossamer.membership.records import Offer
 from gossamer.notices import notify
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.data_balance import DatasetSize, activity_with_work
 from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard.judge import is_guarded
 from gossamer.runtime.patience import Patience
@@ -114,6 +115,7 @@ class WorkerProcess(Process, Worker):
     _boundary_step = 0  # steps completed at the last boundary
     _held_out: float | None = None  # the newest loss
     _remainder_bytes = 0  # as last sent to the syncers
+    loader_size = DatasetSize()  # of a program's loader in `state=`
     _next_boundary = 0  # the first at which it can still hold for an early end
 
     def __init__(
@@ -839,7 +841,7 @@ class WorkerProcess(Process, Worker):
             utilization=progress.utilization(),
             goodput=self._goodput(),
             digest=await self._event_digest(state),
-            activity=ctx.round_activity,
+            activity=activity_with_work(self._method, ctx, self._dataset_size()),
             logged=self.logged.take(),
             **progress.totals(),  # type: ignore[typeddict-item]  # `delay_s` comes later
         )
@@ -918,6 +920,15 @@ class WorkerProcess(Process, Worker):
         if self._saver is not None and self._holds_copies:
             take = partial(self._snapshot, state, self.left_out)
             await self._saver.hold(take, self._workers_here())
+
+    def _dataset_size(self) -> DatasetSize:
+        if isinstance(self._engine, Engine):
+            return DatasetSize.of_task(self._engine, self._replica)
+        agreement = self._newest_view().agreement
+        own = dict(enumerate(agreement.sites if agreement else ())).get(self.peer_id)
+        if own is None or not own.examples:
+            return self.loader_size
+        return DatasetSize(own.examples, own.examples / (own.batch * own.accumulate))
 
     def _goodput(self) -> float | None:
         """Return this site's goodput so far, with its earlier processes and the time between."""
