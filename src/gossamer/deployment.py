@@ -18,6 +18,8 @@ from gossamer.methods.auto_outer import is_auto, outer_note
 from gossamer.migrations.tasks import task_as_released
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values, with_stored_task
+from gossamer.tasks.site_files import build_task, has_site_files
+from gossamer.utils.class_loading import reference_to
 from gossamer.utils.files import digest_of_files
 
 if TYPE_CHECKING:
@@ -43,7 +45,7 @@ def job_of(recipe: Recipe) -> Job:
     tables = recipe_tables(recipe)
     return Job(
         method=recipe.method,
-        task=recipe.task.build(recipe.train),
+        task=build_task(recipe.task, recipe.train),
         training=recipe.train,
         settings=settings_of(recipe),
         step_time_s=recipe.timing.step_time if recipe.run.play else 0.0,
@@ -76,9 +78,14 @@ def line_of(recipe: Recipe, rate: str | None) -> tuple[float | None, float]:
 
 def _about_task(recipe: Recipe) -> dict[str, Any]:
     """Return the task's settings, with digests for the user's files, whose paths may differ."""
-    about = recipe.task.model_dump(mode="json")
-    for name, paths in recipe.task.files().items():
-        about[name] = digest_of_files(paths)
+    task = recipe.task
+    is_own = has_site_files(task, recipe.train)
+    about = (task.without_data() if is_own else task).model_dump(mode="json")
+    files = task.common_files() if is_own else task.files()
+    about |= {name: digest_of_files(paths) for name, paths in files.items()}
+    is_users_task = reference_to(type(task)) is not None
+    if is_own or (recipe.train.data_weights and is_users_task and "data" in files):
+        about["data"] = "each site's own"
     if recipe.task.name == "causal_lm":
         about.pop("all_files", None)  # the digests say which files are read
     return task_as_released(about) if about.get("revision") == 1 else about

@@ -53,6 +53,7 @@ from gossamer.tasks.data.tokenizer import FILE as TOKENIZER
 from gossamer.tasks.data.tokenizer import Tokenizer
 from gossamer.tasks.models.portable import make_portable
 from gossamer.tasks.models.stop_tokens import GENERATION, add_stop_tokens
+from gossamer.tasks.site_files import build_task
 from gossamer.training.engine import Engine
 from gossamer.training.norm_statistics import NO_DATA, NUM_BATCHES, STALE
 from gossamer.training.task import Prepares
@@ -70,7 +71,8 @@ from gossamer.utils.stored_tensors import StoredTensors
 
 _OF_THE_DATA = ("data", "all_files", "column", "answers_only", "hub_subset", "hub_split")
 _SHIPPED_DATA_WILL_DO = ("text", "causal_lm")  # their models do not depend on the data
-_OF_THE_TASK = ("workers", "rounds", "batch_size", "accumulate", "sequence_length")  # in [train]
+# In [train]:
+_OF_THE_TASK = ("workers", "rounds", "batch_size", "accumulate", "sequence_length", "data_weights")
 
 Shapes = Sequence[tuple[str, Sequence[int]]]  # of the tensors in a flat vector, with their names
 
@@ -430,5 +432,5 @@ def _build(tables: Mapping[str, Any], base: Path) -> Engine:
         "method": {"name": "diloco"},
     }
     recipe = build_recipe(needed, base=base)
-    built = recipe.task.build(recipe.train)
+    built = build_task(recipe.task, recipe.train)
     return Engine(built, recipe.train, seed=recipe.seed, total_steps=1, real=True, trains=False)

@@ -75,6 +75,7 @@ def check_changes(
 ) -> None:
     """Raise `ConfigError`, with the setting's name, unless a run can continue with `new`."""
     changes = changes_between(old, new)
+    _check_data_weights(changes, has_recipe=old.get("task") != {"name": "own"})
     for key, (before, after) in changes.items():
         if reason := _obstacle(key, old, new, has_syncers=has_syncers):
             raise ConfigError(f"{key} was {before!r} and is now {after!r}, and {reason}")
@@ -85,6 +86,21 @@ def check_changes(
                     f"{key} was {before!r} and is now {after!r}, which has no effect without more "
                     f"rounds, as the run has finished"
                 )
+
+
+def _check_data_weights(changes: Changes, *, has_recipe: bool) -> None:
+    """Raise `ConfigError` if the setting is dropped, or would change what a recipe's sites read."""
+    match changes.get("train.data_weights"):
+        case [before, None]:
+            raise ConfigError(
+                f"train.data_weights was {before!r} and is now unset, and the sites keep their own "
+                f"data: give that value again, or another"
+            )
+        case [None, after] if has_recipe:
+            raise ConfigError(
+                f"train.data_weights was unset and is now {after!r}, and a recipe's run that began "
+                f"without it keeps dividing one dataset"
+            )
 
 
 def _obstacle(

@@ -367,6 +367,11 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None, metrics: str | None) -> dic
 
 def _check_machine(recipe: Recipe, job: Job, on: On) -> None:
     """Raise `ConfigError` if a local launch does not fit this machine."""
+    from gossamer.recipe.validation import check_site_data
+
+    if recipe.train.data_weights is not None:  # the launcher evaluates on the data of all sites
+        job.prepare_task()
+        check_site_data(recipe, job.task)
     if on == "local":
         _check_processes(recipe.train.workers, recipe.method.num_syncers)
         _check_local(recipe)

@@ -40,7 +40,8 @@ def is_shared(run: Run, user: UserLoader) -> bool:
     if not is_same and run._site.is_leader:
         text = (
             "the sites were not found to have the same examples, so each trains on all of its own, "
-            "and nobody on those of an absent site; the callback's `shard=True` overrides this"
+            "and nobody on those of an absent site; the callback's `shard=True` overrides this. "
+            "If these are no shards of one dataset, set train.data_weights"
         )
         notify("own_data", text, severity="info")
     return is_same

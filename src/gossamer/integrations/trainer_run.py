@@ -68,9 +68,12 @@ class TrainerRun:
             except ConfigError:
                 obstacle = obstacle or f"a {type(loader).__name__} is no single, plain DataLoader"
             if obstacle:
+                run._unprepared, run._implies_size = loader, self._shard is False
                 self.warn_of_own_order(obstacle)
                 return None
-            run.prepare(loader, shard=is_shared(run, user) if self._shard is None else self._shard)
+            is_declared = self._shard is not None or run._has_data_weights
+            run.prepare(loader, shard=self._shard if is_declared else is_shared(run, user))
+            run._implies_size &= is_declared  # data that merely differ may be one dataset's shards
         prepared = run._loader
         assert prepared is not None
         prepared.accumulate = accumulate

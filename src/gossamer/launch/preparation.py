@@ -233,7 +233,10 @@ def _with_further_site(settings: PreparedSettings) -> PreparedSettings:
             f"--add-site: all sites of this run share {SHARED_FILE}; start another machine with "
             f"it. For one more place give --workers {workers}:{_most_workers(recipe, settings) + 1}"
         )
-    if method.takes_newcomers and (method.num_syncers or not recipe.train.batch_sizes):
+    if method.num_syncers:
+        recipe.train.check_data_weights(workers + 1)
+    is_open = method.takes_newcomers and recipe.train.data_weights is None
+    if is_open and (method.num_syncers or not recipe.train.batch_sizes):
         return settings.model_copy(update={"newcomers": settings.newcomers + 1})
     if method.num_syncers or recipe.train.batch_sizes:
         why = f"these syncers of {method.name}" if method.num_syncers else "train.batch_sizes"

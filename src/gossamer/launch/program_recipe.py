@@ -68,8 +68,8 @@ def of_user_loops(
     }
     common = build_recipe(apply_overrides(tables, list(changes)), base=base)
     recipe = variant(common, method, base=base)
-    if recipe.train.tokens is not None:
-        training_of(recipe.method, recipe.train)  # refuses a method that tokens cannot end
+    if recipe.train.tokens is not None or recipe.train.data_weights is not None:
+        training_of(recipe.method, recipe.train)  # refuses a method that would ignore them
     configuration = user_configuration(recipe.method, recipe.train, settings_of(recipe))
     if rounds is None:
         del configuration["train"]["rounds"]

@@ -435,6 +435,7 @@ class ProgramSession(Session):
             **(measure_fields(status.held_out.model_dump()) if status.held_out else {}),
             "rounds": min(row.rounds_completed for row in rows if row.worker in self._finished),
             "goodput": status.goodput,
+            **({"data_weights": list(shares)} if (shares := status.data_weights) else {}),
             "retries": max(figures["retries"], *(row.retries for row in rows)),
             "failed_exchanges": max(
                 figures["failed_exchanges"], sum(row.failed_exchanges for row in rows)

@@ -216,6 +216,7 @@ class RecipeSession(Session):
             **measured,
             **totals,
             "goodput": self._goodput()["goodput"],
+            **({"data_weights": list(own)} if (own := self._coordinator.data_weights) else {}),
             "lost": self._losses,
             "failure": self._coordinator.status().failure or None,
             "seed": plan.recipe.seed,

@@ -212,6 +212,13 @@ class RollbackReply(Message):
     restarts: bool = False  # see `DismissRequest`
 
 
+class OwnData(Message):
+    """The data that only one site has; see `cluster.coordinator.site_sizes`."""
+
+    examples: Counter | None = None  # None: unknown
+    implies_size: bool = False  # its program has `shard=False`
+
+
 class JoinRequest(Message):
     """A request to take part in the run."""
 
@@ -227,6 +234,7 @@ class JoinRequest(Message):
     kept: Kept = ()  # its checkpoints of all generations
     saving: Saving = Saving()
     rollbacks: tuple[Rollback, ...] = ()  # that its folder records
+    own_data: OwnData = OwnData()
     start_digest: Short = ""  # of the model that it has built from a recipe
     configuration: Annotated[str, Field(max_length=MAX_MESSAGE_BYTES // 2)]  # canonical JSON
     fingerprint: Identity
@@ -330,7 +338,6 @@ class Agreement(Message):
     """The planned sites' loaders, their common length, and the rounds that it needs (or 0)."""
 
     sites: tuple[SiteData, ...] = ()
-    data_weights: tuple[Annotated[float, Field(ge=0, le=1)], ...] | None = None  # shares, by site
     has_one_dataset: bool | None = None  # at `Stage.DATASET`, if several sites are there
     length: Length | None = None
     rounds: Counter = 0
@@ -445,6 +452,7 @@ class View(Message):
     checkpoints: CheckpointPlan = CheckpointPlan()
     evaluated_every: Counter = 0  # rounds between the checkpoints that a launcher evaluates
     has_one_start: bool = False  # all processes are known to have built the same bits
+    data_weights: tuple[Annotated[float, Field(ge=0, le=1)], ...] | None = None  # shares, by site
     agreement: Agreement | None = None  # for a coordinator that loses its store
 
     def rollbacks_until(self, generation: int) -> tuple[Rollback, ...]:
@@ -904,6 +912,7 @@ class RunSettings(Message):
     has_given_rounds: bool = True  # False: they follow from the programs' length
     tokens: Annotated[float, Field(ge=1)] | None
     batch_sizes: tuple[Counter, ...] | None
+    data_weights: Literal["size", "equal"] | tuple[float, ...] | None = None
     seed: int
     deadline_s: Seconds
     keepalive_s: Seconds

@@ -38,6 +38,7 @@ from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
 from gossamer.tasks.registry import find_task
 from gossamer.tasks.settings import ProgramSettings, TaskSettings, TextSettings
+from gossamer.tasks.site_files import locate_task
 from gossamer.tracking import TrackerName
 from gossamer.training.settings import Training, with_own_steps
 from gossamer.utils.class_loading import located, reference_to
@@ -255,7 +256,8 @@ def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
             for name, kind in _SECTIONS.items()
             if name in values
         }
-    task = sections["task"] = parse_task(values.get("task", {})).located(base)
+    train = sections.get("train") or Training()
+    task = sections["task"] = locate_task(parse_task(values.get("task", {})), train, base)
     try:
         sections["method"] = parse_method(values["method"])
     except ConfigError:
@@ -271,6 +273,7 @@ def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
 
 def _within_limits(recipe: Recipe) -> Recipe:
     """Return the recipe. Raises `ConfigError` for more processes than a coordinator takes."""
+    recipe.train.check_data_weights(recipe.cluster.max_workers)
     if recipe.run.world == "cluster":
         workers, syncers = recipe.train.workers, recipe.method.num_syncers
         check_limit(workers, CLUSTER_WORKERS_MAX, "train.workers: workers as real processes")
@@ -422,6 +425,11 @@ def with_stored_task(recipe: Recipe, stored: Mapping[str, Any] | None) -> Recipe
 def with_one_worker(recipe: Recipe) -> Recipe:
     """Return the baseline of a recipe: its fastest worker alone, without links or faults."""
     train, timing = recipe.train, recipe.timing
+    if train.data_weights is not None:
+        raise ConfigError(
+            "train.data_weights: one worker alone lacks the others' data, so it is no baseline; "
+            "for the first site's data alone compare with weights such as [1, 0]"
+        )
     step_time = timing.step_time / max(timing.speeds or (1.0,))
     alone = {
         "train": train.model_copy(update={"workers": 1, "batch_sizes": None, "tokens": None}),
@@ -555,6 +563,8 @@ def _is_shared(kind: type[Method], key: str) -> bool:
 
 def _holds_list(kind: type[Settings], key: str) -> bool:
     """Return whether a setting is a list or tuple, or may be one."""
+    if (kind, key) == (Training, "data_weights"):  # whose words are no lists of one word
+        return False
     annotation = kind.model_fields[key].annotation
     options = [annotation, *get_args(annotation)]
     return any(get_origin(option) in (list, tuple, Sequence) for option in options)

@@ -9,12 +9,14 @@ import torch
 
 from gossamer.errors import ConfigError
 from gossamer.methods.base import training_of
+from gossamer.notices import notify_once
 from gossamer.recipe.loading import Recipe, with_outer_values
 from gossamer.recipe.runtime_support import refuse_simulated
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.sim.run_state import count_peers
+from gossamer.tasks.site_files import SITE, build_task
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.task import Prepares, Task
+from gossamer.training.task import Prepares, Task, examples_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +47,21 @@ class Prepared:
         }
 
 
+def check_site_data(recipe: Recipe, task: Task) -> None:
+    """Raise `ConfigError` unless this machine has all sites' own data, for a prepared task."""
+    train, data = recipe.train, recipe.task.site_data()
+    if train.data_weights is None:
+        return
+    for worker in range(train.workers):
+        examples_of(task, worker, is_needed=train.data_weights == "size")
+    if data is not None and SITE not in data and train.workers > 1:
+        notify_once(
+            "one_file_for_all",
+            f"with train.data_weights each worker reads all of {data}; to give each its own data "
+            f"on one machine, write {SITE} in task.data for the worker's index",
+        )
+
+
 def prepare(recipe: Recipe) -> Prepared:
     """Build and check everything that a run needs: task, model (on meta), plans, data shards.
 
@@ -53,7 +70,7 @@ def prepare(recipe: Recipe) -> Prepared:
     recipe = with_outer_values(recipe)
     workers = recipe.train.workers
     training_of(recipe.method, recipe.train)  # refuses what the method would ignore
-    task = recipe.task.build(recipe.train)
+    task = build_task(recipe.task, recipe.train)
     with torch.device("meta"):
         layout = ParameterLayout.of(task.build())
     recipe.method.validate_for(layout, workers)
@@ -72,6 +89,8 @@ def prepare(recipe: Recipe) -> Prepared:
     if recipe.run.numerics == "real" and isinstance(task, Prepares):
         num_steps = recipe.train.rounds * recipe.method.inner_steps
         task.prepare(num_workers=workers, seed=recipe.seed, num_steps=num_steps)
+    if recipe.run.numerics == "real" and recipe.run.world == "sim":
+        check_site_data(recipe, task)
     FaultPlan(recipe.faults, num_peers, recipe.seed)  # refuses faults of workers that are not there
     if recipe.run.world == "cluster":
         refuse_simulated(recipe)

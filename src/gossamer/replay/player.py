@@ -212,6 +212,7 @@ class Player:
             ledger=Ledger(by_round=False),
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
+            data_weights=tuple(self.part.about.get("data_weights") or ()) or None,
             in_thread=_at_once if self.part.computes_in_thread else None,
         )
 

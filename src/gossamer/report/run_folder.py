@@ -37,6 +37,7 @@ from gossamer.recipe.loading import (
 )
 from gossamer.sim.checkpoint import VERSIONS as CHECKPOINT_VERSIONS
 from gossamer.sim.listener import Listener
+from gossamer.tasks.site_files import task_files
 from gossamer.tracking import Tracking
 from gossamer.training.task import Exports, FineTunes, Task
 from gossamer.utils.checkpoint_folders import (
@@ -396,7 +397,7 @@ def _digests_of_data(recipe: Recipe) -> dict[str, str]:
     """Return digests of the user's own files by setting, but for what checkpoints have."""
     return {
         name: digest_of_files(path for path in paths if path.is_file())  # one may be gone since
-        for name, paths in recipe.task.files().items()
+        for name, paths in task_files(recipe.task, recipe.train).items()
         if name != "model" or not recipe.task.checkpoints_have_model
     }
 

@@ -37,11 +37,10 @@ from gossamer.sim.run_state import RunState, SimulationSettings, count_peers
 from gossamer.sim.world import Simulation
 from gossamer.tasks.settings import SIZES
 from gossamer.training.batched import BatchedEngine, JointPass
-from gossamer.training.data_shares import shares_of
 from gossamer.training.devices import current_device, find_device, to_host
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
-from gossamer.training.task import Prepares, Revised, Task, examples_of
+from gossamer.training.task import Prepares, Revised, Task
 from gossamer.training.trial_export import check_export
 from gossamer.utils.dataframes import frame, rounds_of
 from gossamer.utils.gc_tuning import light_collector
@@ -237,10 +236,7 @@ def prepare_engine(
     if isinstance(task, Prepares):
         task.prepare(num_workers=training.workers, seed=seed, num_steps=total_steps)
     engine = build(task, training, seed=seed, total_steps=total_steps)
-    if (weights := training.data_weights) is not None:
-        sites = range(training.workers)
-        engine.examples = tuple(examples_of(task, w, is_needed=weights == "size") for w in sites)
-        engine.data_weights = shares_of(weights, engine.examples)
+    engine.weigh_sites()
     if engine.real:  # else this would show after the first rounds, or the last
         with engine.generators.preserved():
             batches = task.eval_batches()
@@ -261,6 +257,7 @@ def _check_engine(settings: SimulationSettings, engine: Engine) -> None:
     if getattr(method, "js_threshold", None) is not None and not engine.predicts:
         raise ConfigError("method.js_threshold needs a task with predictions")
     _check_slices(settings.faults, engine)
+    engine.training.check_data_weights(_num_peers(settings) - method.num_syncers)
 
 
 def _check_slices(faults: Faults, engine: Engine) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 import numpy as np
 import torch.nn.functional as F
@@ -203,6 +203,12 @@ class CausalLMTask(SequenceTask):
         if self._examples is None:
             return super().train_batch(worker, step)
         return self._examples.train_batch(worker, step, self.batch_size)
+
+    def num_examples(self, worker: int) -> int:
+        """Return the number of a worker's training tokens, with the padding of packed examples."""
+        if self._examples is None:
+            return super().num_examples(worker)
+        return len(self._examples.shard(worker)) * self.sequence_length
 
     def eval_batches(self) -> list[Batch]:
         """Return the held-out sequences, in batches of equal weight."""
@@ -503,6 +509,14 @@ class CausalLMSettings(TaskSettings):
         examples=[False],
     )
 
+    data_keys: ClassVar[tuple[str, ...]] = (
+        "data",
+        "column",
+        "hub_subset",
+        "hub_split",
+        "all_files",
+    )
+
     @model_serializer(mode="wrap")
     def _as_released(self, dump: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Leave out unused newer settings, so that runs of earlier releases keep their identity."""
@@ -551,9 +565,16 @@ class CausalLMSettings(TaskSettings):
             found["data"] = local.files if local else [self._task().tokens / "state.json"]
         form = RowReader(self.column, self.revision, prefers_answers=bool(self.answers_only))
         if local and TextFiles(local.files, form).kind is Conversation:
-            own = found.get("tokenizer") or [p for p in found["model"] if p.name == FILE]
-            found["tokenizer"] = [path for one in own for path in (one, *template_files(one))]
+            found = _with_chat_template(found)
         return {name: paths for name, paths in found.items() if paths}
+
+    def site_data(self) -> str | None:
+        """Return `data`, unless it is the shipped text."""
+        return None if self.data == SHIPPED else self.data
+
+    def common_files(self) -> dict[str, list[Path]]:
+        """Return the files of model, tokenizer and chat template: any site's data may need one."""
+        return _with_chat_template(super().common_files())
 
     @property
     def architecture(self) -> str:
@@ -575,6 +596,12 @@ class CausalLMSettings(TaskSettings):
             answers_only=self.answers_only,
             **self.model_dump(exclude={"name", "lora", "answers_only"}),
         )
+
+
+def _with_chat_template(files: dict[str, list[Path]]) -> dict[str, list[Path]]:
+    own = files.get("tokenizer") or [p for p in files.get("model", ()) if p.name == FILE]
+    paths = [path for one in own for path in (one, *template_files(one))]
+    return files | {"tokenizer": paths} if paths else files
 
 
 def _located(name: str, value: str, base: Path) -> str:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sized
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, Protocol, Self
+from typing import Any, ClassVar, Literal, NamedTuple, Protocol, Self
 
 import numpy as np
 import torch
@@ -308,6 +308,10 @@ class ImageTask:
             chosen = np.concatenate((chosen, rest))
         return chosen
 
+    def num_examples(self, worker: int) -> int:
+        """Return the number of a worker's training images."""
+        return len(self._shard(worker))
+
     def _shard(self, worker: int) -> Indices:
         """Return a worker's images; one that joins a running run shares another's."""
         return self.shards[worker % len(self.shards)]
@@ -413,6 +417,12 @@ class ImageSettings(TaskSettings):
                 f"leave it out"
             )
         return self
+
+    needs_data_to_build: ClassVar[bool] = True
+
+    def site_data(self) -> str | None:
+        """Return `data`, unless it is a public data set, or `split` divides it."""
+        return None if self.data in NAMED_IMAGES or self.split != "iid" else self.data
 
     def located(self, base: Path) -> Self:
         """Return a copy with `data` as an absolute path, searched in `base`, then in the cwd."""

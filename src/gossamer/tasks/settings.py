@@ -6,7 +6,7 @@ import inspect
 from abc import abstractmethod
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any, ClassVar, Literal, Self
 
 from pydantic import Field
 
@@ -26,6 +26,22 @@ class TaskSettings(Settings):
     """Base of all tasks' settings; a subclass adds `name` and the settings of its kind."""
 
     name: str = Field(description="kind of task")
+
+    data_keys: ClassVar[tuple[str, ...]] = ("data",)  # may differ between sites with own data
+    needs_data_to_build: ClassVar[bool] = False
+
+    def site_data(self) -> str | None:
+        """Return the setting `data` if a site can read all of it as its own; see `site_files`."""
+        return None
+
+    def without_data(self) -> Self:
+        """Return the settings that sites with their own data have in common."""
+        fields = type(self).model_fields
+        return self.model_copy(update={key: fields[key].default for key in self.data_keys})
+
+    def common_files(self) -> dict[str, list[Path]]:
+        """Return the `files` that such sites have in common."""
+        return self.without_data().files()
 
     def located(self, base: Path) -> Self:
         """Return a copy with absolute data paths, searched in `base`, then in the cwd.
@@ -104,6 +120,10 @@ class TextSettings(TaskSettings):
         description="number of held-out sequences for the JS distance between the workers' "
         "predictions",
     )
+
+    def site_data(self) -> str | None:
+        """Return `data`, unless it is a shipped text."""
+        return None if self.data in SHIPPED_TEXTS else self.data
 
     def located(self, base: Path) -> Self:
         """Return a copy with `data` as an absolute path, searched in `base`, then in the cwd."""

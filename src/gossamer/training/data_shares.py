@@ -13,6 +13,12 @@ DataWeights = Literal["size", "equal"] | tuple[float, ...]
 Shares = tuple[float, ...]
 """The share of each planned site's data in the objective, by worker index. The sum is 1."""
 
+NO_NEWCOMERS = (
+    "sites with their own data (train.data_weights, or `shard=False`) each have a planned weight, "
+    "so no further site can join; plan the run with all of them, and cluster.min_workers if some "
+    "come later"
+)
+
 
 def checked_weights(given: object) -> object:
     """Return a value of the setting. Raises `ValueError` unless it has an allowed form."""

@@ -17,7 +17,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
+from typing import cast
 from weakref import WeakSet
 
 import torch
@@ -26,6 +27,7 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.training.batches import cut, cut_to, moved, shrunk
 from gossamer.training.buffers import BufferLayout
+from gossamer.training.data_shares import shares_of
 from gossamer.training.devices import (
     Generators,
     compile_model,
@@ -44,7 +46,17 @@ from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.shared_module import SharedModuleCheck, check_viewable
-from gossamer.training.task import Batch, Counts, Predicts, Scores, Task, Writes, prediction_loss
+from gossamer.training.task import (
+    Batch,
+    Counts,
+    HoldsOutBySite,
+    Predicts,
+    Scores,
+    Task,
+    Writes,
+    examples_of,
+    prediction_loss,
+)
 from gossamer.training.tensor_kinds import exported_tensors
 from gossamer.utils.seeding import derive_seed
 from gossamer.utils.tensors import norm_of
@@ -91,9 +103,9 @@ class Engine:
     norms_by_blocks = True
     """False only to replay a tape from before `norm_of`, whose long gradients were clipped less."""
     data_weights: tuple[float, ...] | None = None
-    """In a simulation, the shares of the workers' data; see `Context.data_weights`."""
+    """After `weigh_sites`, the shares of the workers' data; see `Context.data_weights`."""
     examples: tuple[int | None, ...] = ()
-    """In a simulation with such shares, the size of each worker's data, where it is known."""
+    """With such shares, the size of each worker's data, where it is known."""
 
     def __init__(
         self,
@@ -139,6 +151,22 @@ class Engine:
         if real and trains:
             self._check = SharedModuleCheck(self.model, self.layout, self.buffer_layout)
             self._collect_gradients(self._gradient)
+
+    def weigh_sites(self) -> None:
+        """Set `data_weights` in a process that has all workers' data. Raises `ConfigError`."""
+        if self.training.data_weights is not None:
+            self.examples = tuple(map(self.examples_of, range(self.training.workers)))
+            self.data_weights = shares_of(self.training.data_weights, self.examples)
+
+    def examples_of(self, worker: int) -> int | None:
+        """Return the size of a worker's own data, if known. Raises `ConfigError` if it must be."""
+        weights = self.training.data_weights
+        return examples_of(self.task, worker, is_needed=weights == "size") if weights else None
+
+    @property
+    def holds_out_by_site(self) -> bool:
+        """Return whether each worker has held-out data of its own."""
+        return self.training.data_weights is not None and isinstance(self.task, HoldsOutBySite)
 
     def _build(self) -> nn.Module:
         """Build the model on the CPU, so that its initial weights are the same on every device."""
@@ -524,12 +552,17 @@ class Engine:
         self.buffer_layout.store(self.model, fresh, torch.empty_like(counters))
         return parameters, fresh, counters
 
-    def evaluate(self, parameters: Tensor, buffers: Tensor, counters: Tensor) -> EvalReport:
-        """Loss and metrics of a flat vector [P] on the held-out set."""
+    def evaluate(
+        self, parameters: Tensor, buffers: Tensor, counters: Tensor, worker: int | None = None
+    ) -> EvalReport:
+        """Loss and metrics of a flat vector [P] on the held-out set, or on a worker's own."""
+        batches = self.task.eval_batches
+        if worker is not None and self.holds_out_by_site:
+            batches = partial(cast("HoldsOutBySite", self.task).eval_batches_of, worker)
         losses: list[float] = []
         metrics: dict[str, list[float]] = {}
         with self._evaluating(parameters, buffers, counters):
-            for batch in self.task.eval_batches():
+            for batch in batches():
                 report = self._evaluate_batch(batch)
                 losses.append(report.loss)
                 for name, value in report.metrics.items():

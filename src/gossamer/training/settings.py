@@ -10,7 +10,7 @@ from pydantic import Field, field_validator, model_validator
 
 from gossamer.errors import ConfigError
 from gossamer.settings import Scope, Settings
-from gossamer.training.data_shares import DataWeights, checked_weights
+from gossamer.training.data_shares import NO_NEWCOMERS, DataWeights, checked_weights
 from gossamer.training.devices import AUTO, check_device
 from gossamer.training.optimizer_classes import check_optimizer, is_own
 from gossamer.utils.limits import BATCH_SIZE_MAX, WORKERS_MAX
@@ -147,8 +147,10 @@ class Training(Settings):
     def _weights_have_a_known_form(cls, given: object) -> object:
         return checked_weights(given)
 
-    def check_data_weights(self) -> None:
-        """Raise `ConfigError` unless each worker has a weight, once `workers` is final."""
+    def check_data_weights(self, most: int | None = None) -> None:
+        """Raise `ConfigError` unless each worker has a weight; the run may grow to `most`."""
+        if self.data_weights is not None and (most or 0) > self.workers:
+            raise ConfigError(f"a run of {self.workers} to {most} workers: {NO_NEWCOMERS}")
         if isinstance(self.data_weights, tuple) and len(self.data_weights) != self.workers:
             raise ConfigError(
                 f"train.data_weights: {self.workers} numbers are needed, one for each worker; got "

@@ -64,6 +64,14 @@ class HasSizes(Protocol):
         """Return the number of a worker's training examples (tokens, for packed text)."""
 
 
+@runtime_checkable
+class HoldsOutBySite(Protocol):
+    """A task whose workers have their own held-out data, which `train.data_weights` pools."""
+
+    def eval_batches_of(self, worker: int) -> Iterable[Batch]:
+        """Return a worker's held-out set, as batches of equal weight."""
+
+
 def examples_of(task: Task, worker: int, *, is_needed: bool) -> int | None:
     """Return the size of a worker's data, if known. Raises `ConfigError` if it has to be."""
     count = task.num_examples(worker) if isinstance(task, HasSizes) else None

@@ -55,6 +55,7 @@ from gossamer.membership.protocol import (
     MalformedMessage,
     Message,
     Mixing,
+    OwnData,
     Place,
     PlaceRequest,
     ProgressReport,
@@ -171,6 +172,7 @@ class Client:
         self.kept: Callable[[], tuple[Series, ...]] = tuple  # returns its process's checkpoints
         self.on_verdict: Callable[[Verdict | None], None] = lambda _: None  # when it has left
         self.saving = Saving()
+        self.own_data = OwnData()
         self._joined: JoinRequest | None = None
         self._view: View | None = None  # the newest
         self._other_run = ""  # the refusal of a coordinator that holds another run
@@ -274,6 +276,7 @@ class Client:
             kept=self.kept(),
             rollbacks=rollbacks,
             saving=self.saving,
+            own_data=self.own_data,
             start_digest=start_digest,
             configuration=canonical(configuration),
             fingerprint=fingerprint(configuration),

@@ -22,6 +22,7 @@ def settings_to_share(settings: CoordinatorSettings) -> RunSettings:
     """Return a coordinator's answer to a request for the run's settings."""
     configuration, given = settings.configuration, settings.given_method
     train = configuration.get("train", {})
+    weights = train.get("data_weights")
     stored = dict(configuration.get("method", {}))
     name = stored.pop("name", "")
     values = stored if given is None else given.model_dump(mode="json")
@@ -38,6 +39,7 @@ def settings_to_share(settings: CoordinatorSettings) -> RunSettings:
         has_given_rounds=settings.has_given_rounds,
         tokens=train.get("tokens"),
         batch_sizes=tuple(train.get("batch_sizes") or ()) or None,
+        data_weights=tuple(weights) if isinstance(weights, list) else weights,
         seed=configuration.get("seed", 0),
         deadline_s=settings.deadline,
         keepalive_s=settings.keepalive_s,

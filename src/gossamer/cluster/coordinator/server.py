@@ -54,6 +54,7 @@ from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.restarts import Restart
 from gossamer.cluster.coordinator.run_settings import settings_to_share
+from gossamer.cluster.coordinator.site_sizes import SiteSizes, are_shares_in_use
 from gossamer.cluster.coordinator.state_copies import StateCopies
 from gossamer.cluster.coordinator.step_offsets import StepOffsets
 from gossamer.cluster.coordinator.store import Store, address_file
@@ -248,6 +249,7 @@ class Coordinator:
             saved = None
         kept = {} if saved is None or self.settings.begin_again else saved
         self._declarations = Declarations(kept.get("declarations", {}), self._clock.now)
+        self._sizes = SiteSizes(self.settings, kept.get("site_sizes", {}))
         self._has_length = self.settings.has_given_rounds  # a stored one may have been edited since
         self._started_s = self._clock.now()
         if kept and not self._has_length:
@@ -433,12 +435,13 @@ class Coordinator:
     @property
     def data_weights(self) -> tuple[float, ...] | None:
         """Return the shares of the sites' own data; None if there are none, or none yet."""
-        agreed = self._declarations.agreed
-        return None if agreed is None else agreed.data_weights
+        return self._sizes.shares
 
     @property
     def examples(self) -> tuple[int | None, ...]:
         """Return the size of each planned site's dataset; empty if the sites have named none."""
+        if any(self._sizes.examples):
+            return tuple(self._sizes.examples)
         agreed = self._declarations.agreed
         return () if agreed is None else tuple(site.examples for site in agreed.sites)
 
@@ -549,6 +552,8 @@ class Coordinator:
     def _commit(self) -> None:
         """Store what has changed, broadcast the view, and dial workers whose connection is lost."""
         membership = self.membership
+        if membership.phase != "gathering":
+            self._sizes.begin()
         membership.attendance.data_weights = self.data_weights
         newest = (membership.revision, membership.log.newest_started, membership.history)
         lazy = self._stored is not None and newest[0] == self._stored[0]
@@ -562,6 +567,7 @@ class Coordinator:
                 "takes_over": self._takes_over,
                 "step_offsets": self._offsets.dump(),
                 "declarations": self._declarations.dump(),
+                "site_sizes": self._sizes.dump(),
                 "revoked": self._gate.dump(),
             }
             try:
@@ -604,6 +610,7 @@ class Coordinator:
         starts = {self._start_digests.get(peer.worker) for peer in view.peers}
         has_one_start = len(starts) == 1 and all(starts)
         view = view.model_copy(update={"restarting": tuple(sorted(self._restart.peers))})
+        view = view.model_copy(update={"data_weights": self.data_weights})
         view = view.model_copy(update={"agreement": self._declarations.agreed})
         view = view.model_copy(update={"evaluated_every": self.settings.evaluated_every})
         return view.model_copy(update={"editions": editions, "has_one_start": has_one_start})
@@ -855,9 +862,12 @@ class Coordinator:
             text = f"resuming run {run_id}, as this process has checkpoints of it"
             warnings.append(f"{text}; for a new run name another folder")
         check_growth(self.settings.method, self.membership, request)
+        self._sizes.check(request, self.membership)
+        is_fixed = are_shares_in_use(self.membership)
         has_keys = self._credentials is not None
         rollbacks = decided_rollbacks(request, self.membership, self._store.path, has_keys=has_keys)
         record = self.membership.join(request.model_copy(update={"rollbacks": rollbacks}), now)
+        self._sizes.note_join(record.worker, request.own_data, is_fixed=is_fixed)
         self._start_digests[record.worker] = request.start_digest
         self._reservations.end(record.worker)
         self._declarations.forget(record.worker)
@@ -901,6 +911,8 @@ class Coordinator:
             rebuilt = stored.rebuild(self._plan, view, came=came, now_s=self._clock.now())
             self._take_over(rebuilt, known=view.revision)
             self._declarations.agreed = view.agreement
+            if len(view.data_weights or ()) == self.settings.workers:
+                self._sizes.shares = view.data_weights
             self._gate.revoke(dict(view.editions))
             self._remove_holders(newer_editions(self._gate.editions, dict(view.editions)))
             self._emit("restored", dict(Restored(run_id=request.run_id, worker=request.worker)))

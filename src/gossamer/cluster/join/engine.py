@@ -46,6 +46,7 @@ from gossamer.cluster.process.position import Position
 from gossamer.cluster.storage.user_state import RankStates, StateSource
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.measure.pooled import Sums
+from gossamer.membership.protocol import OwnData
 from gossamer.membership.settings import StateOn
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import to_device, to_host
@@ -78,6 +79,7 @@ class UserEngine:
     method asks for are copied. Each process derives from the commands which those are.
     """
 
+    own_data = OwnData()
     _values_type = UserParameters
     _turn_goes_on = False
     evaluate: Evaluate | None = None

@@ -44,6 +44,11 @@ class Loops(ABC):
     _num_step_calls = 0
     _given_epoch: int | None = None  # that `epochs` has yielded last
     _has_reported_end = False
+    _implies_size = False  # the program has said that its data is the site's own
+
+    @property
+    def _has_data_weights(self) -> bool:
+        return False
 
     @property
     @abstractmethod
@@ -90,20 +95,29 @@ class Loops(ABC):
     def _begin_pass(self, epoch: int | None) -> None:  # noqa: B027
         """Prepare for the body of the loop: an epoch, or with None a step."""
 
-    def prepare(self, loader: Iterable[Any], *, shard: bool = True) -> PreparedLoader:
+    def prepare(self, loader: Iterable[Any], *, shard: bool | None = None) -> PreparedLoader:
         """Return a training loader that reads this rank's part of the run's data order.
 
         Give all sites the whole dataset. `len` of the result is a site's share of an epoch.
 
         Args:
             loader: a `DataLoader`, or a wrapper that has one as `.loader`.
-            shard: False if each site has data of its own, which only its ranks divide.
+            shard: False if each site has data of its own, which only its ranks divide. Sites
+                then count by `train.data_weights`, or else by their sizes. None: False if the run
+                has that setting.
         """
         self._check_new()
         if self._loader is not None:
             raise ConfigError(
                 "run.prepare: the run has a loader already; prepare the training loader only"
             )
+        if shard is True and self._has_data_weights:
+            raise ConfigError(
+                "`shard=True` divides one dataset, and train.data_weights says that each site has "
+                "its own; leave one of them out"
+            )
+        self._implies_size = shard is False
+        shard = not self._has_data_weights if shard is None else shard
         rank, ranks = self._data_rank()
         run = LoaderRun(
             seed=self.seed,

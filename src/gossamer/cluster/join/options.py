@@ -76,7 +76,11 @@ class Options(LinkOptions):
                 severity="info",
             )
         return Training(
-            workers=run.workers, rounds=run.rounds, tokens=run.tokens, batch_sizes=sizes
+            workers=run.workers,
+            rounds=run.rounds,
+            tokens=run.tokens,
+            batch_sizes=sizes,
+            data_weights=run.data_weights,
         )
 
     def shared_settings(self, run: RunSettings) -> SharedSettings:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Sequence
 
 from torch import nn
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import reserve_index
-from gossamer.cluster.join import declaring
+from gossamer.cluster.join import declaring, own_data
 from gossamer.cluster.join.engine import Optimizers, Schedulers
 from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.options import (
@@ -29,6 +30,7 @@ from gossamer.membership.protocol import (
     Declaration,
     Declared,
     Length,
+    OwnData,
     Reserved,
     RunSettings,
     SiteData,
@@ -55,6 +57,7 @@ class Registration(Loops):
     _agreed: Length | None = None  # the sites' length, unless --rounds has overruled it
     _yields_to_rounds = False  # see `Declaration`
     _declared_data: SiteData | None = None
+    _unprepared: object = None  # a Trainer's loader that stays outside the run's order
 
     @property
     def worker(self) -> int:
@@ -99,6 +102,26 @@ class Registration(Loops):
     @property
     def _has_given_rounds(self) -> bool:
         return self._run_settings().has_given_rounds
+
+    @property
+    def _has_data_weights(self) -> bool:
+        return self._run_settings().data_weights is not None
+
+    def _own_data(self, saved: Sequence[object]) -> OwnData:
+        """Return the size of this site's data; `saved` are the loaders in `state=`."""
+        data, weights = self._declared_data, self._run_settings().data_weights
+        if data is None:
+            loaders = saved if self._unprepared is None else [self._unprepared]
+            examples = own_data.examples_in(loaders, ranks=self._data_rank()[1])
+        else:
+            examples = data.examples
+        is_implied = self._implies_size and not (weights or (data and data.is_shared))
+        own, warning = own_data.described(examples, weights, self._method, is_implied=is_implied)
+        if warning and self.num_workers > 1:
+            notify_of_site(self._site, "data_not_weighted", warning)
+        if (weights or is_implied) and (warning := own_data.unread_warning(data, self._agreed)):
+            notify_of_site(self._site, "data_left_unread", warning)
+        return own
 
     @property
     def _known_rounds(self) -> int:

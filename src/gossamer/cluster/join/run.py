@@ -462,6 +462,7 @@ class Run(Registration):
             if self._loader is not None and self._options.folder is not None:
                 self._state.add(self._loader.saved_objects())
             self._own.position = Position(self._course(), self._site.broadcast)
+        self._own.own_data = self._own_data(self._state.loaders())
         self._watchdog = RankWatchdog(self._own)
         self._is_inside = True
         note_loop(self)

@@ -74,6 +74,10 @@ class UserState:
                 )
         self.objects = dict(sorted({**self.objects, **given}.items()))
 
+    def loaders(self) -> list[Stateful]:
+        """Return the objects that yield data."""
+        return [own for own in self.objects.values() if _is_loader(own)]
+
     def has_position_of(self, loader: object) -> bool:
         """Return whether a data loader, or the dataset that it reads, is among the objects."""
         if loader is None or any(loader is own for own in self.objects.values()):

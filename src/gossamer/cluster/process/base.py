@@ -617,6 +617,7 @@ class Process(Participant):
         if self._checkpoints is not None and entry.start != "over":
             await self._in_thread("taking its folder over", self._checkpoints.take_over)
             self._checkpoints.generation = entry.generation
+            self._checkpoints.data_weights = self.data_weights
             if self._keeper is not None:
                 enter = partial(self._keeper.enter, self._newest_view(), entry.generation)
                 await self._in_thread("sorting its checkpoints", enter)
@@ -660,6 +661,8 @@ class Process(Participant):
         ctx.is_replayable = self.job.recipe is not None
         entry = self._entered.model_dump(exclude={"worker", "attempt"})
         rules = {"beside": ctx.computes_in_thread, **asdict(ctx.rules)}
+        if ctx.data_weights is not None:
+            entry["data_weights"] = list(ctx.data_weights)
         return self._tape.part({**entry, **about, **rules})
 
     async def _leave(self, error: OutOfSync) -> None:
@@ -825,8 +828,7 @@ class Process(Participant):
     @property
     def data_weights(self) -> tuple[float, ...] | None:
         """Return the shares of the sites' own data, which are known once the run has begun."""
-        agreement = self._newest_view().agreement
-        return None if agreement is None else agreement.data_weights
+        return self._newest_view().data_weights
 
     def _new_context(self) -> WorkerContext:
         job = self.job

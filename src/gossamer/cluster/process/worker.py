@@ -57,6 +57,7 @@ from gossamer.membership.protocol import (
     Entry,
     LeaveCause,
     ModelSize,
+    OwnData,
     ProgressReport,
     Rollback,
     SiteTime,
@@ -313,6 +314,20 @@ class WorkerProcess(Process, Worker):
             stack.enter_context(holder)
             free_port(holder, link.listen)
         await super()._open(stack)
+        loop = asyncio.get_running_loop()
+        self._client.own_data = await loop.run_in_executor(self._thread, self._own_data)
+
+    def _own_data(self) -> OwnData:
+        """Return the size of this site's own data, which a recipe's task has to read for that."""
+        if isinstance(self._engine, Engine) and self.peer_id < self.job.training.workers:
+            return OwnData(examples=self._engine.examples_of(self.peer_id))
+        return getattr(self._engine, "own_data", OwnData())
+
+    async def _entry(self) -> Entry:
+        entry = await super()._entry()
+        assert self._ctx is not None
+        self._ctx.data_weights = self.data_weights  # unknown until all sites have joined
+        return entry
 
     def _take_peer_id(self, status: Status) -> None:
         """Take the requested index, or else the reserved one."""
@@ -1021,6 +1036,7 @@ class WorkerProcess(Process, Worker):
             "train_loss": loss,
             "utilization": progress.utilization(),
             "goodput": self._goodput(),
+            **({"data_weights": list(shares)} if (shares := self.data_weights) else {}),
             **progress.totals(),
             **progress.of_failures(),
             "failure": self.drift or self._lost_data() or self._earlier_failure(),

@@ -176,6 +176,7 @@ class Checkpoints:
         self.run_id = run_id
         self.retention = Retention(self.kept)
         self.settings: Mapping[str, Any] = {}  # the run's configuration, saved with each
+        self.data_weights: tuple[float, ...] | None = None  # likewise the sites' shares
         self.generation = 0  # of those that are saved from now on
         self._documents: dict[int, dict[str, Any] | None] = {}  # None: damaged
         self._unverified: set[int] = set()  # whose `state.json` alone was read
@@ -353,6 +354,7 @@ class Checkpoints:
             "run_id": self.run_id,
             **self._marks(number),
             "settings": self.settings,
+            **({"data_weights": list(self.data_weights)} if self.data_weights else {}),
             **document,
         }
         try:

@@ -139,11 +139,15 @@ class Examples:
         """Return a worker's batch. It has every M-th sequence, as files are often sorted."""
         if not self._num_workers:
             raise ConfigError("call prepare() with the number of workers before train_batch()")
-        shard = range(worker % self._num_workers, len(self.training), self._num_workers)
+        shard = self.shard(worker)
         places = (divmod(number, len(shard)) for number in range(step * size, (step + 1) * size))
         return self.training.batch(
             [shard[_order(self._seed, worker, epoch, len(shard))[at]] for epoch, at in places]
         )
+
+    def shard(self, worker: int) -> range:
+        """Return the indices of a worker's training sequences."""
+        return range(worker % self._num_workers, len(self.training), self._num_workers)
 
     def spread(self, count: int) -> Labelled:
         """Return up to `count` held-out sequences, evenly spread."""

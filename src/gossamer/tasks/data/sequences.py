@@ -137,6 +137,10 @@ class SequenceTask(ABC):
         shard = self.shards[worker] if worker < len(self.shards) else self._shared(worker)
         return shard.sequences(first, first + self.batch_size)
 
+    def num_examples(self, worker: int) -> int:
+        """Return the number of ids in a worker's shard."""
+        return len(self.shards[worker].text)
+
     def _shared(self, worker: int) -> Shard:
         """Return the shard of a worker that the text was not split for."""
         if worker not in self._newcomers:
