@@ -168,7 +168,7 @@ class Evaluator:
         engine, own = self._engine, self._replica
         if isinstance(engine, Engine):  # without data weights all sites have the same batches
             vectors = engine.renewed(own.parameters, own.buffers, own.counters, own.worker)
-            report = engine.evaluate(*vectors)
+            report = engine.evaluate(*vectors, own.worker)
             named = [item for item in report.metrics.items() if is_name(item[0])][:NAMES_MAX]
             return {name: (value, 1) for name, value in (*named, ("loss", report.loss))}
         return engine.held_out() if isinstance(engine, EvaluatingEngine) else None

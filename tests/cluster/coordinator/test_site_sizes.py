@@ -1,0 +1,111 @@
+"""The shares that a coordinator gives the sites' own data, and programs that train with them."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+import gossamer as gm
+from gossamer.cluster.changes import check_changes
+from gossamer.cluster.coordinator.site_sizes import SiteSizes
+from gossamer.cluster.join.own_data import described, examples_in, unread_warning
+from gossamer.cluster.settings import USER_TASK, CoordinatorSettings
+from gossamer.errors import ConfigError
+from gossamer.membership.protocol import JoinRequest, Length, OwnData, SiteData
+from gossamer.membership.spec import EventRefused
+from gossamer.membership.state_machine import Membership
+from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+
+
+def settings_with(weights):
+    configuration = {"train": {"data_weights": weights}, "task": USER_TASK}
+    return CoordinatorSettings(
+        store=Path("unused"), workers=3, rounds=2, deadline=9, configuration=configuration
+    )
+
+
+def begun(weights, examples, earlier=None):
+    stored = json.loads(json.dumps(earlier.dump())) if earlier else {}
+    sizes = SiteSizes(settings_with(weights), stored)
+    for worker, count in enumerate(examples):
+        sizes.note_join(worker, OwnData(examples=count), is_fixed=False)
+    sizes.begin()
+    return sizes
+
+
+def test_a_resumed_run_remembers_an_absent_sites_size_and_takes_new_weights(notices):
+    first = begun("size", [10, 20, 70])
+    assert first.shares == begun("size", [10], first).shares == (0.1, 0.2, 0.7)
+    assert begun([2, 1, 1], [10], first).shares == (0.5, 0.25, 0.25)
+    assert begun(None, [10, 20, 70]).shares is None and not notices.codes
+
+
+def test_a_site_that_has_never_come_gets_its_true_share_at_the_next_start(notices):
+    sizes = begun("size", [10, 30])
+    sizes.note_join(2, OwnData(examples=60), is_fixed=True)
+    assert sizes.shares == (1 / 6, 1 / 2, 1 / 3)
+    assert {*notices.codes} == {"data_size_assumed", "data_size_changed"}
+    assert begun("size", [10], sizes).shares == (0.1, 0.3, 0.6)
+
+
+def test_only_planned_sites_join_a_run_with_weights():
+    membership = Membership(settings_with(None).plan(), "0" * 32, now_s=0)
+    newcomer = JoinRequest.model_construct(worker=3)
+    begun(None, [1]).check(newcomer, membership)
+    with pytest.raises(EventRefused, match="no further site"):
+        begun("equal", [1]).check(newcomer, membership)
+
+
+def test_a_resume_can_add_or_change_a_programs_weights_but_not_forget_them():
+    unset, size, equal = (settings_with(own).configuration for own in (None, "size", "equal"))
+    for old, new in (unset, size), (size, equal):
+        check_changes(old, new, has_syncers=True, is_finished=False)
+    with pytest.raises(ConfigError, match="give that value again"):
+        check_changes(size, unset, has_syncers=True, is_finished=False)
+
+
+def test_the_size_of_an_unprepared_loader_is_what_its_site_reads():
+    quarter = DataLoader(range(40), 3, sampler=DistributedSampler(range(40), 4, 0))
+    assert examples_in([DataLoader(range(40), 3)], ranks=1) == 40
+    assert examples_in([quarter], ranks=2) == 20
+    with pytest.raises(ConfigError, match="a list such as"):
+        described(examples_in([iter(())], ranks=1), "size", gm.DiLoCo(), is_implied=False)
+    own, warning = described(None, None, gm.DiLoCo(), is_implied=True)
+    assert not own.implies_size and "a list such as" in warning
+
+
+def test_a_large_site_is_told_that_one_epoch_leaves_half_of_it_unread():
+    length = Length(steps=505, epochs=1, inner_steps=50)
+    large, small = (SiteData(batch=200, examples=n, is_shared=False) for n in (200_000, 2000))
+    assert "train 2 epochs" in unread_warning(large, length)
+    assert unread_warning(small, length) is None
+
+
+@pytest.mark.slow
+def test_programs_with_their_own_data_learn_the_mean_of_all_examples(tmp_path):
+    def site(worker):
+        model = torch.nn.Linear(1, 1, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), 0.25)
+        run = gm.join(address, model=model, optimizer=optimizer, worker=worker, folder=tmp_path)
+        own = torch.full(((32, 8)[worker],), float(worker))
+        loader = run.prepare(DataLoader(own, 2), shard=False)
+        for _ in run.epochs(2):
+            for batch in loader:
+                optimizer.zero_grad()
+                (model.weight - batch).square().mean().backward()
+                optimizer.step()
+                run.step()
+        return [model.weight.item(), *run.summary["data_weights"]]
+
+    method = gm.DiLoCo(inner_steps=10, outer_learning_rate=1, outer_momentum=0)
+    with (
+        ThreadPoolExecutor(2) as threads,
+        coordinator_and_syncers(tmp_path, method, workers=2, rounds=None) as address,
+    ):
+        for result in threads.map(site, range(2), timeout=PATIENCE_S):
+            assert result == pytest.approx([0.2, 0.8, 0.2], abs=1e-3)
