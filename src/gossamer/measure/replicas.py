@@ -13,9 +13,10 @@ from torch import Tensor
 
 from gossamer.measure.consensus import l2_consensus
 from gossamer.measure.divergence import js_distance, js_divergence_mway
+from gossamer.measure.pooled import pool
 from gossamer.measure.settings import Measure
 from gossamer.mixing.merge import mean_of, weighted_average
-from gossamer.training.engine import Engine
+from gossamer.training.engine import Engine, EvalReport
 from gossamer.training.probes import POSITIONS_MAX, log_probabilities
 from gossamer.training.task import FineTunes, StandsForText, Task
 
@@ -59,7 +60,7 @@ def measure_replicas(
         weights: of each worker in the averaged model: the share of its own data; None: equal.
     """
     averaged = engine.renewed(*average(vectors, weights))
-    report = engine.evaluate(*averaged)
+    report, of_sites = _held_out(engine, averaged)
     fields: dict[str, Any] = {
         "eval_loss": report.loss,
         "eval_perplexity": _perplexity(engine, report.loss),
@@ -67,6 +68,7 @@ def measure_replicas(
         "eval_accuracy": None,
         "eval_excess_loss": None,
         **{f"eval_{name}": value for name, value in report.metrics.items() if name != "loss"},
+        **of_sites,
         "consensus_l2": l2_consensus([v[0] for v in vectors]),
         "js_distance": None,
         "js_divergence_mway": None,
@@ -78,8 +80,25 @@ def measure_replicas(
     if settings.samples:
         fields["samples"] = engine.write(*averaged, settings.samples)
     if settings.workers:
-        fields["worker_eval_losses"] = [engine.evaluate(*engine.renewed(*v)).loss for v in vectors]
+        fields["worker_eval_losses"] = [
+            _held_out(engine, engine.renewed(*v))[0].loss for v in vectors
+        ]
     return fields
+
+
+def _held_out(
+    engine: Engine, vectors: tuple[Tensor, Tensor, Tensor]
+) -> tuple[EvalReport, dict[str, Any]]:
+    """Return a model's evaluation; pooled, and with each site's, if they hold out their own."""
+    if not engine.holds_out_by_site:
+        return engine.evaluate(*vectors), {}
+    engine.weigh_sites()
+    sums = {}
+    for site in range(engine.training.workers):
+        own = engine.evaluate(*vectors, site)
+        sums[site] = {name: (mean, 1) for name, mean in (own.metrics | {"loss": own.loss}).items()}
+    pooled = pool(sums, engine.data_weights)
+    return EvalReport(pooled["loss"], pooled["metrics"]), {"sites": pooled["sites"]}
 
 
 def _bounded(log_probs: Tensor) -> Tensor:
