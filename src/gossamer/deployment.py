@@ -18,7 +18,7 @@ from gossamer.methods.auto_outer import is_auto, outer_note
 from gossamer.migrations.tasks import task_as_released
 from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe, recipe_tables, with_outer_values, with_stored_task
-from gossamer.tasks.site_files import build_task, has_site_files
+from gossamer.tasks.site_data import build_task, has_site_data
 from gossamer.utils.class_loading import reference_to
 from gossamer.utils.files import digest_of_files
 
@@ -79,7 +79,7 @@ def line_of(recipe: Recipe, rate: str | None) -> tuple[float | None, float]:
 def _about_task(recipe: Recipe) -> dict[str, Any]:
     """Return the task's settings, with digests for the user's files, whose paths may differ."""
     task = recipe.task
-    is_own = has_site_files(task, recipe.train)
+    is_own = has_site_data(task, recipe.train)
     about = (task.without_data() if is_own else task).model_dump(mode="json")
     files = task.common_files() if is_own else task.files()
     about |= {name: digest_of_files(paths) for name, paths in files.items()}

@@ -53,7 +53,7 @@ from gossamer.tasks.data.tokenizer import FILE as TOKENIZER
 from gossamer.tasks.data.tokenizer import Tokenizer
 from gossamer.tasks.models.portable import make_portable
 from gossamer.tasks.models.stop_tokens import GENERATION, add_stop_tokens
-from gossamer.tasks.site_files import build_task
+from gossamer.tasks.site_data import build_task
 from gossamer.training.engine import Engine
 from gossamer.training.norm_statistics import NO_DATA, NUM_BATCHES, STALE
 from gossamer.training.task import Prepares

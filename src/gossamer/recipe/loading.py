@@ -38,7 +38,7 @@ from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
 from gossamer.tasks.registry import find_task
 from gossamer.tasks.settings import ProgramSettings, TaskSettings, TextSettings
-from gossamer.tasks.site_files import locate_task
+from gossamer.tasks.site_data import locate_task
 from gossamer.tracking import TrackerName
 from gossamer.training.settings import Training, with_own_steps
 from gossamer.utils.class_loading import located, reference_to

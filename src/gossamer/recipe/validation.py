@@ -14,7 +14,7 @@ from gossamer.recipe.loading import Recipe, with_outer_values
 from gossamer.recipe.runtime_support import refuse_simulated
 from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.sim.run_state import count_peers
-from gossamer.tasks.site_files import SITE, build_task
+from gossamer.tasks.site_data import SITE, build_task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.task import Prepares, Task, examples_of
 

@@ -37,7 +37,7 @@ from gossamer.recipe.loading import (
 )
 from gossamer.sim.checkpoint import VERSIONS as CHECKPOINT_VERSIONS
 from gossamer.sim.listener import Listener
-from gossamer.tasks.site_files import task_files
+from gossamer.tasks.site_data import task_files
 from gossamer.tracking import Tracking
 from gossamer.training.task import Exports, FineTunes, Task
 from gossamer.utils.checkpoint_folders import (

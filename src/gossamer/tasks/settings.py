@@ -31,7 +31,7 @@ class TaskSettings(Settings):
     needs_data_to_build: ClassVar[bool] = False
 
     def site_data(self) -> str | None:
-        """Return the setting `data` if a site can read all of it as its own; see `site_files`."""
+        """Return the setting `data` if a site can read all of it as its own; see `SiteTasks`."""
         return None
 
     def without_data(self) -> Self:

@@ -25,7 +25,7 @@ SITE = "{site}"
 _NOT_FORWARDED = ("predict", "probe_batch", "bytes_per_unit")
 
 
-def has_site_files(task: TaskSettings, train: Training) -> bool:
+def has_site_data(task: TaskSettings, train: Training) -> bool:
     """Return whether `task.data` is each site's own; other data are divided as without weights."""
     return train.data_weights is not None and task.site_data() is not None
 
@@ -33,7 +33,7 @@ def has_site_files(task: TaskSettings, train: Training) -> bool:
 def locate_task(task: TaskSettings, train: Training, base: Path) -> TaskSettings:
     """Return `task.located(base)`, except that the sites' own data may be on other machines."""
     data = task.site_data() or ""
-    if not has_site_files(task, train):
+    if not has_site_data(task, train):
         if SITE in data:
             raise ConfigError(
                 f'task.data: {SITE} gives each site its own data; set train.data_weights to "size"'
@@ -52,7 +52,7 @@ def locate_task(task: TaskSettings, train: Training, base: Path) -> TaskSettings
 
 def task_files(task: TaskSettings, train: Training) -> dict[str, list[Path]]:
     """Return `task.files()`, with the data of all sites that this machine has."""
-    if not has_site_files(task, train):
+    if not has_site_data(task, train):
         return task.files()
     data = [path for own in _sites_here(task, train) for path in own.files().get("data", ())]
     return task.common_files() | {"data": data}
@@ -60,7 +60,7 @@ def task_files(task: TaskSettings, train: Training) -> dict[str, list[Path]]:
 
 def build_task(task: TaskSettings, train: Training) -> Task:
     """Return a recipe's task. Raises `ConfigError`."""
-    if not has_site_files(task, train):
+    if not has_site_data(task, train):
         return task.build(train)
     here = next(_sites_here(task, train), None)
     if here is None:
