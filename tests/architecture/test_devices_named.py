@@ -23,9 +23,12 @@ MODELS = {
 def without_device(path: Path) -> list[ast.Call]:
     """Return the calls in a file that make a tensor on the default device."""
     allowed = MODELS.get(path.relative_to(PACKAGE).as_posix(), set())
+    source = path.read_text(encoding="utf-8")
+    if not any(f"{name}(" in source for name in CONSTRUCTORS):
+        return []
     return [
         node
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        for node in ast.walk(ast.parse(source))
         if isinstance(node, ast.Call)
         and ast.unparse(node.func) in CONSTRUCTORS
         and all(keyword.arg != "device" for keyword in node.keywords)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import gossamer
+from harnesses.syntax_trees import statements
 
 PACKAGE = Path(gossamer.__file__).parent
 SOURCES = sorted(PACKAGE.rglob("*.py"))
@@ -115,7 +116,7 @@ MAY_SEE_THE_CLOCK = {"cli.py", "notices.py", "commands", "report", "cluster", "l
 
 @functools.cache  # several tests read each file
 def import_statements(source: str) -> list[ast.AST]:
-    return [n for n in ast.walk(ast.parse(source)) if isinstance(n, ast.Import | ast.ImportFrom)]
+    return [n for n in statements(ast.parse(source)) if isinstance(n, ast.Import | ast.ImportFrom)]
 
 
 def imports_of(source: str, module: str) -> Iterator[tuple[int, str]]:

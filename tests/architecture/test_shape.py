@@ -20,6 +20,7 @@ import pytest
 import gossamer
 from gossamer import methods
 from gossamer.methods import FORMER_METHODS, METHODS
+from harnesses.syntax_trees import statements
 
 PACKAGE = Path(gossamer.__file__).parent
 SOURCES = sorted(PACKAGE.rglob("*.py"))
@@ -44,7 +45,7 @@ parsed = functools.cache(ast.parse)  # several tests read each file
 
 @functools.cache
 def nodes_of(tree: ast.AST) -> list[ast.AST]:
-    return list(ast.walk(tree))
+    return list(statements(tree))
 
 
 def functions(tree: ast.AST) -> Iterator[Function]:
@@ -88,7 +89,8 @@ def broad_handlers(source: str, name: str) -> list[str]:
         if isinstance(node, ast.ExceptHandler) and is_broad(node):
             found.append(f"{name}:{function}")
         for child in ast.iter_child_nodes(node):
-            visit(child, function)
+            if not isinstance(child, ast.expr):
+                visit(child, function)
 
     visit(parsed(source), "<module>")
     return found
