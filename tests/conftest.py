@@ -24,6 +24,7 @@ os.environ.update(OMP_WAIT_POLICY="PASSIVE", OMP_NUM_THREADS="1")
 import pytest
 import torch
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from gossamer.notices import StderrHandler, _current
 from gossamer.utils.gc_tuning import YOUNG_MAX
@@ -73,6 +74,9 @@ def pytest_configure(config: pytest.Config) -> None:
         max_examples=tiers.EXAMPLES[tiers.tier_of(config)],
     )  # fmt: skip
     settings.load_profile("steady")
+    # Hypothesis would parse all imported sources for constants to try. That takes seconds, and the
+    # examples would change with any edit, and with the tests that ran before.
+    providers.is_local_module_file = lambda path: False
     if warm.FOLDER in os.environ:
         return
     folder = tempfile.TemporaryDirectory(prefix="warm-")

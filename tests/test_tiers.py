@@ -39,6 +39,19 @@ def test_the_standard_tier_has_each_value_of_a_matrix_and_all_other_cases() -> N
     assert sorted(item.params["links"] for item in kept[8:]) == [[1], [1], [2], [2]]
 
 
+def test_sampled_tests_all_have_the_main_methods_and_divide_the_other_cases() -> None:
+    others = ["eager_diloco", "gasloc_accelerated", "sgp", "diloco-int8"]
+    methods = ["diloco", *others, "gasloc1"]
+    items = [Item("a.py", test, "sampled", {"method": m}) for test in "abc" for m in methods]
+    kept = [item.params["method"] for item in select(items, "standard")]
+    assert sorted(kept) == sorted(["diloco", "gasloc1"] * 3 + others)
+
+
+def test_a_sampled_test_keeps_a_case_however_few_it_has() -> None:
+    items = [Item("a.py", test, "sampled") for test in "abc"]
+    assert select(items, "standard") == items
+
+
 def test_the_quick_tier_has_the_first_cheap_tests_of_each_file() -> None:
     names = [f"plain {index}" for index in range(QUICK_PER_FILE + 1)]
     items = [*cases("real", "processes"), *cases("long", "slow")]

@@ -275,6 +275,7 @@ def test_plan_time_trains_nothing(gossamer: Gossamer, folder: Path, simulation: 
     assert "left out" not in nowhere.err and "worker 77" in nowhere.error_line
 
 
+@pytest.mark.usefixtures("undrawn_figures")
 def test_the_demo_compares_four_methods_with_one_worker_alone(
     gossamer: Gossamer, folder: Path, simulation: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

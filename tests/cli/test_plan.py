@@ -18,6 +18,7 @@ from gossamer.commands.compare import UNTRAINED
 from gossamer.errors import ConfigError
 from gossamer.recipe.loading import build_recipe, dump_recipe, load_recipe, variant
 from gossamer.utils.units import format_bytes, format_duration
+from harnesses.tiers import scheduled
 
 ASKED = ("plan", "--parameters", "7B", "--site", "8xH100", "--site", "8xA100", "--tokens", "140B")
 
@@ -78,14 +79,16 @@ def test_a_recipe_is_planned_with_the_tensors_of_the_large_model(gossamer: Any) 
     assert (subset - mix1) / (full - mix1) == pytest.approx(0.43, abs=0.01)
 
 
+@pytest.mark.parametrize("jobs", [1, *scheduled(2)])
 @pytest.mark.processes
-def test_a_stopped_plan_goes_on_with_the_large_model(gossamer: Any, folder: Path) -> None:
+def test_a_stopped_plan_goes_on_with_the_large_model(
+    gossamer: Any, folder: Path, jobs: int
+) -> None:
     options = ("--method", "GlobalM1LocalM2-subset", "--set", "timing.parameters=1.5B")
     planned = gossamer("plan", "time", "recipe.toml", *options, "--out", "p", "--json").json
-    for number in (1, 2):
-        shutil.rmtree(folder / "p" / "GlobalM1LocalM2-subset")
-        resumed = gossamer("compare", "--resume", "p", "--jobs", number, "--json").json
-        assert resumed["rows"] == planned["rows"]
+    shutil.rmtree(folder / "p" / "GlobalM1LocalM2-subset")
+    resumed = gossamer("compare", "--resume", "p", "--jobs", jobs, "--json").json
+    assert resumed["rows"] == planned["rows"]
 
 
 @pytest.mark.parametrize(

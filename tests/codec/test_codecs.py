@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from gossamer.codec import CODECS, Codec, codec_of
 from gossamer.errors import ConfigError, EncodingError
+from harnesses.tiers import by_tier
 
 NAMES = ["fp32", "bf16", "fp16", "int8", "int4", "int2", "int1", "e3m0", "topk:0.1", "topk:1",
          "int4:8", "int8:256", "e3m0:16"]  # fmt: skip
@@ -32,7 +33,7 @@ def gaussian(numel: int, seed: int = 0) -> torch.Tensor:
     return torch.randn(numel, generator=torch.Generator().manual_seed(seed))
 
 
-@settings(max_examples=60)
+@settings(max_examples=by_tier(60))
 @given(values=vectors)
 @example(values=torch.tensor([0.0, -0.0, 1e-45, -1e-45]))
 @example(values=torch.tensor([1e-38, 5e-39, -3e-40]))
@@ -51,7 +52,7 @@ def test_the_stated_error_bound_and_size_hold(values: torch.Tensor) -> None:
         assert torch.equal(codec.encode(values), payload)
 
 
-@settings(max_examples=30)
+@settings(max_examples=by_tier(30))
 @given(scale=st.sampled_from([2.0**126, 2.0**100, 2.0**-100, 2.0**-126]), seed=st.integers(0, 99))
 def test_the_bound_holds_at_the_ends_of_the_range(scale: float, seed: int) -> None:
     values = (torch.rand(50, generator=torch.Generator().manual_seed(seed)) * 2 - 1) * scale
@@ -151,7 +152,7 @@ def test_equal_levels_and_zero_survive_exactly() -> None:
         assert torch.equal(roundtrip(codec_of(name), torch.zeros(9)), torch.zeros(9))
 
 
-@settings(max_examples=60)
+@settings(max_examples=by_tier(60))
 @given(values=vectors, share=st.sampled_from([0.05, 0.3, 1.0]))
 def test_topk_keeps_the_largest_and_of_equals_the_first(values: torch.Tensor, share: float) -> None:
     decoded = roundtrip(codec_of(f"topk:{share}"), values)

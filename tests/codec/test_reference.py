@@ -77,6 +77,7 @@ def hard_vectors() -> Iterator[Tensor]:
         yield gaussian(200).clamp(-1, 1) * 2.0**exponent
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("block", [8, 24, 256])
 @pytest.mark.parametrize("kind", KINDS)
 def test_hard_vectors_in_small_pieces(

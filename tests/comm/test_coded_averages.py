@@ -26,6 +26,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.network.messages import SimMessage, SimMessages
 from gossamer.testing import run_workers
 from gossamer.training.settings import Training
+from harnesses.tiers import by_tier
 
 CODECS = ("fp32", "bf16", "fp16", "int8", "int4", "int2", "int1", "e3m0", "topk:0.1")
 WITH_BOUND = {"bf16": 2**-8, "fp16": 2**-11, "int8": 1.01 / 254, "int4": 1.01 / 14, "e3m0": 1 / 3}
@@ -61,6 +62,7 @@ def averaged(kind: str, values: Tensor, codings: list[Coding], **world: object) 
 KINDS = pytest.mark.parametrize("kind", ["all_reduce", "survivors"])
 
 
+@pytest.mark.matrix
 @KINDS
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize(("num_workers", "size"), [(2, 1), (3, 2), (5, 1000), (4, 9001)])
@@ -78,6 +80,7 @@ def test_all_members_hold_the_same_bits(kind: str, codec: str, num_workers: int,
         assert torch.equal(results, averaged(kind, values, [Coding()] * num_workers))
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("codec", ["int4", "e3m0", "topk:0.01", "fp16"])
 @pytest.mark.parametrize(("num_workers", "size"), [(2, 7), (3, 5000), (8, 20_000)])
 def test_bytes_are_the_codecs_for_each_chunk(codec: str, num_workers: int, size: int) -> None:
@@ -156,6 +159,7 @@ def test_of_common_vectors_the_way_that_they_have_gone_is_encoded() -> None:
 # ----------------------------------------------------------------------------------- error feedback
 
 
+@pytest.mark.matrix
 @KINDS
 @pytest.mark.parametrize(
     ("codec", "sizes"), [("topk:0.05", (1, 1, 1)), ("int1", (1, 1, 1)), ("int8", (4, 1, 2))]
@@ -182,7 +186,7 @@ def test_with_error_feedback_nothing_is_lost_for_good(
 
 
 @given(seed=st.integers(0, 10_000), probability=st.sampled_from([0.05, 0.3]))
-@settings(max_examples=12)
+@settings(max_examples=by_tier(12))
 def test_a_residual_changes_only_when_the_average_holds(seed: int, probability: float) -> None:
     values = inputs(3, 2100)
     before = inputs(3, 2101)[:, :2100]
@@ -212,7 +216,7 @@ def test_a_residual_changes_only_when_the_average_holds(seed: int, probability: 
 
 
 @given(seed=st.integers(0, 10_000), num_workers=st.integers(3, 5))
-@settings(max_examples=12)
+@settings(max_examples=by_tier(12))
 def test_survivors_hold_what_the_others_give_up_of_chunks_too(seed: int, num_workers: int) -> None:
     """Who falls out keeps its own and owes what it owed; the others conserve their sum."""
     values = inputs(num_workers, 3000, torch.float64)

@@ -22,6 +22,7 @@ from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import PureNoise
 from gossamer.testing import run_workers
 from gossamer.training.settings import Training
+from harnesses.tiers import by_tier
 
 CODECS = ("bf16", "int8", "int4", "int1", "e3m0", "topk:0.1")
 PLANS = {
@@ -48,7 +49,7 @@ def seen(values: Tensor, codec: str) -> Tensor:
 
 
 @given(**PLANS)
-@settings(max_examples=15)
+@settings(max_examples=by_tier(15))
 def test_a_pair_moves_by_half_the_difference_of_what_is_seen_or_not_at_all(
     codec: str, unit: str, probability: float, seed: int
 ) -> None:
@@ -72,7 +73,7 @@ def test_a_pair_moves_by_half_the_difference_of_what_is_seen_or_not_at_all(
 
 
 @given(**PLANS)
-@settings(max_examples=15)
+@settings(max_examples=by_tier(15))
 def test_neighbours_conserve_the_sum_and_equal_vectors_keep_their_bits(
     codec: str, unit: str, probability: float, seed: int
 ) -> None:
@@ -97,7 +98,7 @@ def test_neighbours_conserve_the_sum_and_equal_vectors_keep_their_bits(
 
 
 @given(**PLANS)
-@settings(max_examples=15)
+@settings(max_examples=by_tier(15))
 def test_pushed_shares_conserve_the_mass_and_weights_go_exactly(
     codec: str, unit: str, probability: float, seed: int
 ) -> None:
@@ -137,6 +138,7 @@ MIXERS: list[tuple[str, dict[str, object]]] = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize(("name", "given_"), MIXERS)
 @pytest.mark.parametrize("probability", [0.0, 0.2])

@@ -30,6 +30,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CoordinatorRestart, Faults, Hang
 from gossamer.sim.network.links import Network
 from gossamer.testing import run_workers
+from harnesses.tiers import by_tier
 
 UNITS = ("worker", "step", "transfer", "collective")
 SIZES = ("0", "1", "M-1", "M", "M+1", "1000", "9000", "100003")
@@ -65,18 +66,21 @@ BOTH = pytest.mark.parametrize("average", [run_all_reduce, run_survivors])
 # ------------------------------------------------------------------------------- when nothing fails
 
 
+@pytest.mark.matrix
+@pytest.mark.parametrize("num_workers", range(9, 0, -1))
 @pytest.mark.parametrize("size_name", SIZES)
-def test_both_averages_are_the_mean_with_the_same_bits_everywhere(size_name: str) -> None:
-    """Every M from 1 to 9. A sum of M terms has a rounding error below M eps of the terms."""
-    for num_workers in range(1, 10) if size_name != "100003" else (1, 4, 9):
-        offsets = {"M-1": num_workers - 1, "M": num_workers, "M+1": num_workers + 1}
-        size = offsets.get(size_name) if size_name in offsets else int(size_name)
-        values = inputs(num_workers, size)
-        ring, direct = run_all_reduce(values), run_survivors(values)
-        assert torch.equal(ring, direct)
-        assert torch.equal(ring, ring[:1].expand_as(ring))
-        scale = values.abs().sum(0)
-        assert bool(((ring[0] - values.mean(0)).abs() <= 1e-15 * scale).all())
+def test_both_averages_are_the_mean_with_the_same_bits_everywhere(
+    size_name: str, num_workers: int
+) -> None:
+    """A sum of M terms has a rounding error below M eps of the terms."""
+    offsets = {"M-1": num_workers - 1, "M": num_workers, "M+1": num_workers + 1}
+    size = offsets.get(size_name) if size_name in offsets else int(size_name)
+    values = inputs(num_workers, size)
+    ring, direct = run_all_reduce(values), run_survivors(values)
+    assert torch.equal(ring, direct)
+    assert torch.equal(ring, ring[:1].expand_as(ring))
+    scale = values.abs().sum(0)
+    assert bool(((ring[0] - values.mean(0)).abs() <= 1e-15 * scale).all())
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -89,7 +93,7 @@ def test_the_two_averages_have_the_same_bits_in_narrow_types(dtype: torch.dtype)
 
 
 @BOTH
-@settings(max_examples=12)
+@settings(max_examples=by_tier(12))
 @given(num_workers=st.integers(1, 9), size=st.one_of(st.integers(0, 40), st.integers(8180, 8300)))
 def test_every_element_of_every_worker_is_counted_exactly_once(
     average: Any, num_workers: int, size: int
@@ -148,6 +152,7 @@ def test_a_group_that_is_not_everybody_averages_itself_only() -> None:
     assert torch.allclose(results[4], values[[1, 4]].mean(0), rtol=1e-15, atol=1e-15)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("num_workers", [2, 3, 8])
 @pytest.mark.parametrize("size", [1, 1000, 9001])
 def test_bytes_are_those_of_a_ring(num_workers: int, size: int) -> None:
@@ -193,7 +198,7 @@ def test_an_all_reduce_takes_the_time_of_its_bytes_and_three_latencies() -> None
 
 
 @given(st.integers(1, 50), st.integers(0, 5))
-@settings(max_examples=20)
+@settings(max_examples=by_tier(20))
 def test_a_pair_average_is_symmetric_and_conserves_the_sum_exactly(size: int, seed: int) -> None:
     """On small integers nothing is rounded, so that the sum is conserved to the bit."""
     generator = torch.Generator().manual_seed(seed)
@@ -244,6 +249,7 @@ PLANS = {
 }
 
 
+@settings(max_examples=by_tier(50))
 @given(**PLANS)
 def test_an_average_of_survivors_conserves_the_sum_whatever_is_lost(
     unit: str, num_workers: int, probability: float, seed: int, size: int

@@ -21,6 +21,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CoordinatorRestart, Faults, Hang, Outage, Partition
 from gossamer.sim.network.links import Network
 from gossamer.testing import Outcome, run_workers
+from harnesses.tiers import by_tier
 
 NAMED = sorted(set(TOPOLOGIES) - {"edges"})
 SIZE = 7
@@ -118,7 +119,7 @@ LINK_FAULTS = st.builds(
 )
 
 
-@settings(max_examples=40, phases=(Phase.explicit, Phase.generate))
+@settings(max_examples=by_tier(40), phases=(Phase.explicit, Phase.generate))
 @given(
     faults=LINK_FAULTS,
     name=st.sampled_from(NAMED),

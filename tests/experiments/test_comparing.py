@@ -94,6 +94,7 @@ def test_single_runs_stay_what_they_are() -> None:
     assert over_seeds([[run] for run in runs]) == runs
 
 
+@pytest.mark.usefixtures("undrawn_figures")
 def test_a_sweep_runs_every_combination_with_every_seed(
     gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:

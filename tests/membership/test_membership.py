@@ -295,6 +295,7 @@ def act(rig: Rig, event: str, worker: int) -> None:
     rig.check()
 
 
+@pytest.mark.slow
 def test_all_short_sequences_of_events_on_two_workers() -> None:
     """From a run that has just begun, every sequence of four events."""
     alphabet = [*itertools.product(("enter", "step", "kill", "hang"), (0, 1)), ("wait", 0)]

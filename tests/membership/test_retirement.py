@@ -20,6 +20,7 @@ from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import note_of, status_of, view_of
 from gossamer.methods import DecoupledDiLoCo, GASLoC, LocalSGD, Method
 from gossamer.methods.auto_outer import resolve_outer
+from harnesses.tiers import scheduled
 
 RETIRE_S, START_S = 100.0, 10.0
 
@@ -179,7 +180,7 @@ def test_a_retired_worker_no_longer_lowers_goodput() -> None:
     assert report(0, 110.0) == 1
 
 
-@pytest.mark.parametrize("syncers", [0, 1])
+@pytest.mark.parametrize("syncers", [1, *scheduled(0)])
 def test_a_thousand_replacements_leave_all_sizes_as_they_were(syncers: int) -> None:
     rig, sizes = elastic(4, syncers), []
     for number in range(1, 1101):

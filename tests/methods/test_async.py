@@ -22,6 +22,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
+from harnesses.tiers import by_tier, scheduled
 
 ADAMW = Training(learning_rate=0.02, clip_norm=0)
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
@@ -152,7 +153,7 @@ def test_steps_are_proportional_to_measured_speed() -> None:
     assert equal.summary["utilization"] == pytest.approx(1.0, abs=0.01)
 
 
-@pytest.mark.parametrize("reached", [0.1, 0.5, 1.0])
+@pytest.mark.parametrize("reached", [1.0, *scheduled(0.1, 0.5)])
 def test_the_defaults_converge_however_far_inner_steps_get(reached: float) -> None:
     """DiLoCo's 0.7 and 0.9 are unstable where outer gradients are up to M arrivals old."""
     task = Quadratic(4, condition=1, dtype=torch.float64)
@@ -296,7 +297,7 @@ DONOR_ALONE = Faults(
 )  # fmt: skip
 
 
-@settings(max_examples=6)
+@settings(max_examples=by_tier(10))
 @example(faults=DONOR_ALONE, seed=0)
 @given(faults=faults, seed=st.integers(0, 1000))
 def test_under_any_faults_no_sample_counts_twice_and_nothing_hangs(

@@ -81,6 +81,7 @@ CASES = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("name", "settings"), CASES, ids=str)
 def test_every_method_keeps_its_gain(name: str, settings: dict[str, Any]) -> None:
     plain = gain(run(name, "none", settings))
@@ -89,6 +90,7 @@ def test_every_method_keeps_its_gain(name: str, settings: dict[str, Any]) -> Non
     assert gain(run(name, "int4", settings)) > 0.9 * plain
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(
     "trouble",
     [

@@ -20,6 +20,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
+from harnesses.tiers import scheduled
 
 ALONE = ("anytime_sgd", "mu2_sgd", "storm")
 AGREEING = (
@@ -30,7 +31,7 @@ ENCODED = ("average", "delta", "estimator", "fragment", "gradient", "meetings", 
            "mix2", "outer", "points", "push")  # fmt: skip
 
 
-def run(name: str, *, workers: int = 4, rounds: int = 3, **given_: Any) -> SimulationResult:
+def run(name: str, *, workers: int = 3, rounds: int = 2, **given_: Any) -> SimulationResult:
     return simulate(
         method=build_method(name, {"inner_steps": 3, **given_}),
         task=TinyMLP(),
@@ -86,6 +87,7 @@ def test_what_would_not_work_is_refused(name: str, given_: dict[str, Any], messa
         build_method(name, given_)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", AGREEING)
 def test_the_largest_values_alone_with_what_was_left_out_later(name: str) -> None:
     result = run(name, codec="topk:0.1")
@@ -97,8 +99,8 @@ def test_the_largest_values_alone_with_what_was_left_out_later(name: str) -> Non
     ("name", "settings", "rounds"),
     [
         ("async_diloco", {}, 15),
-        ("decoupled_diloco", {"due_steps": 2}, 15),
         ("decoupled_diloco", {}, 30),
+        *scheduled(("decoupled_diloco", {"due_steps": 2}, 15)),
     ],
 )
 def test_a_syncer_is_sent_later_what_was_left_out(

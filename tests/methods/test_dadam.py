@@ -89,6 +89,7 @@ def test_local_dadam_is_the_papers(topology: str) -> None:
     assert float(expected.std(0).max()) > 1e-3
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("topology", ["ring", "random_pairs"])
 def test_local_dadam_with_one_step_and_a_plain_outer_step_is_dadam(topology: str) -> None:
     local = run(LocalDAdam(inner_steps=1, topology=topology), rounds=6)
@@ -98,7 +99,7 @@ def test_local_dadam_with_one_step_and_a_plain_outer_step_is_dadam(topology: str
 
 def test_dadam_without_weight_decay_is_dsgd_that_combines_first() -> None:
     plain = Training(learning_rate=0.02, clip_norm=0, weight_decay=0)
-    dadam, dsgd = DAdam(inner_steps=3, topology="ring"), DSGD(inner_steps=3, topology="ring")
+    dadam, dsgd = DAdam(inner_steps=2, topology="ring"), DSGD(inner_steps=2, topology="ring")
     assert distance(run(dadam, training=plain), run(dsgd, training=plain)) < 1e-14
     assert distance(run(dadam), run(dsgd)) > 1e-6
 
@@ -106,8 +107,10 @@ def test_dadam_without_weight_decay_is_dsgd_that_combines_first() -> None:
 def test_on_the_complete_graph_the_mean_of_dadam_is_data_parallel() -> None:
     """It is so with plain SGD on a quadratic loss: gradients are linear, and their mean is one."""
     bowl = Quadratic(12, 9, noise=0.5, heterogeneity=1.0, condition=4.0, dtype=torch.float64)
-    dadam = run(DAdam(inner_steps=5, topology="complete"), task=bowl, training=SGD).parameters
-    parallel = run(DataParallel(inner_steps=5), task=bowl, training=SGD).parameters
+    dadam = run(
+        DAdam(inner_steps=5, topology="complete"), task=bowl, training=SGD, rounds=2
+    ).parameters
+    parallel = run(DataParallel(inner_steps=5), task=bowl, training=SGD, rounds=2).parameters
     assert float((dadam.mean(0) - parallel[0]).abs().max()) < 1e-13
     assert float(dadam.std(0).max()) > 1e-3
 

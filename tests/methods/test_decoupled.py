@@ -24,6 +24,7 @@ from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_runs import mean, run, total
 from harnesses.listeners import Warnings
+from harnesses.tiers import by_tier
 
 UNEQUAL = Timing(step_time=1.0, speeds=(1, 1, 0.82, 0.82), jitter=0.1)
 
@@ -83,6 +84,7 @@ def test_each_fragment_is_due_once_in_a_cycle(period: int, data: st.DataObject) 
         assert None not in due
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("quorum", [4, 1])
 def test_in_steady_state_counters_are_h_minus_tau(quorum: int) -> None:
     """They are reset on receipt, tau steps after the merge; the tau steps are discarded."""
@@ -201,7 +203,7 @@ faults = st.builds(
 )  # fmt: skip
 
 
-@settings(max_examples=5)
+@settings(max_examples=by_tier(10))
 @given(faults=faults, seed=st.integers(0, 1000), quorum=st.sampled_from([1, 2, 4]))
 def test_under_any_faults_no_token_counts_twice_and_nothing_hangs(
     faults: Faults, seed: int, quorum: int
@@ -243,6 +245,7 @@ def test_bytes_are_those_of_the_documented_cost() -> None:
     assert kinds["fragment"] == pytest.approx(4 * cycles * (layout / 2 + 4 * 26), rel=0.1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("codec", ["bf16", "int4", "int1", "e3m0"])
 def test_every_codec_runs_and_all_hold_the_same_bits(codec: str) -> None:
     method = DecoupledDiLoCo(inner_steps=4, quorum=4, fragments=1, due_steps=0, codec=codec,
@@ -306,6 +309,7 @@ def on_slow_links(fragment_s: float, **more: Any) -> SimulationResult:
     return timed(method, workers=2, rounds=150, timing=timing, network=network, **more)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fragment_s", [1.6, 3.2])
 def test_an_update_on_its_way_is_not_replaced_by_itself_for_ever(fragment_s: float) -> None:
     """An answer crosses one link, and comes before an update that goes to all on one link."""

@@ -15,9 +15,11 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from harnesses.accounts import AccountedDiLoCo, Life, MergedShare
 from harnesses.decoupled_cases import random_case, with_default_rule, with_rare_checkpoints
+from harnesses.tiers import by_tier, scheduled
 
 
-@settings(max_examples=5)
+@pytest.mark.slow
+@settings(max_examples=by_tier(10))
 @given(seed=st.integers(0, 2**32))
 @example(seed=664)  # a learner's letter is merged after its crash and return
 @example(seed=109)  # an update without the learner comes between its answer and the merge of it
@@ -27,14 +29,15 @@ def test_under_any_plan_every_token_is_accounted_for(seed: int) -> None:
     random_case(seed).run()
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, 5, 79, 281])
+@pytest.mark.parametrize("seed", [79, 281, *scheduled(1, 2, 3, 5)])
 def test_the_default_rule_accounts_for_every_token_too(seed: int) -> None:
     """In 79 a merge is lost with its syncer; in 281 its update reaches learners all the same."""
     with_default_rule(random_case(seed)).run()
 
 
-@pytest.mark.parametrize("seed", [18, 159])  # 159: a syncer's steps go back behind a first pull
+@pytest.mark.parametrize("seed", [159, *scheduled(18)])
 def test_so_do_syncers_that_return_from_old_checkpoints(seed: int) -> None:
+    """In 159 a syncer's steps go back behind a first pull."""
     with_rare_checkpoints(random_case(seed)).run()
 
 

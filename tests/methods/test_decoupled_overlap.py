@@ -11,6 +11,7 @@ from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage
 from gossamer.sim.network.links import Network, WorkerLink
 from harnesses.decoupled_runs import mean, run, total
 from harnesses.goodput_cases import LoadedLinks, marked_steps
+from harnesses.tiers import scheduled
 
 AVERAGING = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge": "average"}
 
@@ -20,9 +21,11 @@ AVERAGING = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge": "averag
     [
         LoadedLinks(tensors=24, latency_s=3, rounds=5),
         LoadedLinks(workers=2, largest=30, inner_steps=100, limit="syncer"),
-        LoadedLinks(largest=3, limit="sites"),
-        LoadedLinks(workers=8, latency_s=0.5, is_rough=True),
         LoadedLinks(workers=4, rounds=12, limit="sites", is_rough=True),
+        *scheduled(
+            LoadedLinks(largest=3, limit="sites"),
+            LoadedLinks(workers=8, latency_s=0.5, is_rough=True),
+        ),
     ],
 )
 def test_half_busy_links_waste_little_and_merge_in_each_round(case: LoadedLinks) -> None:

@@ -177,6 +177,7 @@ def with_a_narrow_link(settings: dict[str, Any], rate: str, **more: Any) -> Simu
     return sharded(DecoupledDiLoCo(**settings), rounds=8, network=network, **more)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("settings", [SHARDED, {"inner_steps": H}])
 @pytest.mark.parametrize(("due_steps", "rate"), [(2, "3kbit/s"), (None, "0.5kbit/s")])
 def test_an_answer_that_is_late_is_not_taken_for_damaged(

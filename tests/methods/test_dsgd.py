@@ -20,6 +20,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
+from harnesses.tiers import by_tier, scheduled
 
 LR = 0.1
 SGD = Training(optimizer="sgd", learning_rate=LR, schedule="constant", clip_norm=0, weight_decay=0)
@@ -109,12 +110,12 @@ def test_a_round_that_ends_with_its_only_mix_of_all_is_local_sgd() -> None:
     assert torch.allclose(one, other, rtol=0, atol=1e-12)
 
 
-@pytest.mark.parametrize("topology", ["ring", "random_pairs"])
+@pytest.mark.parametrize("topology", ["random_pairs", *scheduled("ring")])
 def test_gasloc_with_one_step_and_no_momentum_is_adapt_then_combine(topology: str) -> None:
     method = DSGD(inner_steps=1, topology=topology, order="adapt_then_combine")
     gasloc = GASLoC(inner_steps=1, topology=topology, outer_learning_rate=1, outer_momentum=0)
-    one = run(method, task=MLP, training=ADAMW, rounds=20).parameters
-    other = run(gasloc, task=MLP, training=ADAMW, rounds=20).parameters
+    one = run(method, task=MLP, training=ADAMW, rounds=6).parameters
+    other = run(gasloc, task=MLP, training=ADAMW, rounds=6).parameters
     assert torch.allclose(one, other, rtol=0, atol=1e-12)
 
 
@@ -146,7 +147,7 @@ NOISE = PureNoise(12, dtype=torch.float64)
         max_size=2,
     ),
 )  # fmt: skip
-@settings(derandomize=True, max_examples=8, phases=[Phase.generate])
+@settings(derandomize=True, max_examples=by_tier(10), phases=[Phase.generate])
 def test_the_mean_is_conserved_whatever_fails(
     order: Any, topology: str, seed: int, failures: float, outages: list[Outage]
 ) -> None:

@@ -18,6 +18,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
+from harnesses.tiers import scheduled
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 MLP = TinyMLP(dtype=torch.float64)
@@ -76,7 +77,7 @@ def test_one_worker_is_diloco() -> None:
     assert torch.equal(eager.parameters, diloco.parameters)
 
 
-@pytest.mark.parametrize("reached", [0.1, 0.5, 1.0])
+@pytest.mark.parametrize("reached", [1.0, *scheduled(0.1, 0.5)])
 def test_the_defaults_converge_however_far_inner_steps_get(reached: float) -> None:
     """DiLoCo's 0.7 and 0.9 are unstable with a late average where they get half of the way."""
     task = Quadratic(4, condition=1, dtype=torch.float64)

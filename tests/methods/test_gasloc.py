@@ -27,6 +27,7 @@ from gossamer.tasks.toy import PureNoise, TinyMLP, Vector
 from gossamer.testing import run_workers
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
+from harnesses.tiers import scheduled
 
 ADAMW = Training(learning_rate=0.02, clip_norm=0)
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
@@ -148,7 +149,9 @@ def test_on_the_complete_graph_without_an_outer_optimizer_it_is_local_sgd() -> N
     assert distance(run(method), run(LocalSGD(inner_steps=4))) < 1e-14
 
 
-@pytest.mark.parametrize("topology", ["ring", "random_pairs", "one_peer_exponential", "star"])
+@pytest.mark.parametrize(
+    "topology", ["random_pairs", *scheduled("ring", "one_peer_exponential", "star")]
+)
 def test_with_one_step_and_no_outer_optimizer_it_is_adapt_then_combine(topology: str) -> None:
     method = GASLoC(inner_steps=1, topology=topology, outer_learning_rate=1, outer_momentum=0)
     dsgd = DSGD(inner_steps=1, topology=topology, order="adapt_then_combine")
@@ -280,6 +283,7 @@ PUBLISHED_STEPS = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize(("topology", "share"), PUBLISHED_STEPS)
 def test_with_blocking_links_it_has_the_published_steps(topology: str, share: float) -> None:
     """Worker 7 has a share of the others' 1 Gbit/s, over which the model takes three steps' time.

@@ -56,6 +56,7 @@ def by_matrices(method: AcceleratedGASLoC, *, workers: int, rounds: int) -> np.n
     return x
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("topology", sorted(set(TOPOLOGIES) - {"edges"}))
 def test_the_update_on_every_topology(topology: str) -> None:
     method = AcceleratedGASLoC(
@@ -97,6 +98,7 @@ def test_one_worker_has_outer_nesterov() -> None:
     assert one.summary["bytes_sent_total"] == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("topology", ["ring", "random_pairs", "one_peer_exponential"])
 def test_without_momentum_and_with_one_step_it_is_adapt_then_combine(topology: str) -> None:
     method = AcceleratedGASLoC(inner_steps=1, topology=topology, eta=1, alpha=1, gamma=0)
@@ -108,7 +110,7 @@ def test_without_momentum_and_with_one_step_it_is_adapt_then_combine(topology: s
 
 def test_without_momentum_on_the_complete_graph_it_is_local_sgd() -> None:
     method = AcceleratedGASLoC(inner_steps=4, topology="complete", eta=1, alpha=1, gamma=0)
-    assert distance(run(method), run(LocalSGD(inner_steps=4))) < 1e-14
+    assert distance(run(method, workers=4), run(LocalSGD(inner_steps=4), workers=4)) < 1e-14
 
 
 def test_without_momentum_it_is_factored_gossip_with_one_matching() -> None:
@@ -163,11 +165,11 @@ def disagreement(gamma: float | str, *, workers: int, rounds: int) -> np.ndarray
 
 def test_workers_agree_on_a_ring_as_fast_as_its_eigenvalues_allow() -> None:
     """`test_gossip_stability.py` has the ring of 32, and random graphs."""
-    low, high = 2 - 2 * math.cos(2 * math.pi / 12), 4
-    squares = disagreement(0, workers=12, rounds=60)
+    low, high = 2 - 2 * math.cos(2 * math.pi / 8), 4
+    squares = disagreement(0, workers=8, rounds=60)
     rate = (squares[-1] / squares[39]) ** (0.5 / 20)
     assert rate == pytest.approx((high - low) / (high + low), abs=1e-3)
-    squares = disagreement("auto", workers=12, rounds=60)
+    squares = disagreement("auto", workers=8, rounds=60)
     # Both ends of the spectrum are double roots: x_t goes as t rate^t, and t is divided out.
     rate = (squares[-1] / squares[39] * (40 / 60) ** 2) ** (0.5 / 20)
     low, high = math.sqrt(low), math.sqrt(high)

@@ -20,6 +20,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP, Vector
 from gossamer.training.settings import Training
+from harnesses.tiers import by_tier, scheduled
 
 LR = 0.1
 SGD = Training(optimizer="sgd", learning_rate=LR, schedule="constant", clip_norm=0, weight_decay=0)
@@ -93,7 +94,7 @@ LINK_FAULTS = st.builds(
 )
 
 
-@settings(max_examples=8, phases=(Phase.explicit, Phase.generate))
+@settings(max_examples=by_tier(10), phases=(Phase.explicit, Phase.generate))
 @given(
     faults=LINK_FAULTS,
     topology=st.sampled_from(["random_pairs", "random_ring", "ring", "star", "complete"]),
@@ -137,7 +138,7 @@ def test_a_worker_that_hangs_blocks_nobody_for_longer_than_the_deadline() -> Non
     assert min(per_round(result, "workers")) == 7
 
 
-@settings(max_examples=8, phases=(Phase.explicit, Phase.generate))
+@settings(max_examples=by_tier(10), phases=(Phase.explicit, Phase.generate))
 @given(
     crashes=st.lists(
         st.builds(
@@ -255,7 +256,7 @@ class TwoCamps:
         return (batch * model()).sum()
 
 
-@pytest.mark.parametrize("slow_half", [1.0, 0.5])
+@pytest.mark.parametrize("slow_half", [0.5, *scheduled(1.0)])
 def test_both_halves_go_on_by_themselves_report_it_and_mix_when_they_meet(
     slow_half: float,
 ) -> None:

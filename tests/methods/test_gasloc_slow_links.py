@@ -23,6 +23,7 @@ from gossamer.tasks.toy import PureNoise
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from harnesses.stops import assert_same, stopped_again_and_again
+from harnesses.tiers import scheduled
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 STEPS = 10  # of a second each; the model takes one more over a healthy link
@@ -52,6 +53,7 @@ def per_round(result: SimulationResult, name: str) -> list[float]:
     return [event[name] for event in result.history if event["kind"] == "round"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("topology", "workers", "rates", "num_peers"),
     [
@@ -112,7 +114,7 @@ class OnePush(PureNoise):
         return torch.full((SIZE,), float((worker, step) == (3, 2 * STEPS)), dtype=torch.float64)
 
 
-@pytest.mark.parametrize(("topology", "rate"), [("random_ring", 0.1), ("ring", 0.03)])
+@pytest.mark.parametrize(("topology", "rate"), [("random_ring", 0.1), *scheduled(("ring", 0.03))])
 def test_a_straggler_s_work_reaches_every_value_of_every_replica(
     topology: str, rate: float
 ) -> None:
@@ -139,7 +141,7 @@ class Forgetful(PureNoise):
         return 5 * (next(model.parameters()) - batch).square().sum()
 
 
-@pytest.mark.parametrize("rates", [{3: 0.1}, {2: 0.1, 3: 0.1, 4: 0.1}])
+@pytest.mark.parametrize("rates", [{2: 0.1, 3: 0.1, 4: 0.1}, *scheduled({3: 0.1})])
 def test_stale_differences_do_not_build_up(rates: dict[int, float]) -> None:
     task = Forgetful(SIZE, dtype=torch.float64)
     result = run(by_time(topology="complete"), rates, task=task, workers=5, rounds=25)
@@ -170,7 +172,7 @@ def test_only_a_clearly_slower_worker_takes_fewer_steps() -> None:
     assert per_round(result, "local_steps")[-1] == (3 * STEPS + STEPS / 2) / 4
 
 
-@pytest.mark.parametrize("worker", [0, 3])
+@pytest.mark.parametrize("worker", [3, *scheduled(0)])
 def test_a_run_with_a_slow_link_and_a_crash_resumes_anywhere(worker: int, tmp_path: Path) -> None:
     faults = Faults(crashes=[CrashAt(worker=worker, start=65, return_after=5)])
     crashing = partial(run, by_time(), {3: 0.05}, faults=faults)

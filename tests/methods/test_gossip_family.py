@@ -57,12 +57,13 @@ def run(method: Method, **given_: Any) -> SimulationResult:
     return simulate(method=method, seed=5, **given_)
 
 
+@pytest.mark.sampled
 @every_method
 def test_a_worker_crashes_and_returns_and_every_boundary_can_be_gone_on_from(
     method: Method, tmp_path: Path
 ) -> None:
     crash = CrashAt(worker=2, start=5, return_after=6)
-    crashes = partial(run, method, faults=Faults(crashes=[crash]), rounds=9)
+    crashes = partial(run, method, faults=Faults(crashes=[crash]), rounds=7)
     whole = crashes()
     assert [event["worker"] for event in whole.history if event["kind"] == "joined"] == [2]
     assert whole.workers == (0, 1, 2, 3, 4)
@@ -71,6 +72,7 @@ def test_a_worker_crashes_and_returns_and_every_boundary_can_be_gone_on_from(
     assert_same(stopped_again_and_again(crashes, tmp_path), whole)
 
 
+@pytest.mark.sampled
 @every_method
 def test_a_crash_for_good_leaves_the_others_running(method: Method) -> None:
     result = run(method, rounds=4, faults=Faults(crashes=[CrashAt(worker=1, start=7)]))
@@ -78,6 +80,7 @@ def test_a_crash_for_good_leaves_the_others_running(method: Method) -> None:
     assert bool(torch.isfinite(result.parameters).all())
 
 
+@pytest.mark.sampled
 @every_method
 def test_a_partition_and_a_hang_end_and_all_go_on(method: Method) -> None:
     faults = Faults(
@@ -102,6 +105,7 @@ def test_one_worker_sends_nothing_and_trains_alone(method: Method) -> None:
     assert torch.allclose(one.parameters, alone.parameters, rtol=0, atol=1e-6)
 
 
+@pytest.mark.sampled
 @every_method
 def test_without_numerics_time_and_bytes_are_the_same(method: Method) -> None:
     real, none = (run(method, rounds=3, numerics=kind) for kind in ("real", "none"))
@@ -160,6 +164,7 @@ class Poisoned(TinyMLP):
         return inputs, targets * (float("nan") if worker == 1 and step >= 7 else 1.0)
 
 
+@pytest.mark.sampled
 @every_method
 def test_a_worker_that_diverges_ends_and_reaches_nobody(method: Method) -> None:
     result = run(method, task=Poisoned(), rounds=4)

@@ -18,6 +18,7 @@ from gossamer.tasks.toy import PureNoise
 from gossamer.training.layout import BLOCK_VALUES
 from gossamer.utils import host_memory
 from harnesses.shard_groups import shard_groups, sharded
+from harnesses.tiers import scheduled
 
 NUMEL = 1 << 20
 
@@ -42,11 +43,10 @@ def fresh(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 @pytest.mark.parametrize(
     ("name", "settings"),
     [
-        ("gasloc", {"codec": "int8"}),
         ("gasloc", {"codec": "int8", "local_steps": "by_time"}),
         ("factored_gossip", {"codec": "int8"}),
         ("factored_gossip", {"mix2_subset": ["*"], "mix1_weight": 0.5}),
-        ("LocalM1M2", {"codec": "int8"}),
+        *scheduled(("gasloc", {"codec": "int8"}), ("LocalM1M2", {"codec": "int8"})),
     ],
 )
 def test_more_rounds_take_no_more_fresh_memory(

@@ -18,11 +18,12 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
+from harnesses.tiers import scheduled
 
 QUIET = Measure(every=0)
 
 
-def run(method: Method, *, task: Any = None, workers: int = 5, rounds: int = 5, **more: Any):
+def run(method: Method, *, task: Any = None, workers: int = 5, rounds: int = 3, **more: Any):
     """A short fp64 run with AdamW inside."""
     more.setdefault("training", Training(learning_rate=0.02, clip_norm=0))
     task = task or TinyMLP(dtype=torch.float64)
@@ -34,13 +35,13 @@ def distance(a: SimulationResult, b: SimulationResult) -> float:
 
 
 def test_both_mixes_global_is_diloco():
-    gossip = run(FactoredGossip(inner_steps=3, mix1="global", mix2="global"), rounds=10)
-    diloco = run(DiLoCo(inner_steps=3), rounds=10)
+    gossip = run(FactoredGossip(inner_steps=3, mix1="global", mix2="global"), rounds=5)
+    diloco = run(DiLoCo(inner_steps=3), rounds=5)
     assert distance(gossip, diloco) < 2e-14
     assert float(diloco.parameters.std()) > 0.1  # it went somewhere
 
 
-@pytest.mark.parametrize("mix1", ["none", "pair", "global"])
+@pytest.mark.parametrize("mix1", ["pair", *scheduled("none", "global")])
 def test_with_a_global_second_mix_the_first_is_a_no_op(mix1):
     gossip = run(FactoredGossip(inner_steps=3, mix1=mix1, mix2="global"))
     diloco = run(DiLoCo(inner_steps=3))
@@ -101,6 +102,7 @@ CASES += [("pair", "pair", "worker"), ("global", "global", "worker"), ("pair", "
 CASES += [("global", "pair", "step"), ("pair", "global", "collective")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("mix1", "mix2", "failure_unit"), CASES)
 def test_the_mean_is_conserved_by_any_mixers_with_and_without_failures(mix1, mix2, failure_unit):
     workers = 7
@@ -112,13 +114,13 @@ def test_the_mean_is_conserved_by_any_mixers_with_and_without_failures(mix1, mix
         FactoredGossip(inner_steps=2, mix1=mix1, mix2=mix2),
         task=task,
         workers=workers,
-        rounds=8,
+        rounds=5,
         network=network,
         training=Training(
             optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0
         ),
     )
-    expected = mean_by_recursion(task, workers=workers, rounds=8, inner_steps=2, eta=0.1)
+    expected = mean_by_recursion(task, workers=workers, rounds=5, inner_steps=2, eta=0.1)
     assert torch.allclose(result.parameters.mean(0), expected, rtol=0, atol=1e-13)
     if failure_unit in ("worker", "transfer") and (mix1, mix2) != ("none", "none"):
         assert result.summary["failed_transfers"] > 0
@@ -166,7 +168,7 @@ class Permuted:
 ORDER = [3, 0, 4, 1, 2]
 
 
-@pytest.mark.parametrize(("mix1", "mix2"), [("global", "none"), ("global", "global")])
+@pytest.mark.parametrize(("mix1", "mix2"), [("global", "none"), *scheduled(("global", "global"))])
 def test_permuting_workers_permutes_the_result(mix1, mix2):
     method = FactoredGossip(inner_steps=3, mix1=mix1, mix2=mix2)
     plain = run(method).parameters

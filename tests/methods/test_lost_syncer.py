@@ -22,6 +22,7 @@ from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.listeners import Warnings
 from harnesses.progress_cases import LONG_DEADLINE_S, ProgressCase
+from harnesses.tiers import scheduled
 
 WORKERS = 2
 CRASH_S = 25.5
@@ -72,13 +73,15 @@ COPIES = {**SHARDS, "syncers_divide": "learners"}
     ("kind", "given", "crashing", "disk"),
     [
         (AsyncDiLoCo, {}, (0,), "lost"),
-        (AsyncDiLoCo, {}, (0,), "old"),
-        (DecoupledDiLoCo, {"fragments": 1}, (0,), "lost"),
         (DecoupledDiLoCo, {"fragments": 2}, (0,), "old"),
-        (DecoupledDiLoCo, {"fragments": 2, "codec": "bf16"}, (0,), "lost"),
-        (DecoupledDiLoCo, {"fragments": 2, "quorum": 2}, (0,), "lost"),
-        (DecoupledDiLoCo, SHARDS, (1,), "lost"),
         (DecoupledDiLoCo, COPIES, (0, 1), "lost"),
+        *scheduled(
+            (AsyncDiLoCo, {}, (0,), "old"),
+            (DecoupledDiLoCo, {"fragments": 1}, (0,), "lost"),
+            (DecoupledDiLoCo, {"fragments": 2, "codec": "bf16"}, (0,), "lost"),
+            (DecoupledDiLoCo, {"fragments": 2, "quorum": 2}, (0,), "lost"),
+            (DecoupledDiLoCo, SHARDS, (1,), "lost"),
+        ),
     ],
 )
 def test_it_ends_near_the_model_of_a_syncer_that_has_kept_its_disk(
@@ -98,7 +101,9 @@ def test_it_ends_near_the_model_of_a_syncer_that_has_kept_its_disk(
     assert sum("starts again from the values of worker" in w for w in warnings) == len(crashing)
 
 
-@pytest.mark.parametrize("given", [{}, {"syncers": 2}, {"quorum": 2}, {"due_steps": 2}], ids=str)
+@pytest.mark.parametrize(
+    "given", [{}, {"syncers": 2}, *scheduled({"quorum": 2}, {"due_steps": 2})], ids=str
+)
 def test_a_syncer_without_its_disk_merges_each_fragment_in_each_round_again(
     given: dict[str, Any],
 ) -> None:
@@ -109,6 +114,7 @@ def test_a_syncer_without_its_disk_merges_each_fragment_in_each_round_again(
     ProgressCase(0, method, WORKERS, network, Faults(crashes=[crash]), quiet_s=13.5).verify()
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("down", ["none", "int8"])
 @pytest.mark.parametrize("given", [{}, {"due_steps": 1}, {"quorum": 2}, COPIES], ids=str)
 def test_syncers_recover_the_merges_since_their_checkpoints(

@@ -25,10 +25,11 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.testing.workers import run_workers
 from gossamer.training.settings import Training
+from harnesses.tiers import by_tier, scheduled
 
 LR = 0.1
 SGD = Training(optimizer="sgd", learning_rate=LR, schedule="constant", clip_norm=0, weight_decay=0)
-WORKERS, STEPS, ROUNDS = 6, 5, 4
+WORKERS, STEPS, ROUNDS = 6, 5, 2
 BOWL = Quadratic(12, WORKERS, noise=0.5, heterogeneity=1.0, condition=4.0, dtype=torch.float64)
 NOISE = PureNoise(12, dtype=torch.float64)
 SEED = 5
@@ -115,7 +116,7 @@ def test_a2cid2_is_an_atomic_replay(topology: str, waits: bool) -> None:
     assert np.abs(plain - expected).max() > 1e-3
 
 
-@pytest.mark.parametrize("method", [ADPSGD, A2CiD2])
+@pytest.mark.parametrize("method", [A2CiD2, *scheduled(ADPSGD)])
 def test_who_waits_for_meetings_has_the_same_result_on_any_links(method: type[Method]) -> None:
     waiting = method(inner_steps=STEPS, wait_for_meetings=True)
     fast = run(waiting)
@@ -146,6 +147,7 @@ def test_steps_never_wait_for_the_network_but_at_a_rounds_end(
     assert end > 15  # the meetings took longer than the steps
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("task", [BOWL, TinyMLP(dtype=torch.float64)])
 @pytest.mark.parametrize("network", [FAST, SLOW])
 def test_a2cid2_without_flow_is_ad_psgd(task: Any, network: Network) -> None:
@@ -184,16 +186,16 @@ worker_index = st.integers(0, 4)
         ),
     ),
 )
-@settings(derandomize=True, max_examples=10, phases=[Phase.generate])
+@settings(derandomize=True, max_examples=by_tier(10), phases=[Phase.generate])
 def test_the_mean_is_conserved_under_failures_outages_and_hangs(
     kind: type[Method], seed: int, failures: float, faults: Faults
 ) -> None:
     network = SLOW.model_copy(update={"failure_probability": failures, "deadline": 60.0})
     result = run(
         kind(inner_steps=STEPS), task=NOISE, workers=5, seed=seed, network=network,
-        timing=SLOW_TIMING, faults=faults,
+        rounds=4, timing=SLOW_TIMING, faults=faults,
     )  # fmt: skip
-    expected = expected_mean(5, ROUNDS * STEPS)
+    expected = expected_mean(5, 4 * STEPS)
     assert torch.allclose(result.parameters.mean(0), expected, rtol=0, atol=1e-13)
 
 

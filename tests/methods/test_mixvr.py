@@ -29,6 +29,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
+from harnesses.tiers import scheduled
 
 THEORY: dict[str, Any] = {"schedule": "theory"}
 CONSTANT: dict[str, Any] = {"schedule": "constant", "momentum": 0.8, "gamma": 0.7}
@@ -265,7 +266,7 @@ NOISE_FREE: list[dict[str, Any]] = [
 ]
 
 
-@pytest.mark.parametrize("settings_", [*NOISE_FREE, THEORY])
+@pytest.mark.parametrize("settings_", [NOISE_FREE[1], THEORY, *scheduled(NOISE_FREE[0])])
 def test_without_noise_the_estimator_is_the_gradient_after_a_synchronisation(
     settings_: Any,
 ) -> None:
@@ -310,6 +311,7 @@ class AtCurrentLocal(Corrected):
 BEFORE_AVERAGE: dict[int, Tensor] = {}
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("wrong", [AtMeanOfPrevious, AtCurrentLocal])
 @pytest.mark.parametrize("settings_", NOISE_FREE)
 def test_the_wrong_corrections_miss_the_gradient(wrong: type[Watched], settings_: Any) -> None:

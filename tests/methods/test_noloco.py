@@ -20,6 +20,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.settings import Training
+from harnesses.tiers import by_tier, scheduled
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 NOISE = PureNoise(30, dtype=torch.float64)
@@ -64,12 +65,12 @@ def textbook(
 @pytest.mark.parametrize(("workers", "size"), [(8, 2), (7, 2), (7, 3), (6, 6)])
 def test_noloco_is_the_textbook_loop(workers: int, size: int) -> None:
     method = NoLoCo(inner_steps=2, group_size=size, alpha=0.4, beta=0.6, gamma=0.8)
-    result = run(method, workers=workers, seed=3)
+    result = run(method, workers=workers, rounds=4, seed=3)
 
     def groups(r: int) -> Any:
         return random_groups(3, r, range(workers), size, "mix1")
 
-    expected = textbook(groups, workers=workers, rounds=10, alpha=0.4, beta=0.6, gamma=0.8)
+    expected = textbook(groups, workers=workers, rounds=4, alpha=0.4, beta=0.6, gamma=0.8)
     np.testing.assert_allclose(result.parameters.numpy(), expected, rtol=0, atol=1e-13)
     assert float(result.parameters.std(0).mean()) > 1e-3 or size == workers
 
@@ -94,7 +95,7 @@ def test_groups_are_a_partition_and_refuse_nonsense() -> None:
         random_groups(1, 0, (2, 3), 0)
 
 
-@pytest.mark.parametrize(("workers", "size"), [(8, 2), (7, 2), (8, 3), (5, 5), (9, 4)])
+@pytest.mark.parametrize(("workers", "size"), [(8, 3), *scheduled((8, 2), (7, 2), (5, 5), (9, 4))])
 def test_the_pull_is_what_random_groups_show_of_a_vectors_disagreement(
     workers: int, size: int
 ) -> None:
@@ -109,7 +110,7 @@ def test_the_pull_is_what_random_groups_show_of_a_vectors_disagreement(
     )
 
 
-@pytest.mark.parametrize(("workers", "gamma"), [(5, 0.3), (8, 0.7), (5, 1.0)])
+@pytest.mark.parametrize(("workers", "gamma"), [(5, 0.3), *scheduled((8, 0.7), (5, 1.0))])
 def test_without_momentum_noloco_is_factored_gossip_with_a_lazy_pair_mix(
     workers: int, gamma: float
 ) -> None:
@@ -120,12 +121,12 @@ def test_without_momentum_noloco_is_factored_gossip_with_a_lazy_pair_mix(
         inner_steps=3, mix1="pair", mix2="pair", mix1_weight=gamma, matchings="shared",
         outer_learning_rate=0.8, outer_momentum=0,
     )  # fmt: skip
-    one = run(noloco, task=task, training=adamw, workers=workers, rounds=6).parameters
-    other = run(gossip, task=task, training=adamw, workers=workers, rounds=6).parameters
+    one = run(noloco, task=task, training=adamw, workers=workers, rounds=4).parameters
+    other = run(gossip, task=task, training=adamw, workers=workers, rounds=4).parameters
     assert float((one - other).abs().max()) < 2e-14
     assert float(one.std(0).mean()) > 1e-4  # they do not agree by agreeing on everything
     momentum = noloco.model_copy(update={"alpha": 0.5})
-    third = run(momentum, task=task, training=adamw, workers=workers, rounds=6).parameters
+    third = run(momentum, task=task, training=adamw, workers=workers, rounds=4).parameters
     assert float((third - other).abs().max()) > 1e-3
 
 
@@ -176,7 +177,7 @@ def test_the_rates_of_the_pure_gossip_part(alpha: float, published: float) -> No
     workers=st.integers(2, 40),
     size=st.integers(2, 6),
 )
-@settings(derandomize=True, max_examples=60, phases=[Phase.generate])
+@settings(derandomize=True, max_examples=by_tier(60), phases=[Phase.generate])
 def test_the_largest_gamma_is_where_the_rate_passes_one(
     alpha: float, workers: int, size: int
 ) -> None:
@@ -213,7 +214,7 @@ def growth_per_round(alpha: float, gamma: float) -> float:
     return float((totals[20] / totals[5]) ** (1 / 15))
 
 
-@pytest.mark.parametrize(("alpha", "gamma"), [(0.5, 0.7), (0.9, 0.7), (0.7, 1.4)])
+@pytest.mark.parametrize(("alpha", "gamma"), [(0.5, 0.7), (0.7, 1.4), *scheduled((0.9, 0.7))])
 def test_disagreement_grows_or_shrinks_as_computed(alpha: float, gamma: float) -> None:
     # The last one is inside the range that is quoted from the paper, and grows.
     growth = growth_per_round(alpha, gamma)
@@ -227,7 +228,7 @@ def test_disagreement_grows_or_shrinks_as_computed(alpha: float, gamma: float) -
     failures=st.floats(0, 0.6),
     unit=st.sampled_from(["worker", "transfer"]),
 )
-@settings(derandomize=True, max_examples=6, phases=[Phase.generate])
+@settings(derandomize=True, max_examples=by_tier(10), phases=[Phase.generate])
 def test_the_mean_does_not_depend_on_the_mixing_nor_on_failures(
     seed: int, size: int, failures: float, unit: Any
 ) -> None:

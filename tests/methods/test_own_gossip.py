@@ -198,6 +198,7 @@ def test_failures_with_another_cause_are_not_blamed_on_the_method(
     assert any("Training continues without it" in line for line in warnings)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", [name for name in METHODS if METHODS[name]().sends is not None])
 def test_a_users_subclass_of_a_shipped_method_gets_no_warning(name: str) -> None:
     subclass = type("Mine", (METHODS[name],), {"__module__": __name__})

@@ -68,6 +68,7 @@ def run_on(
     return result
 
 
+@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize(("before", "after"), [(2, 3), (3, 2)])
 @pytest.mark.parametrize("method", [p for p in BUILT if not p.values[0].num_syncers])

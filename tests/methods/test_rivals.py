@@ -259,6 +259,7 @@ def test_storm_without_momentum_is_plain_sgd() -> None:
 # -------------------------------------------------------------------------------- costs and faults
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [*TOGETHER, *ALONE, LocalMixVR(inner_steps=K)], ids=named)
 def test_all_use_the_same_samples(method: Method) -> None:
     loads: list[tuple[int, int]] = []
@@ -297,6 +298,7 @@ def test_those_that_work_alone_send_nothing(method: Method, gradients: int) -> N
     assert not torch.equal(result.parameters[0], result.parameters[1])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [*TOGETHER, *ALONE], ids=named)
 def test_without_numerics_time_and_bytes_are_the_same(method: Method) -> None:
     timing = Timing(step_time=0.5, jitter=0.3)
@@ -305,6 +307,7 @@ def test_without_numerics_time_and_bytes_are_the_same(method: Method) -> None:
     assert none.ledger.entries() == real.ledger.entries()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", TOGETHER, ids=named)
 def test_links_that_fail_change_nothing_but_the_time(method: Method) -> None:
     network = Network(failure_probability=0.2, deadline="20s")
@@ -319,6 +322,7 @@ MIXVR = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", [*TOGETHER, *ALONE, *MIXVR], ids=named)
 def test_a_crashed_worker_takes_its_donors_state_and_every_boundary_can_be_gone_on_from(
     method: Method, tmp_path: Path

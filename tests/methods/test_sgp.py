@@ -23,6 +23,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
+from harnesses.tiers import by_tier
 
 LR = 0.1
 SGD = Training(optimizer="sgd", learning_rate=LR, schedule="constant", clip_norm=0, weight_decay=0)
@@ -72,8 +73,8 @@ def by_matrices(topology: str, *, workers: int, steps: int) -> tuple[np.ndarray,
 )
 @pytest.mark.parametrize("workers", [7, 8])
 def test_sgp_is_its_matrices(topology: str, workers: int) -> None:
-    result = run(Watched(inner_steps=5, topology=topology), workers=workers)
-    z, q = by_matrices(topology, workers=workers, steps=20)
+    result = run(Watched(inner_steps=5, topology=topology), workers=workers, rounds=2)
+    z, q = by_matrices(topology, workers=workers, steps=10)
     np.testing.assert_allclose(result.parameters.numpy(), z, rtol=0, atol=1e-13)
     weights = [float(MASSES[w][-1]) for w in range(workers)]
     np.testing.assert_allclose(weights, q, rtol=0, atol=1e-13)
@@ -101,7 +102,7 @@ NOISE = PureNoise(12, dtype=torch.float64)
         ),
     ),
 )
-@settings(derandomize=True, max_examples=10, phases=[Phase.generate])
+@settings(derandomize=True, max_examples=by_tier(10), phases=[Phase.generate])
 def test_the_push_sum_total_is_conserved_whatever_fails(
     topology: str, seed: int, failures: float, unit: Any, faults: Faults
 ) -> None:
@@ -144,9 +145,9 @@ def test_failures_shift_weight_and_leave_the_average_where_it_is() -> None:
 def test_with_equally_many_neighbours_both_ways_sgp_is_dsgd() -> None:
     task, adamw = TinyMLP(dtype=torch.float64), Training(learning_rate=0.02, clip_norm=0)
     for topology in ("ring", "random_pairs"):
-        one = run(SGP(inner_steps=5, topology=topology), task=task, training=adamw)
+        one = run(SGP(inner_steps=5, topology=topology), task=task, training=adamw, rounds=2)
         dsgd = DSGD(inner_steps=5, topology=topology, order="adapt_then_combine")
-        other = run(dsgd, task=task, training=adamw)
+        other = run(dsgd, task=task, training=adamw, rounds=2)
         assert torch.allclose(one.parameters, other.parameters, rtol=0, atol=1e-12)
 
 

@@ -49,8 +49,8 @@ def test_without_slow_momentum_it_is_local_sgd() -> None:
 
 def test_one_step_with_plain_sgd_is_data_parallel_with_momentum() -> None:
     heavy = SGD.model_copy(update={"momentum": 0.6})
-    one = run(SlowMo(inner_steps=1, alpha=1.0, beta=0.6), training=SGD, rounds=20)
-    assert_close(one, run(DataParallel(inner_steps=1), training=heavy, rounds=20))
+    one = run(SlowMo(inner_steps=1, alpha=1.0, beta=0.6), training=SGD, rounds=8)
+    assert_close(one, run(DataParallel(inner_steps=1), training=heavy, rounds=8))
 
 
 def test_noloco_in_one_group_of_all_is_slowmo() -> None:

@@ -163,6 +163,7 @@ STARTS: list[tuple[int, int, Tensor]] = []
 ENDS: dict[int, Tensor] = {}
 
 
+@pytest.mark.matrix
 @BOTH_FORMS
 @pytest.mark.parametrize("loss", [0.0, 0.1])
 def test_without_decay_what_was_sent_and_the_errors_sum_to_all_changes(

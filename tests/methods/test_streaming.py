@@ -43,6 +43,7 @@ def test_in_one_fragment_without_delay_or_blend_it_is_diloco() -> None:
     assert float(diloco.parameters.std()) > 0.1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("fragments", "scheme"), [(1, "balanced"), (3, "balanced"), (2, "layer")])
 def test_decoupled_with_all_learners_and_no_delay_is_streaming(fragments: int, scheme: str) -> None:
     shared = {"inner_steps": 6, "fragments": fragments, "fragmentation": scheme, "due_steps": 0}
@@ -107,6 +108,7 @@ def test_it_is_the_textbook_loop(fragments: int, tau: int, blend: float) -> None
             assert torch.allclose(mine[name], tensor, rtol=0, atol=1e-13), (worker, name)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("megabits", "tau"), [(100, 4), (50, 4), (400, 1)])
 def test_it_hides_tau_steps_of_each_fragment(megabits: int, tau: int) -> None:
     """A round takes H steps, and for each of P fragments what C / P is longer than tau steps."""

@@ -18,6 +18,7 @@ from gossamer.order.messages import Claim
 from gossamer.order.permutation import shuffled, strided
 from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
 from gossamer.order.ranges import Ranges
+from harnesses.tiers import by_tier
 
 H, EPOCHS = 5, 3
 
@@ -171,7 +172,7 @@ def test_no_example_is_skipped_and_only_lost_ones_are_repeated(is_asynchronous):
         "rollback",
         "resize",
     ]
-    for seed in range(40):
+    for seed in range(by_tier(40)):
         rng = random.Random(seed)
         sizes = tuple(rng.choice([2, 3, 4]) for _ in range(rng.randint(2, 4)))
         world = World(Batching(rng.randint(150, 300), sizes), is_asynchronous=is_asynchronous)
@@ -191,7 +192,7 @@ def test_no_example_is_skipped_and_only_lost_ones_are_repeated(is_asynchronous):
 @pytest.mark.parametrize(("keeps_steps", "ahead"), [(False, 0), (False, 1), (True, 0), (True, 1)])
 def test_any_sites_come_and_go_and_the_run_keeps_its_examples_and_rounds(keeps_steps, ahead):
     events = ["join", "join", "kill", "kill", "straggler", "coordinator away", "outage"]
-    for seed in range(25):
+    for seed in range(by_tier(25)):
         rng = random.Random(seed)
         sizes = tuple(rng.choice([12, 16]) for _ in range(rng.randint(1, 3)))
         examples = sum(sizes) * rng.randint(20, 30) + rng.randint(8, 11)

@@ -100,6 +100,7 @@ def test_a_plan_has_at_least_one_round() -> None:
 # ---------------------------------------------------------------------------------- the estimates
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "rounds"), [("diloco", 8), ("eager_diloco", 40), ("LocalM1M2", 20), ("fedac", 3)]
 )

@@ -32,15 +32,9 @@ def question(**changes: Any) -> Question:
     return build_question({**asked, "network": "1Gbit/s", **changes})
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("changes", [LORA, {}, LARGE], ids=["lora", "7B", "70B"])
-@pytest.mark.parametrize(
-    "method",
-    [
-        "GlobalM1",
-        "decoupled_diloco",
-        *(pytest.param(name, marks=pytest.mark.matrix) for name in ("diloco", "sparseloco")),
-    ],
-)
+@pytest.mark.parametrize("method", ["GlobalM1", "decoupled_diloco", "diloco", "sparseloco"])
 def test_no_hand_set_value_beats_the_search(changes: dict[str, Any], method: str) -> None:
     asked = question(**changes)
     best = best_for([method], asked)

@@ -24,6 +24,7 @@ from gossamer.recipe.loading import (
 )
 from gossamer.recipe.overrides import split_outside_brackets
 from gossamer.utils.text_files import parse_toml
+from harnesses.tiers import by_tier
 
 RECIPE = build_recipe({"method": {"name": "diloco"}}, base=Path())
 KEYS = sorted(
@@ -67,7 +68,7 @@ def variants(draw: st.DrawFn) -> str:
 
 
 @pytest.mark.slow
-@settings(max_examples=200)
+@settings(max_examples=by_tier(200))
 @given(variants() | NOISE | st.builds("{}.py:{}".format, NOISE, NOISE | st.just("A")))
 @example("diloco:inner_steps=" + "9" * 5000)
 @example("diloco:codec=0x" + "f" * 5000)
@@ -87,7 +88,7 @@ def test_a_variant_is_refused_or_can_be_stored(text: str) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=200)
+@settings(max_examples=by_tier(200))
 @given(st.sampled_from(KEYS) | NOISE, VALUES)
 @example("task.data", "\0")
 @example("network", "\0")

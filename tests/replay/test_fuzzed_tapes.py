@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.replay.faults import TapedRun
 from gossamer.replay.tapes import read_tapes, unlike
+from harnesses.tiers import by_tier
 
 STORED = Path(__file__).parents[1] / "releases/stored/b94ab781"
 TAPES = [path.read_bytes().splitlines() for path in sorted(STORED.glob("launch-*/*/tape.jsonl"))]
@@ -63,7 +64,7 @@ def scratch(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-@settings(max_examples=250)
+@settings(max_examples=by_tier(250))
 @given(st.sampled_from(TAPES), st.data())
 def test_a_tape_with_a_wrong_value_is_read_or_refused(
     scratch: Path, tape: list[bytes], data: st.DataObject
@@ -76,7 +77,7 @@ def test_a_tape_with_a_wrong_value_is_read_or_refused(
 
 
 @pytest.mark.slow
-@settings(max_examples=80)
+@settings(max_examples=by_tier(80))
 @given(st.sampled_from(TAPES), st.data())
 def test_a_tape_with_lost_or_foreign_bytes_is_read_or_refused(
     scratch: Path, tape: list[bytes], data: st.DataObject

@@ -36,6 +36,7 @@ from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import Quadratic, TinyMLP
 from gossamer.training.settings import MUON_MOMENTUM, Training
+from harnesses.tiers import scheduled
 
 WORKERS, ROUNDS, INNER_STEPS = 3, 5, 2
 # Each way in which workers exchange vectors.
@@ -98,7 +99,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-@pytest.mark.parametrize("name", ["diloco", "factored_gossip", "gasloc", "local_mixvr"])
+@pytest.mark.parametrize("name", ["diloco", "gasloc", *scheduled("factored_gossip", "local_mixvr")])
 def test_a_replay_has_the_bits_of_a_run_that_only_newcomers_finish(name: str, run: Path) -> None:
     job = job_of(name, workers=1, rounds=12)
     job = replace(job, method=job.method.model_copy(update={"codec": "int8"}))

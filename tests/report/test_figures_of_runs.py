@@ -108,6 +108,7 @@ def test_results_are_drawn_against_the_swept_setting(is_tuned: bool) -> None:
     assert not swept_settings(records[1:3])  # two methods, each with settings of its own
 
 
+@pytest.mark.usefixtures("undrawn_figures")
 def test_the_timeline_opens_on_the_run_that_shows_most() -> None:
     def timed(label: str, *lengths: float) -> Record:
         event = {"kind": "activity", "worker": 0, "time_s": sum(lengths), "sent_to": [1]}
@@ -148,6 +149,7 @@ def test_the_recipe_of_digits_is_evaluated_often_enough_for_a_curve() -> None:
     assert recipe.train.rounds // recipe.measure.every >= 10
 
 
+@pytest.mark.usefixtures("undrawn_figures")
 def test_a_long_timeline_opens_on_rounds_that_can_be_told_apart() -> None:
     def opened(rounds: int, *more: dict[str, Any]) -> tuple[Any, str]:
         event = {"kind": "activity", "worker": 0, "sent_to": [], "hidden_s": 0.0}

@@ -172,6 +172,7 @@ def test_the_page_needs_no_network_and_escapes_what_it_shows(crashed: Record) ->
     assert len(html) < 3e6
 
 
+@pytest.mark.usefixtures("undrawn_figures")
 def test_seeds_are_one_curve_with_a_range(folder: Path, gossamer: Gossamer) -> None:
     for seed in (1, 2, 3):  # from commands with other threads, as `compare --jobs` has
         settings = ("--set", f"seed={seed}", "--set", f"run.threads={1 + seed // 3}")

@@ -30,6 +30,7 @@ def expected(system: System, setting: Setting, share: float) -> float:
     return gbit / (setting.step_time_s * (1 / share - (1 - overlapped)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "system", [DATA_PARALLEL, *FITTED.values(), *OF_EXPERIMENTS.values()], ids=str
 )

@@ -37,6 +37,7 @@ def test_the_closed_form_with_the_fitted_times_is_near_every_cell() -> None:
             assert uptime == pytest.approx(PUBLISHED_UPTIME[learners][chips], abs=3.5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("learners", [0, 1])
 def test_data_parallel_cells(learners: int) -> None:
     found = measure(Cell(1.2e6, learners, learner_steps=2400))

@@ -165,6 +165,7 @@ JOINABLE = [
 ]  # fmt: skip
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "settings"), JOINABLE, ids=["-".join([name, *given]) for name, given in JOINABLE]
 )

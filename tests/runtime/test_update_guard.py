@@ -69,6 +69,7 @@ def is_sound(result: SimulationResult) -> bool:
     return bool(result.summary["eval_loss"] < 1.0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", SYSTEMS + OTHERS)
 @pytest.mark.parametrize("step", [0, 5 * H + 2])
 def test_a_bad_batch_at_the_faster_of_two_workers_is_dropped(name: str, step: int) -> None:

@@ -22,7 +22,7 @@ FIRSTS = range(0, PLANS, AT_ONCE)
 each_batch = pytest.mark.parametrize("seeds", [range(6), *scheduled(range(6, 20))], ids=str)
 
 
-@pytest.mark.parametrize("first", [*FIRSTS[:3], *scheduled(*FIRSTS[3:])])
+@pytest.mark.parametrize("first", [FIRSTS[0], *scheduled(*FIRSTS[1:])])
 def test_after_any_fault_plan_the_rules_hold(first: int) -> None:
     for seed in range(first, first + AT_ONCE):
         try:
@@ -104,8 +104,7 @@ def test_plans_that_once_went_wrong(seed: int) -> None:
     [
         ("goes-back-to-old-checkpoints", 13),
         ("ends-with-those-turned-away", 45),
-        ("broken-links-are-not-seen", 7),
-        ("hung-workers-join-again", 811),
+        *scheduled(("broken-links-are-not-seen", 7), ("hung-workers-join-again", 811)),
     ],
 )
 def test_a_defect_of_the_past_is_found(defect: str, seed: int) -> None:

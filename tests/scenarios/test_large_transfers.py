@@ -71,6 +71,7 @@ def test_a_simulated_average_over_slow_links_does_not_depend_on_the_deadline(
     assert any("is still receiving from worker" in line for line in warnings.said)
 
 
+@pytest.mark.sampled
 @pytest.mark.matrix
 @each_slow_link
 @pytest.mark.parametrize(

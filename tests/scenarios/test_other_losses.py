@@ -30,6 +30,7 @@ from harnesses.fault_cases import FaultCase, FaultyPeer
 from harnesses.processes import Cluster
 from harnesses.programs import make_job
 from harnesses.scenario_runs import ROUND_S, RUN, simulated
+from harnesses.tiers import scheduled
 
 Start = Callable[..., Cluster]
 NOBODY_HAS_IT = "none of workers 0, 1, 2 has a checkpoint"
@@ -212,7 +213,7 @@ def test_a_process_that_mixes_without_a_faulty_peer_says_so_once(cluster: Start)
     assert "a message of worker 1 is left out: torch.float32 of shape" in warning["message"]
 
 
-@pytest.mark.parametrize("faulty", [0, 2])
+@pytest.mark.parametrize("faulty", [0, *scheduled(2)])
 def test_a_simulated_peer_whose_messages_never_fit_is_left_out_and_ends_the_second_time(
     monkeypatch: pytest.MonkeyPatch, faulty: int
 ) -> None:

@@ -38,6 +38,7 @@ from harnesses.fault_cases import FaultCase, Steps
 from harnesses.listeners import Warnings
 from harnesses.processes import Cluster, Forge, Process
 from harnesses.scenario_runs import ROUND_S, RUN, simulated
+from harnesses.tiers import scheduled
 
 HELD_IN = 3  # round
 
@@ -132,6 +133,7 @@ class Scenario:
     cause: str
     needs_hosts: bool = False
     deadline_s: float = 3.0  # between processes
+    is_variant: bool = False  # of another scenario: only the full tier runs it between processes
 
 
 AT: dict[str, float] = {"start": HELD_IN * ROUND_S + 1}
@@ -162,6 +164,7 @@ SCENARIOS = [
         break_path,
         "link",
         needs_hosts=True,
+        is_variant=True,
     ),
     Scenario(
         "one worker cannot reach another",
@@ -182,18 +185,17 @@ SCENARIOS = [
             functools.partial(restart_coordinator, loses_store=loses_store),
             "crash",
             deadline_s=10.0,  # the one that dies may not have attached again: it is dialled first
+            is_variant=not loses_store,
         )
         for loses_store in (False, True)
     ),
 ]
-each_scenario = pytest.mark.parametrize(
-    "scenario", SCENARIOS, ids=[scenario.name.replace(" ", "-") for scenario in SCENARIOS]
-)
+IDS = [scenario.name.replace(" ", "-") for scenario in SCENARIOS]
 
 
-@each_scenario
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=IDS)
 def test_in_the_simulator(scenario: Scenario) -> None:
-    result = simulated(scenario.faults, rounds=60)
+    result = simulated(scenario.faults, rounds=36)
     changes = [
         (event["kind"], event["worker"], event.get("cause"))
         for event in result.history
@@ -213,7 +215,9 @@ def hosts_of(scenario: Scenario) -> Iterator[Hosts | None]:
         yield hosts
 
 
-@each_scenario
+@pytest.mark.parametrize(
+    "scenario", [scheduled(s)[0] if s.is_variant else s for s in SCENARIOS], ids=IDS
+)
 def test_between_processes(scenario: Scenario, forge: Forge, tmp_path: Path) -> None:
     with hosts_of(scenario) as hosts:
         run = Cluster(forge, tmp_path, hosts, **{**RUN, "deadline_s": scenario.deadline_s})

@@ -74,6 +74,7 @@ def simulated(
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "slow"),
     [(method, "steps") for method in METHODS]

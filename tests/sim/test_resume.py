@@ -47,6 +47,7 @@ from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import read_sealed, seal
 from harnesses import stops
 from harnesses.stops import assert_same, stopped_again_and_again
+from harnesses.tiers import by_tier
 
 METHODS: list[Method] = [
     DataParallel(inner_steps=3),
@@ -88,6 +89,7 @@ def undisturbed(method: Method) -> SimulationResult:
     return run(method)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_a_run_that_is_stopped_at_every_boundary(method, tmp_path):
     assert_same(stopped_again_and_again(partial(run, method), tmp_path), undisturbed(method))
@@ -206,7 +208,7 @@ spans = st.floats(min_value=0.5, max_value=40, allow_nan=False)
 victims = st.integers(0, 4)
 
 
-@settings(max_examples=12, derandomize=True, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=by_tier(12), derandomize=True, phases=[Phase.explicit, Phase.generate])
 @given(
     method=st.sampled_from(METHODS[1:]),
     after=st.integers(1, 5),

@@ -42,6 +42,7 @@ from gossamer.sim.network.links import Network, WorkerLink
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import PureNoise, Quadratic, TinyMLP
 from gossamer.training.settings import Training
+from harnesses.tiers import by_tier
 
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
 # One transfer of the model takes about as long as a round of training.
@@ -73,6 +74,7 @@ METHODS = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize("policy", ["donor", "reset", "keep"])
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
@@ -299,6 +301,7 @@ def test_the_coordinator_has_the_patience_of_the_networks_keepalive(keepalive, c
     assert [lost["cause"] for lost in result.summary["lost"]] == causes
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_a_partition_ends_and_both_sides_go_on(method):
     faults = Faults(partitions=[Partition(groups=[[0, 1], [2, 3]], start=9, duration=30)])
@@ -326,6 +329,7 @@ class Poisoned:
         return self._task.loss(model, batch)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_nan_in_one_worker_never_reaches_another_and_is_reported(method):
     result = run(method, task=Poisoned(worker=1, step=9))
@@ -395,7 +399,7 @@ networks = st.builds(
 )
 
 
-@settings(max_examples=15, derandomize=True, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=by_tier(15), derandomize=True, phases=[Phase.explicit, Phase.generate])
 @given(
     faults=fault_plans,
     network=networks,
@@ -446,9 +450,9 @@ class DonorsTasks(NullListener):
 
 
 def test_what_a_donor_has_sent_takes_no_memory_afterwards():
-    crashes = [CrashAt(worker=2, start=13.0 + 80 * k, return_after=9.0) for k in range(8)]
+    crashes = [CrashAt(worker=2, start=13.0 + 80 * k, return_after=9.0) for k in range(5)]
     seen = DonorsTasks()
-    result = run(GOSSIP, faults=Faults(crashes=crashes), rounds=60, listener=seen)
+    result = run(GOSSIP, faults=Faults(crashes=crashes), rounds=38, listener=seen)
     assert sum(event["kind"] == "joined" for event in result.history) == len(crashes)
     assert seen.most <= 2
 

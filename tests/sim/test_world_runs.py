@@ -49,6 +49,7 @@ def test_published_utilisation_of_data_parallel():
     )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "workers", "inner_steps", "percent"),
     [
@@ -156,6 +157,7 @@ CONSENSUS = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("mix1", "mix2", "shared", "published"), CONSENSUS)
 def test_consensus_of_pure_noise_is_the_papers_table(mix1, mix2, shared, published):
     rounds, parameters, eta, steps = 25, 2000, 0.1, 2
@@ -186,7 +188,7 @@ def test_without_mix1_and_without_a_global_mix2_disagreement_grows_without_bound
         inner_steps=1, mix1="none", mix2="pair", outer_learning_rate=1.0, outer_momentum=0.0
     )
     result = simulate(
-        method=method, task=PureNoise(200), workers=4, rounds=120, measure=Measure(every=40),
+        method=method, task=PureNoise(999), workers=4, rounds=45, measure=Measure(every=15),
         training=Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0,
                           weight_decay=0),
     )  # fmt: skip

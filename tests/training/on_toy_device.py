@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
+import torch._dynamo  # optimizers import it; imported here, it stays out of garbage collections
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -61,6 +62,7 @@ from harnesses.joining import coordinator, coordinator_and_syncers
 from harnesses.notices import noticed
 from harnesses.polling import wait_until
 from harnesses.thread_sites import LOOP_THREAD, ThreadSite, thread_sites, train_sites
+from harnesses.tiers import scheduled
 from toy_device import Module, Stream, ToyTensor, crossings, default_stream, unset_threads
 
 TIMING = Timing(step_time=1.0, speeds=[1.0, 0.8, 1.3])
@@ -156,6 +158,7 @@ HYPERPARAMETERS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", list(HYPERPARAMETERS))
 def test_a_method_gives_what_it_gives_on_the_cpu(name: str) -> None:
     """With a crash, after which a worker takes over another's state."""
@@ -258,7 +261,7 @@ def default_device(name: str) -> Iterator[None]:
         torch.set_default_device(None)
 
 
-@pytest.mark.parametrize("device", ["toy", "cpu"])
+@pytest.mark.parametrize("device", ["toy", *scheduled("cpu")])
 def test_a_default_device_changes_no_simulation(device: str, tmp_path: Path) -> None:
     """With a codec, votes, letters, a donor's state, and a checkpoint that is read again."""
     for method in (gm.DiLoCo(inner_steps=2, codec="int4"), gm.DecoupledDiLoCo(inner_steps=4)):
@@ -471,7 +474,8 @@ def test_a_site_talks_in_host_memory_whatever_the_default_device() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "codec"), [("factored_gossip", "none"), ("diloco", "int4"), ("local_mixvr", "none")]
+    ("name", "codec"),
+    [("factored_gossip", "none"), *scheduled(("diloco", "int4"), ("local_mixvr", "none"))],
 )
 def test_the_ranks_of_a_site_work_on_streams_of_their_own(
     name: str, codec: str, tmp_path: Path
@@ -529,7 +533,7 @@ def test_streams_hand_a_sites_values_over_when_they_are_done() -> None:
         list(two.map(hand_over, thread_sites(2)))
 
 
-@pytest.mark.parametrize("is_default", [False, True])
+@pytest.mark.parametrize("is_default", [True, *scheduled(False)])
 def test_a_loop_of_ones_own_on_the_device(is_default: bool, tmp_path: Path) -> None:
     """Two threads join, one with its model on the device, which may be its default device."""
     method, task = gm.DiLoCo(inner_steps=3), Words()
@@ -612,7 +616,9 @@ WIDTH = 128
 MODEL_BYTES = 8 * WIDTH * WIDTH * 4
 ROUNDS = 3
 BY_FRAGMENTS = [
-    gm.StreamingDiLoCo(inner_steps=4, fragments=2, fragmentation="balanced", due_steps=1),
+    *scheduled(
+        gm.StreamingDiLoCo(inner_steps=4, fragments=2, fragmentation="balanced", due_steps=1)
+    ),
     gm.DecoupledDiLoCo(inner_steps=4, fragments=2, quorum=2, due_steps=0),
 ]
 

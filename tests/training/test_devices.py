@@ -28,17 +28,19 @@ from gossamer.training.devices import auto_note, device_thread, find_device
 from gossamer.training.engine import Engine
 from gossamer.training.optimizers import hidden_matrices
 from gossamer.training.settings import Training
+from harnesses.tiers import tier_of
 
 TESTS = Path(__file__).parents[1]
 
 
 @pytest.mark.processes
-def test_everything_that_trains_on_another_device() -> None:
+def test_everything_that_trains_on_another_device(pytestconfig: pytest.Config) -> None:
     """In a process of its own, as a device cannot be taken back; see `on_toy_device.py`."""
     command = [
         sys.executable,
         TESTS / "toy_device.py",
         Path(__file__).with_name("on_toy_device.py"),
+        f"--tier={tier_of(pytestconfig)}",
     ]
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ, check=False)
     print(done.stdout)
@@ -76,6 +78,7 @@ def test_auto_names_the_gpu_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> No
     assert auto_note("auto") == 'cuda:1 (NVIDIA L4), as train.device is "auto"'
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("size", [1, 6, 7, 8])
 def test_each_replica_is_aligned_for_compiled_code(size: int, dtype: torch.dtype) -> None:

@@ -23,6 +23,7 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.sim.compute import Timing
 from gossamer.sim.simulate import simulate
 from gossamer.training.settings import Training
+from harnesses.tiers import scheduled
 
 WEIGHTS = [1.0, 2.0, 5.0]
 
@@ -40,6 +41,7 @@ def merged(given: Tensor, weights: list[float], *, is_direct: bool = False) -> T
     return out
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("size", [1.0, 1e-21, 1e-30, 1e30])
 @pytest.mark.parametrize("shape", [(1, 1_100_001), (2, 530_000), (1101, 1000), (1, 1)], ids=str)
 def test_blocks_follow_the_formula(shape: tuple[int, int], size: float) -> None:
@@ -112,10 +114,12 @@ def trained(settings: dict[str, Any]) -> Tensor:
 @pytest.mark.parametrize(
     "settings",
     [
-        {"codec": "none", "codec_down": "none"},
         {"codec": "int8", "codec_down": "int8"},
-        {"codec": "bf16", "codec_down": "int4", "due_steps": 1},
         {"codec": "int4", "codec_down": "int8", "syncers": 2, "syncers_divide": "learners"},
+        *scheduled(
+            {"codec": "none", "codec_down": "none"},
+            {"codec": "bf16", "codec_down": "int4", "due_steps": 1},
+        ),
     ],
     ids=str,
 )
