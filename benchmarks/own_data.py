@@ -159,12 +159,12 @@ def simulate(
 def number(name: str, sites: int) -> None:
     """Print the shares that the slow site gets."""
     others, found = sites - 1, []
-    train = {"rounds": 50, "learning_rate": 0.01, "batch_sizes": (*[16] * others, 4), **PLAIN_SGD}
+    train = {"rounds": 50, "learning_rate": 0.03, "batch_sizes": (*[16] * others, 4), **PLAIN_SGD}
     speeds = (*[1.0] * others, 0.25)
     for share in (None, 0.0, 0.01, 0.2, 0.5, 0.8, 0.99):
         weights = None if share is None else (*[(1 - share) / others] * others, share)
         train["data_weights"] = weights
-        result = simulate(name, Number(sites), speeds, train, steps=12, seed=0)
+        result = simulate(name, Number(sites), speeds, train, steps=8, seed=0)
         found.append(f"{share}: {float(result.averaged['weight']):.3f}")
     print(f"number, {name}, {sites} sites: {', '.join(found)}", flush=True)
 

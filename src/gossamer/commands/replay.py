@@ -169,6 +169,7 @@ def _replay(
     from gossamer.deployment import job_of
     from gossamer.experiments.single import device_note
     from gossamer.measure.replicas import averaged_state, measure_replicas
+    from gossamer.mixing.data_weights import shares_among
     from gossamer.replay.conductor import Replay
     from gossamer.replay.tapes import unlike
     from gossamer.report.run_folder import RunFolder
@@ -183,7 +184,9 @@ def _replay(
     engine = job.build_engine()
     rounds = max(outcome.completed for outcome in outcomes)
     vectors = [outcome.vectors for outcome in outcomes if outcome.completed == rounds]
-    measured = measure_replicas(engine, vectors, recipe.measure)
+    ended = [outcome.worker for outcome in outcomes if outcome.completed == rounds]
+    weights = shares_among(parts[-1].about.get("data_weights") or None, ended)
+    measured = measure_replicas(engine, vectors, recipe.measure, weights)
     workers = [_worker_result(run, outcome, is_same=is_same) for outcome in outcomes]
     summary = {
         "run": str(run),
@@ -195,7 +198,7 @@ def _replay(
         **measured,
     }
     if folder is not None:
-        averaged = averaged_state(engine, vectors)
+        averaged = averaged_state(engine, vectors, weights)
         folder.write_parameters(recipe, torch.stack([v[0] for v in vectors]), averaged)
         folder.export_model(engine.task, averaged)
         folder.close()
