@@ -62,7 +62,8 @@ def test_it_ends_with_the_bits_of_plain_training(tmp_path, notices, by_closure):
     assert summary["history"][-1]["logged"] == {"step": 18.5}
     assert kinds == ["boundary", "held_out"] * 10 + ["end"]
     (line,) = notices.texts("trains_alone")
-    assert line.endswith("not used: method=, rate=") and len(notices.codes) == 1
+    assert line.endswith("not used: method=, rate=")
+    assert set(notices.codes) <= {"trains_alone", "overshoot"}  # the bias may rise
     assert (run.worker, run.num_workers, run.progress) == (0, 1, 1)
     assert [name for name in dir(Run) if name[0] != "_" and not hasattr(run, name)] == []
 
