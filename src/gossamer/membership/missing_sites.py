@@ -48,17 +48,17 @@ class Attendance:
         lost = [worker for worker, last in away.items() if not last or num_rounds - last > allowed]
         if not lost:
             return ""
-        lacks = f"the model lacks the data of {workers_named(lost)}"
-        if not (last := min(away.values())):
-            return (
-                f"{lacks}: no round is known to have had all sites. Continue with all sites and "
-                f"more rounds, or begin a new run"
+        saved = max((s.saving.whole_round for s in seats if _takes_part(s)), default=0)
+        when = "no round is known to have had all sites"
+        if last := max(saved, min(away.values())):  # a lost site's reports may lag
+            when = f"round {last} of {num_rounds} was the last that had all sites"
+        remedy = "No such round is saved; start all sites again with more rounds, or a new run"
+        if saved:
+            remedy = (
+                f"`gossamer export RUN --round {saved}` writes the newest saved model of all; to "
+                f"continue from it, run `gossamer rollback RUN --to {saved}` and start all sites"
             )
-        return (
-            f"{lacks}: round {last} of {num_rounds} was the last that had all sites. To continue, "
-            f"`gossamer rollback` to a saved round up to {last}, and start all sites again; after "
-            f"the rollback `gossamer export` writes that round's model"
-        )
+        return f"the model lacks the data of {workers_named(lost)}: {when}. {remedy}"
 
 
 def _takes_part(record: MemberRecord) -> bool:

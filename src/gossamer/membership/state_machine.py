@@ -154,11 +154,6 @@ class Membership:
         return self.phase == "gathering" and self.log.newest_started < 0
 
     @property
-    def complete_round(self) -> int | None:
-        """Return the last round that had all sites; None unless one with its own data is away."""
-        return min(self.attendance.away(self.seats).values(), default=None)
-
-    @property
     def lost_data(self) -> str:
         """Return why the result is spoilt unless a site returns; see `missing_sites`."""
         return self.attendance.failure(self.seats, self.plan.num_rounds)

@@ -383,7 +383,10 @@ class SimCoordinator:
         elif kind == "warning":
             self._run.notify(fields["code"], fields["message"])
         elif kind == SPOILT:  # no error: the faults of a simulation are its experiment
-            self._run.notify("spoilt", fields["message"])
+            text = fields["message"]
+            if text == self._run.membership.lost_data:  # whose remedy is for real runs
+                text = text.partition(". ")[0]
+            self._run.notify("spoilt", text)
         if kind in ("lost", "entry"):  # a joiner may enter in a later round than it was to
             self._boundaries.members_changed()
 

@@ -935,7 +935,10 @@ class Coordinator:
         self._certified(context, request.worker)
         if request.round_started >= 0:  # others join again
             self._request_restore(request.run_id)
+        lost_data = self.membership.lost_data
         self.membership.report(request, self._clock.now())
+        if self.membership.lost_data != lost_data:  # the view names a saved round
+            self.membership.revision += 1
         self._tell_interval()
         self._adviser.note(request, self.membership.generation)
         if request.platform:
