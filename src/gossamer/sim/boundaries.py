@@ -85,6 +85,7 @@ class Boundaries:
         if ctx.worker not in self._expected(index):
             return False  # it was evicted or drained, and has not learnt that in time
         if ctx.round_loss is not None:
+            run.membership.attendance.note(ctx.worker, index)  # as reports lag
             self._losses.setdefault(index - 1, []).append(ctx.round_loss)
         if index not in self._open:
             measured = run.engine.real and run.measure.due(index, run.num_rounds)
