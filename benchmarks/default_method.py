@@ -35,7 +35,7 @@ LINKS = {"fast": 1, "slow": 30}  # steps in which a link carries the model in fp
 RATES = (0.002, 0.004, 0.008, 0.016, 0.032)
 TUNING_SEED = 9
 PRESET = "recommended"
-# A user's choices of method and H: short rounds for fast links, overlap or long ones for slow links.
+# A user's choices of method and H: short rounds on fast links, overlap or long ones on slow links.
 CHOICES = {
     "fast": {
         "diloco": (10, 30),

@@ -87,7 +87,13 @@ RECOMMENDED = "recommended"
 PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
     RECOMMENDED: (
         "decoupled_diloco",
-        {"inner_steps": 30, "codec": "int8", "codec_down": "int8", "outer": "auto"},
+        {
+            "inner_steps": 30,
+            "codec": "int8",
+            "codec_down": "int8",
+            "outer": "auto",
+            "merge": "average",
+        },
     ),
     "GlobalM1": ("factored_gossip", {"mix1": "global", "mix2": "none"}),
     "GlobalM1S": ("factored_gossip", {"mix1": "global", "mix2": "none", "mix_momentum": True}),
