@@ -496,7 +496,8 @@ class Coordinator:
             index, loss, l2 = event["round"], event["eval_loss"], event["consensus_l2"]
             generation = self.membership.generation if index else 0  # the start is before all
             fields = {"round": index, "eval_loss": loss, "replica": False}
-            fields |= {key: event[key] for key in ("sites", "missing") if key in event}
+            named = sorted({f"eval_{n}" for own in event.get("sites", ()) for n in own["metrics"]})
+            fields |= {key: event[key] for key in ("sites", "missing", *named) if key in event}
             self.history.add("measure", fields, generation)
             self._complete_rounds()
             if verdict := self.membership.checkpoints.verdict:  # the workers may have ended

@@ -966,7 +966,7 @@ class Run(Registration):
             self._watchdog.watch_worker(self._process, self._in_network_thread, self._stop)
             self._process.position = self._own.position
             self._process.used_rates = lambda: self._own.rates.used
-            self._process.loader_size = self._state.loader_size()
+            self._process.loader_length = self._state.loader_length()
             self._process.on_step_offset = self._set_step_offset
             announce: Callable[..., None] = self._process.announce
             self._own.on_changes = partial(self._loop.call_soon_threadsafe, announce)

@@ -16,7 +16,6 @@ from gossamer.cluster.join.site import Site, local_part, notify_of_site
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, RankStates, StateSource
 from gossamer.errors import ConfigError
-from gossamer.runtime.data_balance import DatasetSize
 
 _OF_OTHER_SHARD = "its position is in another shard of the data"
 _FAILURES = (
@@ -153,14 +152,9 @@ class UserState:
             if own is None or not self.generators.restore(own):
                 self.generators.restart(*told["stream"])
 
-    def loader_size(self) -> DatasetSize:
-        """Return the size of the training data, if just one loader has a length."""
-        if len(lengths := self._lengths()) == 1:
-            ((name, batches),) = lengths.items()
-            if isinstance(dataset := getattr(self.objects[name], "dataset", None), Sized):
-                with suppress(TypeError, NotImplementedError):  # of a stream
-                    return DatasetSize(len(dataset), batches)
-        return DatasetSize()
+    def loader_length(self) -> int | None:
+        """Return the batches in the only loader; None if unknown."""
+        return next(iter(self._lengths().values()), None) if len(self.loaders()) == 1 else None
 
     def _lengths(self) -> dict[str, int]:
         """Return the lengths of the loaders that have one."""

@@ -116,7 +116,7 @@ class WorkerProcess(Process, Worker):
     _boundary_step = 0  # steps completed at the last boundary
     _held_out: float | None = None  # the newest loss
     _remainder_bytes = 0  # as last sent to the syncers
-    loader_size = DatasetSize()  # of a program's loader in `state=`
+    loader_length: int | None = None  # of a program's loader in `state=`
     _next_boundary = 0  # the first at which it can still hold for an early end
 
     def __init__(
@@ -941,9 +941,9 @@ class WorkerProcess(Process, Worker):
             return DatasetSize.of_task(self._engine, self._replica)
         agreement = self._newest_view().agreement
         own = dict(enumerate(agreement.sites if agreement else ())).get(self.peer_id)
-        if own is None or not own.examples:
-            return self.loader_size
-        return DatasetSize(own.examples, own.examples / (own.batch * own.accumulate))
+        if not (examples := self._client.own_data.examples) or own is None:
+            return DatasetSize(examples, self.loader_length)
+        return DatasetSize(examples, examples / (own.batch * own.accumulate))
 
     def _goodput(self) -> float | None:
         """Return this site's goodput so far, with its earlier processes and the time between."""
