@@ -83,6 +83,12 @@ METRICS = {
     ),
 }
 
+EFFECTIVE_STEPS = "effective_inner_steps"
+"""Recorded by a learner: its steps between two merges of one fragment, the effective H."""
+
+OVERWRITTEN_STEPS = "overwritten_steps"
+"""Recorded by a learner that has lost unmerged steps, whose examples are to be read again."""
+
 AGES = {"exchange": "merge or mix", "checkpoint": "checkpoint", "upload": "upload"}
 """What a process does again and again, by name; it reports the time since each was last done."""
 

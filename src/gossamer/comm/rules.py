@@ -32,6 +32,7 @@ class Rules:
         syncers_catch_up: each request for a lost fragment has a step of its own; and where
             learners wait for merges, they repeat their reports and a new syncer skips no merge.
         restores_any_merge: a syncer that lacks even one merge of a fragment restores it.
+        keeps_missed_steps: without `due_steps`, a learner keeps the steps that a merge has missed.
     """
 
     estimates_tokens: bool = True
@@ -49,3 +50,4 @@ class Rules:
     merges_by_blocks: bool = True
     syncers_catch_up: bool = True
     restores_any_merge: bool = True
+    keeps_missed_steps: bool = True

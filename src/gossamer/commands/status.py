@@ -62,7 +62,7 @@ def status(
         print_json(answer)
         return
     from gossamer.cluster.net.certs import describe_peer
-    from gossamer.report.ages import age_lines
+    from gossamer.report.ages import age_lines, merge_interval_lines
     from gossamer.report.cluster_view import (
         goodput_line,
         held_out_line,
@@ -86,7 +86,7 @@ def status(
         console.print("", rates.for_terminal(), "")
     syncers = sum(row["role"] == "syncer" for row in answer["workers"])
     name = partial(describe_peer, num_workers=answer["num_workers"], num_syncers=syncers)
-    for line in age_lines(answer["workers"], name):
+    for line in merge_interval_lines(answer["workers"]) + age_lines(answer["workers"], name):
         console.print(line, markup=False, highlight=False, soft_wrap=True)
     for platform, peers in answer["platforms"].items():
         line = printable(f"{', '.join(map(name, peers))}: {platform}")

@@ -558,6 +558,7 @@ class Figures(Message):
     loop_has_ended: bool = False  # before the run; it completes its round without steps
     trains: bool = False  # steps are under way
     step: Counter = 0  # inner steps that are done
+    effective_inner_steps: Annotated[float, Field(ge=0)] | None = None  # its mean; see `metrics`
     share_done: Annotated[float, Field(ge=0, le=1)] = 0.0  # of the run
     ages: dict[Short, Age] = Field(default_factory=dict, max_length=16)
     checkpoint_every: Counter = 0

@@ -233,8 +233,7 @@ class DecoupledDiLoCo(OuterMethod):
         return not (self.quorum == num_workers > 1 if self.waits is None else self.waits)
 
     def unmerged_steps(self, state: MethodState) -> int:
-        # A step counts once a fragment has it; the others follow within a round.
-        return int(state_of(LearnerState, state).steps.min())
+        return int(state_of(LearnerState, state).steps.max())  # until all fragments have them
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         count = len(self.cut(layout))

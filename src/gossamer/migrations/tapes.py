@@ -35,6 +35,7 @@ _UNTIL_0_4_0: dict[str, Any] = {
     "merges_by_blocks": False,
     "syncers_catch_up": False,
     "restores_any_merge": False,
+    "keeps_missed_steps": False,
 }
 
 

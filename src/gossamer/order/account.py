@@ -82,6 +82,11 @@ class Account:
         count = sum(needed <= merged_steps for needed, _ in self._unmerged)
         return Ranges.union(self._unmerged.popleft()[1] for _ in range(count))
 
+    def give_up_unmerged(self) -> Ranges:
+        """Return the places of the rounds that wait for a merge, and wait for it no more."""
+        rounds, self._unmerged = self._unmerged, deque()
+        return Ranges.union(places for _, places in rounds)
+
     def missed(self, absent: Collection[int]) -> int:
         """Return the places of absent sites that were due and are not known to be trained."""
         claim, division = self.claim, self.claim.division

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from gossamer.metrics import AGES
+from gossamer.metrics import AGES, EFFECTIVE_STEPS, mean
 from gossamer.utils.units import format_duration
 
 _NAMED_MAX = 4
@@ -35,3 +35,13 @@ def age_lines(
         if parts:
             lines.append(f"last {words}: {', '.join(parts)}")
     return lines
+
+
+def merge_interval_lines(processes: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Return a line with the effective H of a status's living learners, if they report one."""
+    steps = [row[EFFECTIVE_STEPS] for row in processes if row["alive"] and row.get(EFFECTIVE_STEPS)]
+    if not steps:
+        return []
+    line = f"effective H: a worker takes {mean(steps):.0f} steps between two merges of a fragment"
+    least, most = round(min(steps)), round(max(steps))
+    return [line if least == most else f"{line} ({least} to {most}, depending on the worker)"]

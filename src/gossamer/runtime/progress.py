@@ -154,6 +154,11 @@ class Progress(Activity):
         """Return the training time whose work the method has discarded."""
         return self.records.get(DISCARDED, (0.0, 0.0))[1]
 
+    def mean_of(self, name: str) -> float | None:
+        """Return the mean of a metric's records; None without any."""
+        count, total = self.records.get(name, (0.0, 0.0))
+        return total / count if count else None
+
     def useful_s(self) -> float:
         """Return the training time whose work reaches the model; see `membership.goodput`."""
         return self.train_s() - self.discarded_s() - self.lost_s - self.aside_s

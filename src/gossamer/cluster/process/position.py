@@ -165,7 +165,9 @@ class Position:
             )
         return cursor.position(self._done_at_entry) + skipped_steps * self.course.size
 
-    def _end_round(self, queue: StepQueue, unmerged: int) -> tuple[Ranges, Ranges]:
+    def _end_round(
+        self, queue: StepQueue, unmerged: int, *, has_lost_steps: bool
+    ) -> tuple[Ranges, Ranges]:
         """Return the places that are done with this round, and those that the site has skipped."""
         course, (trained, skipped) = self.course, queue.end_round()
         if not (course.shares_data or course.is_asynchronous):  # nobody makes up for others' steps
@@ -174,6 +176,8 @@ class Position:
             trained |= course.cursor.advanced(self._done_at_entry, queue.read - queue.settings.read)
         if course.is_asynchronous:
             first, self._boundary_steps = self._boundary_steps, self._own_steps
+            if has_lost_steps and course.shares_data:  # so that they are granted again
+                return Ranges(()), skipped | trained | self.claims.account.give_up_unmerged()
             # Others can make up for shared data, so a round of it counts when all of it is merged.
             needed = self._own_steps if course.shares_data else first
             trained = self.claims.account.merged(trained, needed, self._own_steps - unmerged)
@@ -186,6 +190,7 @@ class Position:
         *,
         is_last: bool,
         unmerged: int,
+        has_lost_steps: bool,
         reaches_all: Callable[[int], bool],
     ) -> None:
         """Enter a completed round, and leave the account in the replica, for its checkpoint.
@@ -193,14 +198,15 @@ class Position:
         The user's thread waits for its next turn meanwhile.
 
         Args:
-            unmerged: see `Method.unmerged_steps`; a last checkpoint or average keeps them.
+            unmerged: see `Method.unmerged_steps`.
+            has_lost_steps: an update has overwritten such steps in this round.
             reaches_all: see `Method.reaches_all`.
         """
         claims, queue = self.claims, self.queue
         if queue is not None and self._entry is None:
             queue.skip_to(replica.steps_completed)
             replica.steps_completed = queue.step
-            places = self._end_round(queue, 0 if is_last else unmerged)
+            places = self._end_round(queue, unmerged, has_lost_steps=has_lost_steps)
             is_spread = is_last or not self._num_members or reaches_all(self._num_members)
             claims.account.complete_round(round_index, queue.step, *places, is_spread=is_spread)
             claims.has_news.set()

@@ -27,6 +27,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.errors import Interrupted, OutOfSync
 from gossamer.membership.protocol import Entry, View
+from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.utils.run_files import FINAL
@@ -40,6 +41,7 @@ class UserWorkerProcess(WorkerProcess):
     _sending_copies: asyncio.Task[None] | None = None
     _has_small_state = True  # as far as is known: objects in `state=` that are cheap to take
     others_train_on = False  # after this worker's loop has ended
+    _overwrites = 0.0  # records of `OVERWRITTEN_STEPS` up to the last boundary
     position: Position | None = None  # of a program that has given its length or its loader
 
     @property
@@ -97,14 +99,7 @@ class UserWorkerProcess(WorkerProcess):
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         if self.position is not None:
-            is_last = self._is_last(state) or state.rounds_completed >= ctx.num_rounds
-            await self.position.pass_boundary(
-                self._replica,
-                state.rounds_completed,
-                is_last=is_last,
-                unmerged=self._method.unmerged_steps(state),
-                reaches_all=self._method.reaches_all,
-            )
+            await self._pass_boundary(self.position, ctx, state)
         await super()._boundary(ctx, state)
         if self.loop_has_ended and state.rounds_completed < ctx.num_rounds:
             # Learners do not reach their boundaries together, so those ahead get a round more.
@@ -115,6 +110,25 @@ class UserWorkerProcess(WorkerProcess):
                 self.others_train_on = True
         if state.rounds_completed < ctx.num_rounds and await self._ends_early(state):
             await self._measure(state.rounds_completed, is_end=True)
+
+    async def _pass_boundary(
+        self, position: Position, ctx: WorkerContext, state: MethodState
+    ) -> None:
+        view, leaves = self._newest_view(), self._is_last(state)
+        is_end = state.rounds_completed >= ctx.num_rounds
+        others_go_on = {*view.running_workers()} - {self.peer_id, *view.leaving}
+        # Unmerged steps reach the final average, or a run that resumes from this checkpoint.
+        keeps = is_end or (leaves and not (others_go_on and position.course.shares_data))
+        before = self._overwrites
+        self._overwrites = self.progress.records.get(OVERWRITTEN_STEPS, [0.0])[0]
+        await position.pass_boundary(
+            self._replica,
+            state.rounds_completed,
+            is_last=leaves or is_end,
+            unmerged=0 if keeps else self._method.unmerged_steps(state),
+            has_lost_steps=self._overwrites > before and not is_end,
+            reaches_all=self._method.reaches_all,
+        )
 
     async def _continue_own_data(self, entry: Entry) -> None:
         # A process that has trained is further in its data than its checkpoints are.

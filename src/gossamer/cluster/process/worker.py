@@ -65,6 +65,7 @@ from gossamer.membership.protocol import (
     UsedRate,
 )
 from gossamer.membership.records import Offer
+from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.notices import notify
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
@@ -468,6 +469,7 @@ class WorkerProcess(Process, Worker):
             ends_at_signal=self._saves_and_ends,
             loss=progress.loss,
             step=0 if progress.starting else self._replica.steps_completed,
+            effective_inner_steps=progress.mean_of(EFFECTIVE_STEPS),
             share_done=self._share_done(),
             ages=progress.ages(),
             checkpoint_every=self._schedule.every(self._checkpoint_plan),

@@ -103,8 +103,9 @@ class BackgroundFragments(LearnerFragments):
 
     async def _prepare(self, part: Fragment, update: Letter) -> None:
         self._decoded[part.index] = update
-        sent = self._sent_values(part)
-        if sent is not None and UpdateNote(*update.note).version > self.state.versions[part.index]:
+        note = UpdateNote(*update.note)
+        sent = self._sent_values(part, self._merged_tokens(part.index, note))
+        if sent is not None and note.version > self.state.versions[part.index]:
             shift = await self.ctx.compute(self._move_anchor, part, update.payload, sent)
             self._shifts[part.index] = shift
 

@@ -31,12 +31,15 @@ from gossamer.comm.syncers.shards import (
     answer_restore,
     in_charge,
 )
+from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
 from gossamer.mixing.fragments import Fragment
 from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather, scatter, subtract_from_
 
 _REPEAT_S, _REPEATS_MAX = 5.0, 32  # of a waiting learner's report: least pause; in a deadline
 _SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
+# Longer work beside the others' merges repeats their progress, so adding it would overshoot.
+_ROUNDS_KEPT_MAX = 4
 
 _Take = Callable[[Fragment, Letter], Awaitable[None]]
 
@@ -207,8 +210,11 @@ class LearnerFragments:
         """Return a copy of a fragment that has just been answered with."""
         return await self.ctx.compute(gather, self._stepped, part.slices)
 
-    def _sent_values(self, part: Fragment) -> Tensor | None:
-        """Return the values of a fragment's answer, if the steps since then are to be kept."""
+    def _sent_values(self, part: Fragment, merged: int) -> Tensor | None:
+        """Return the kept values of the answer that is in an update with `merged` own tokens."""
+        _, tokens, _ = self.state.sent.get(str(part.index), (0, 0, 0))
+        if self.ctx.rules.keeps_missed_steps and not 0 < merged == tokens:
+            return None
         return self.state.residuals.get(f"{_SENT}{part.index}")
 
     async def _answer_restore(self, syncer: int) -> None:
@@ -277,12 +283,16 @@ class LearnerFragments:
         note = UpdateNote(*update.note)
         if note.version <= int(state.versions[p]):
             return
-        # What was merged before the first pull came from an earlier process of this learner.
-        is_mine = 0 <= int(state.asked[p]) <= note.merged_in
-        is_new = note.merged_in > int(state.versions[p])
         await ctx.refresh_parameters(part.slices, to_write=True)
-        await self._update(part, update.payload, note.merged_tokens if is_mine and is_new else 0)
+        await self._update(part, update.payload, self._merged_tokens(p, note))
         state.versions[p] = note.version
+
+    def _merged_tokens(self, p: int, note: UpdateNote) -> int:
+        """Return this learner's tokens that an update has, and the one before it had not."""
+        # What was merged before the first pull came from an earlier process of this learner.
+        is_mine = 0 <= int(self.state.asked[p]) <= note.merged_in
+        is_new = note.merged_in > int(self.state.versions[p])
+        return note.merged_tokens if is_mine and is_new else 0
 
     async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
         """Apply an update that has `merged` tokens of this learner."""
@@ -317,6 +327,8 @@ class LearnerFragments:
         overwritten = (1 - self.rule.blend) * (1 - merged / max(1, tokens))
         self._discard(part, overwritten * (until_s - state.settled_s[p]))
         self.ctx.encoding.settle(str(p), is_merged=merged > 0)
+        if merged and steps and state.versions[p]:  # first merges come early, one after the other
+            self.ctx.record(EFFECTIVE_STEPS, float(steps))
         if merged:
             self.unmerged.merged(p)
         else:
@@ -379,6 +391,8 @@ class OverlappedFragments(LearnerFragments):
             if self._is_ready(p, pull):
                 del state.owed[name]
                 await self._answer(pull.syncer, pull.step, self.fragments[p])
+                if state.versions[p] < pull.version and self.ctx.rules.keeps_missed_steps:
+                    del state.residuals[_SENT + name]  # no merge takes work on an older version
 
     async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
         state, p = self.state, part.index
@@ -399,13 +413,30 @@ class OverlappedFragments(LearnerFragments):
     async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
         state = self.state
         name = str(part.index)
-        sent, counters = state.residuals.pop(_SENT + name, None), state.sent.pop(name, None)
-        if merged and counters is not None:
+        sent, counters = self._sent_values(part, merged), state.sent.pop(name, None)
+        state.residuals.pop(_SENT + name, None)
+        if merged and sent is not None and counters is not None:
             steps, tokens, until_s = counters
             await self.ctx.compute(self._write, part, values, sent)
             self._settle(part, merged, int(steps), int(tokens), until_s)
+        elif self.ctx.rules.keeps_missed_steps and state.steps[part.index]:
+            await self._update_after_miss(part, values, merged)
         else:
             await super()._update(part, values, merged)
         state.carried[name] = int(state.steps[part.index])
         if name in state.owed and _Pull(*state.owed[name]).step <= state.heard[part.index]:
             del state.owed[name]  # its merge is over
+
+    async def _update_after_miss(self, part: Fragment, values: Tensor, merged: int) -> None:
+        """Apply an update without this process's answer, and keep its steps for the next merge.
+
+        After a restart the update may have some of them already, which then count twice.
+        """
+        ctx, state, p = self.ctx, self.state, part.index
+        if state.steps[p] > _ROUNDS_KEPT_MAX * self.rule.schedule.period:
+            ctx.record(OVERWRITTEN_STEPS, float(state.steps[p]))
+            await super()._update(part, values, merged)
+            return
+        received = await ctx.compute(gather, state.anchor, part.slices)
+        await ctx.compute(self._write, part, values, received)
+        self._settle(part, merged, 0, 0, state.settled_s[p])

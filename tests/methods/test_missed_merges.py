@@ -1,0 +1,55 @@
+"""Steps that a merge of Decoupled DiLoCo has missed reach the model, or are read again."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossamer.comm.rules import Rules
+from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
+from gossamer.report.ages import merge_interval_lines
+from gossamer.runtime.context import WorkerContext
+from gossamer.sim.faults.settings import Faults, Outage
+from gossamer.sim.simulate import SimulationResult
+from harnesses.decoupled_runs import mean, total
+from harnesses.goodput_cases import LoadedLinks, marked_steps
+
+CASE = LoadedLinks(workers=2, inner_steps=12, rounds=8, tensors=3, busy=0.1)
+STEPS = 2 * 12 * 8
+
+
+def cut_off_for(seconds: float) -> SimulationResult:
+    return CASE.run(faults=Faults(outages=(Outage(worker=1, start=14.5, duration=seconds),)))
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        Rules(),
+        Rules(answers_between_steps=True, works_beside_steps=True),
+        Rules(keeps_missed_steps=False),
+    ],
+    ids=["small", "large", "0.4.0"],
+)
+def test_a_learner_that_misses_a_merge_keeps_its_steps(
+    rules: Rules, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(WorkerContext, "rules", rules)
+    result = cut_off_for(14)
+    assert mean(result, "merged_learners") < 2
+    assert (marked_steps(result) == STEPS) == rules.keeps_missed_steps
+
+
+def test_long_work_beside_the_merges_is_overwritten_and_recorded() -> None:
+    result = cut_off_for(54)
+    assert STEPS - marked_steps(result) == pytest.approx(total(result, OVERWRITTEN_STEPS) / 3)
+    assert marked_steps(result) < STEPS
+
+
+def test_the_effective_h_grows_on_overloaded_links_and_is_shown() -> None:
+    runs = (LoadedLinks(busy=busy, rounds=16).run(numerics="none") for busy in (0.1, 3))
+    fast, slow = (mean(result, EFFECTIVE_STEPS) for result in runs)
+    assert fast == pytest.approx(24, abs=1) and slow > 2 * 24
+    rows = [{"alive": steps != 99, EFFECTIVE_STEPS: steps} for steps in (30.0, 10.0, 99, None)]
+    (line,) = merge_interval_lines(rows)
+    assert "takes 20 steps" in line and "10 to 30" in line
+    assert not merge_interval_lines(rows[2:])
