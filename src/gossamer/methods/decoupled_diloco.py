@@ -5,13 +5,22 @@ Best for    many learners that fail, come and go, or differ in speed: none of th
 
 Source:     "Decoupled DiLoCo", 2026, arXiv:2604.21428v1, Algorithms 1 and 2.
 
-Update      learner, each step:   theta <- InnerOpt(theta);  report t, tokens to the syncer
-                                  where Theta_p is due:  theta_p <- a theta_p + (1 - a) Theta_p
-            syncer, step t with t mod H = t_p:
-                                  wait for K reports, then for a grace window; pull from those M_t
+Update      The default rule, without `due_steps` (`gossamer.comm.syncers.overlap`):
+            learner, each step:   theta <- InnerOpt(theta);  report t, tokens to the syncer
+                                  when Theta_p arrives, keep the steps that it lacks:
+                                  theta_p <- Theta_p + (theta_p - theta_p as pulled)
+            syncer, step t with t mod H = t_p, once the last merge of fragment p is done:
+                                  pull fragment p, and wait for all learners but stragglers
                                   Delta_p = Merge({Theta_p - theta_m,p}, {c_tokens^2 / c_steps})
                                   v_p     <- mu v_p + Delta_p
                                   Theta_p <- Theta_p - lr (Delta_p + mu v_p);  broadcast Theta_p
+
+            The paper's rule, with `due_steps`, has the same merge and outer step:
+            syncer:               wait for K reports, then for a grace window; pull from those M_t
+            learner, tau steps after the pull:   theta_p <- a theta_p + (1 - a) Theta_p
+
+            With `train.data_weights`, under either rule: Merge is the average with the weights
+            share_m / c_steps, a merge waits for all learners, and all learners end together.
 
 Symbols     paper    here                  unit / shape     default  where the default comes from
             P        fragments             -                24       the paper; at most H, tensors
@@ -23,10 +32,8 @@ Symbols     paper    here                  unit / shape     default  where the d
             lr, mu   outer_learning_rate   -                0.7 0.9  not published; DiLoCo's
             c        steps, tokens         [P]              -        since theta_p last received
 
-Departures  The above is the rule where `due_steps` is set. If it is unset, a merge waits for every
-            learner but stragglers, several merges are under way at once, and an update is applied
-            when it comes (`gossamer.comm.syncers.overlap`). The steps since the pull are then
-            kept, theta_p <- Theta_p + (theta_p - theta_p as pulled), and are in the next merge.
+Departures  The default rule is not the paper's, which loses work on links that need more than tau
+            steps for a fragment. Where the paper's rule is chosen, these differences remain.
             Where K = M learners wait for the update when it is due (`waits`): the synchronous
             comparison, whose utilisation the paper gives below 100 %. With smaller K, "reported for
             step t" means a report that is newer than the last one counted, as a slower learner
@@ -57,6 +64,7 @@ Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a rep
             fragments that are under way: a learner its own, a syncer the answers
 
 Fails       a lost, late or stopped learner is absent from a merge; all others are merged as before.
+            By default its steps go into the next merge, unless they are more than 4 H.
             A lost update is repaired by the fragment's next one, and the learner is left out until
             it has it, so that no token is merged twice. When the syncer dies learners train on; it
             returns with its last checkpoint, and repeats its broadcasts. Where it lacks later
