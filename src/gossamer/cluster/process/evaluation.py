@@ -82,7 +82,7 @@ class Evaluator:
         emit: Callable[[str, dict[str, Any]], None],
         data_weights: Sequence[float] | None = None,
     ) -> None:
-        self._data_weights = data_weights
+        self.data_weights = data_weights
         self._awaited: tuple[int, bool] | None = None
         self._engine = engine
         self._replica = replica
@@ -107,7 +107,7 @@ class Evaluator:
     async def report(self, round_index: int, sums: Sums, *, is_own: bool) -> bool:
         """Send an evaluation at once, so that the last site to do so has the pooled result."""
         is_sent = report_held_out(
-            self._emit, round_index, sums, is_own=is_own, data_weights=self._data_weights
+            self._emit, round_index, sums, is_own=is_own, data_weights=self.data_weights
         )
         self._progress.count()
         await self._client.send_events(DELIVERY_S)

@@ -324,12 +324,6 @@ class WorkerProcess(Process, Worker):
             return OwnData(examples=self._engine.examples_of(self.peer_id))
         return getattr(self._engine, "own_data", OwnData())
 
-    async def _entry(self) -> Entry:
-        entry = await super()._entry()
-        assert self._ctx is not None
-        self._ctx.data_weights = self.data_weights  # unknown until all sites have joined
-        return entry
-
     def _take_peer_id(self, status: Status) -> None:
         """Take the requested index, or else the reserved one."""
         self.peer_id = (
@@ -408,6 +402,9 @@ class WorkerProcess(Process, Worker):
 
     async def _entry(self) -> Entry:
         entry = await super()._entry()
+        assert self._ctx is not None
+        # The shares are unknown until all sites have joined.
+        self._ctx.data_weights = self._evaluator.data_weights = self.data_weights
         self._rollbacks = self._newest_view().rollbacks_until(entry.generation)
         self._replica.skipped_steps = self._rollbacks[-1].skipped_steps if self._rollbacks else 0
         return entry
