@@ -90,6 +90,7 @@ def test_a_large_site_is_told_that_one_epoch_leaves_half_of_it_unread():
 def test_programs_with_their_own_data_learn_the_mean_of_all_examples(tmp_path):
     def site(worker):
         model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.constant_(model.weight, 0.5)
         optimizer = torch.optim.SGD(model.parameters(), 0.25)
         run = gm.join(address, model=model, optimizer=optimizer, worker=worker, folder=tmp_path)
         own = torch.full(((32, 8)[worker],), float(worker))
