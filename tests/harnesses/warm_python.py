@@ -220,6 +220,9 @@ def run_program(folder: Path, arguments: list[str]) -> None:
     own = str(Path(__file__).parent)
     given = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     sys.path[:] = [*given, *(path for path in sys.path if path != own and path not in given)]
+    if any(Path(path, "sitecustomize.py").exists() for path in given):
+        sys.modules.pop("sitecustomize", None)
+        __import__("sitecustomize")
     if first == "-c":
         sys.argv = ["-c", *arguments[2:]]
         sys.path.insert(0, "")
