@@ -22,6 +22,7 @@ from harnesses import launching
 from harnesses.joining import coordinator
 from harnesses.polling import wait_until
 from harnesses.processes import PATIENCE_S, Cluster
+from harnesses.tiers import scheduled
 
 RUN: dict[str, Any] = {
     "method": "diloco",
@@ -91,11 +92,13 @@ def test_what_is_no_run_that_goes_on_is_named(
     assert "up to 600 s" not in caplog.text
 
 
-@pytest.mark.parametrize("method", ["diloco", "LocalM1M2"])
+@pytest.mark.parametrize(
+    ("method", "workers"), [("diloco", 2), *scheduled(("diloco", 4), ("LocalM1M2", 4))]
+)
 def test_a_worker_that_is_drained_costs_the_others_nothing_and_can_come_back(
-    cluster: Start, capsys: pytest.CaptureFixture[str], method: str
+    cluster: Start, capsys: pytest.CaptureFixture[str], method: str, workers: int
 ) -> None:
-    run = cluster(**{**RUN, "method": method, "workers": 4, "saves": True})
+    run = cluster(**{**RUN, "method": method, "workers": workers, "saves": True})
     run.start_all()
     run.workers[0].wait("boundary", round=2)
     assert cli.run(["drain", run.address, "1", "--json"]) == 0

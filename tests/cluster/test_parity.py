@@ -10,6 +10,7 @@ import torch
 
 from gossamer.sim.simulate import simulate
 from harnesses.processes import Cluster
+from harnesses.tiers import scheduled
 
 METHODS: list[tuple[str, dict[str, Any]]] = [
     ("data_parallel", {"inner_steps": 2}),  # each is an all-reduce
@@ -52,23 +53,31 @@ METHODS: list[tuple[str, dict[str, Any]]] = [
     ("ad_psgd", {"inner_steps": 6, "wait_for_meetings": True}),
     ("a2cid2", {"inner_steps": 6, "wait_for_meetings": True, "topology": "ring"}),
 ]
-# These differ from DiLoCo and Local MixVR only in their arithmetic, which two workers show.
-ONLY_AVERAGING = {
-    "data_parallel", "local_sgd", "minibatch_sgd", "minibatch_asgd", "local_momentum",
-    "slowcal_sgd", "fedac", "mu2_sgd", "anytime_sgd", "storm",
-}  # fmt: skip
+# One case of each way to communicate. An average's cost grows with the square of the workers.
+SMALL: list[tuple[str, dict[str, Any], int]] = [
+    ("data_parallel", {"inner_steps": 2}, 2),
+    ("diloco", {"inner_steps": 6, "codec": "int8", "error_feedback": True}, 3),
+    ("GlobalM1LocalM2", {"inner_steps": 6, "js_threshold": 0.0}, 2),
+    ("LocalM1M2", {"inner_steps": 6}, 4),
+    ("local_mixvr", {"inner_steps": 6, "alpha": 0.4}, 2),
+    ("gasloc", {"inner_steps": 6}, 4),
+    ("sgp", {"inner_steps": 2}, 3),
+    ("streaming_diloco", {"inner_steps": 6, "fragments": 3, "fragmentation": "balanced"}, 2),
+    ("sparseloco-overlapped", {"inner_steps": 6}, 2),
+    ("ad_psgd", {"inner_steps": 6, "wait_for_meetings": True}, 2),
+]
+FURTHER = [(*case, 4) for case in METHODS if (*case, 4) not in SMALL]
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
-    ("method", "hyperparameters"),
-    METHODS,
-    ids=["-".join([name, *list(given)[1:]]) for name, given in METHODS],
+    ("method", "hyperparameters", "workers"),
+    [*SMALL, *scheduled(*FURTHER)],
+    ids=["-".join([name, *list(given)[1:], str(n)]) for name, given, n in SMALL + FURTHER],
 )
 def test_a_cluster_run_equals_the_simulators_bit_for_bit(
-    cluster: Callable[..., Cluster], method: str, hyperparameters: dict[str, Any]
+    cluster: Callable[..., Cluster], method: str, hyperparameters: dict[str, Any], workers: int
 ) -> None:
-    workers = 2 if method in ONLY_AVERAGING else 4
     run = cluster(
         method=method, hyperparameters=hyperparameters, workers=workers, rounds=3, hidden=200
     )
@@ -89,7 +98,7 @@ def test_a_cluster_run_equals_the_simulators_bit_for_bit(
     assert all(end["summary"]["failed_transfers"] == 0 for end in ends.values())
 
 
-@pytest.mark.parametrize("method", ["ad_psgd", "a2cid2"])
+@pytest.mark.parametrize("method", ["ad_psgd", *scheduled("a2cid2")])
 def test_steps_that_do_not_wait_hold_the_same_meetings(
     cluster: Callable[..., Cluster], method: str
 ) -> None:

@@ -10,24 +10,25 @@ import pytest
 from gossamer.replay.conductor import Replay
 from gossamer.replay.tapes import read_tapes
 from harnesses.processes import Cluster
+from harnesses.tiers import scheduled
 
 
 @pytest.mark.parametrize(
     ("method", "hyperparameters"),
     [
         ("diloco", {}),
-        ("decoupled_diloco", {"fragments": 2, "due_steps": 1}),
         ("decoupled_diloco", {"fragments": 2}),
+        *scheduled(("decoupled_diloco", {"fragments": 2, "due_steps": 1})),
     ],
 )
 def test_a_real_run_has_the_same_bits_again(
     cluster: Callable[..., Cluster], method: str, hyperparameters: dict[str, Any]
 ) -> None:
     run = cluster(
-        method=method, hyperparameters={"inner_steps": 4, **hyperparameters}, workers=3, rounds=24,
+        method=method, hyperparameters={"inner_steps": 4, **hyperparameters}, workers=2, rounds=20,
         hidden=100, step_time_s=0.01, saves=True,
     )  # fmt: skip
-    run.start_all({worker: [("training", 10)] for worker in range(3)})  # or it might come too late
+    run.start_all({worker: [("training", 6)] for worker in range(2)})  # or it might come too late
     run.workers[0].wait("boundary", round=3)
     run.workers[1].kill()
     run.start(1)

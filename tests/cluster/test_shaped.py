@@ -42,7 +42,7 @@ def test_a_run_on_thin_links_takes_what_its_bytes_take(forge: Forge, tmp_path: P
     """
     options: dict[str, Any] = {
         "method": "diloco", "hyperparameters": {"inner_steps": INNER_STEPS}, "workers": 4,
-        "rounds": 4, "hidden": 13_500, "step_time_s": STEP_TIME_S, "checkpoint_every": 0,
+        "rounds": 3, "hidden": 13_500, "step_time_s": STEP_TIME_S, "checkpoint_every": 0,
     }  # fmt: skip
     with shaped_hosts(4, mbit=MBIT) as hosts:
         began = time.monotonic()

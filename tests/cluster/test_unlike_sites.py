@@ -99,6 +99,7 @@ SYSTEMS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.matrix
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("are_same", [True, False])
 @pytest.mark.parametrize("name", SYSTEMS)

@@ -590,7 +590,7 @@ def command(*arguments: str) -> int:
     return cli.run(list(arguments))
 
 
-@pytest.mark.usefixtures("warm_python")
+@pytest.mark.usefixtures("warm_python", "undrawn_figures")
 def test_a_launched_run_leaves_what_the_simulated_one_does(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

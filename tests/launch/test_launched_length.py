@@ -11,6 +11,7 @@ import gossamer as gm
 from gossamer import cli
 from gossamer.commands.watch import _follow
 from harnesses.joining import coordinator
+from harnesses.tiers import scheduled
 
 PROGRAM = """
 import torch, gossamer as gm
@@ -28,7 +29,7 @@ for step in run.steps({}):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_python", "undrawn_figures")
-@pytest.mark.parametrize("method", ["diloco", "decoupled_diloco"])
+@pytest.mark.parametrize("method", ["diloco", *scheduled("decoupled_diloco")])
 def test_a_launched_run_follows_its_edited_program(tmp_path, monkeypatch, capsys, method):
     def answer(*words):
         capsys.readouterr()

@@ -52,6 +52,7 @@ def launched(
         launcher.wait()
 
 
+@pytest.mark.scheduled
 @pytest.mark.processes
 def test_a_recipes_workers_are_placed(tmp_path: Path, environment: dict[str, str]) -> None:
     (tmp_path / "r.toml").write_text(RECIPE, encoding="utf-8")

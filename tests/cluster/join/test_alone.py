@@ -127,7 +127,7 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
 def test_ranks_with_ddp_or_fsdp2_train_as_one_process_with_their_whole_batch(tmp_path):
     on_cpu = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}
     words = [sys.executable, "-c", RANK, tmp_path]

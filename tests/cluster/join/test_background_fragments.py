@@ -20,6 +20,7 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.guard import updates
 from gossamer.training.layout import BLOCK_VALUES
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+from harnesses.tiers import scheduled
 
 H, ROUNDS, STEP = 6, 5, 2.0**-10
 
@@ -69,7 +70,7 @@ def learn(
     return torch.cat(list(model)).detach(), run.summary
 
 
-@pytest.mark.parametrize("codec", ["none", "int8"])
+@pytest.mark.parametrize("codec", ["int8", *scheduled("none")])
 def test_answers_leave_during_steps_and_no_step_is_lost(
     tmp_path: Path, answers: list[tuple[Tensor, bool]], codec: str
 ) -> None:

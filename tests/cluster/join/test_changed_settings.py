@@ -21,6 +21,7 @@ from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError
 from gossamer.methods import Method
 from harnesses.joining import with_syncers
+from harnesses.tiers import scheduled
 
 SCHEDULERS: dict[str, Callable[..., Any]] = {
     "cosine": lr.CosineAnnealingLR,
@@ -124,7 +125,9 @@ def session(
     return rates, changes
 
 
-@pytest.mark.parametrize("kind", [gm.FactoredGossip, gm.GASLoC, gm.DecoupledDiLoCo, gm.LocalMixVR])
+@pytest.mark.parametrize(
+    "kind", [gm.FactoredGossip, gm.DecoupledDiLoCo, *scheduled(gm.GASLoC, gm.LocalMixVR)]
+)
 def test_a_loop_continues_with_other_steps_codec_and_rate(kind: Any, tmp_path: Path) -> None:
     more = {"waits": True} if kind is gm.DecoupledDiLoCo else {}
     assert not session(tmp_path, kind(inner_steps=4, **more), 2, 0.01)[1]

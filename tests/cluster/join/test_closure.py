@@ -21,6 +21,7 @@ from gossamer.training.optimizers import learning_rate_at
 from gossamer.training.settings import Training
 from gossamer.utils.seeding import derive_seed
 from harnesses.joining import PATIENCE_S, coordinator
+from harnesses.tiers import scheduled
 
 ROUNDS = 3
 RATE = 0.05
@@ -107,13 +108,15 @@ def assert_simulated(
     [
         (MIXVR, 2),
         (gm.MinibatchSGD(inner_steps=4), 2),
-        (gm.MinibatchASGD(inner_steps=4), 1),
-        (gm.LocalMomentum(inner_steps=4), 1),
-        (gm.SlowcalSGD(inner_steps=4), 1),
         (gm.FedAC(inner_steps=4), 1),
-        (gm.Mu2SGD(inner_steps=4), 1),
-        (gm.Storm(inner_steps=4), 1),
-        (gm.AnytimeSGD(inner_steps=4), 1),
+        *scheduled(
+            (gm.MinibatchASGD(inner_steps=4), 1),
+            (gm.LocalMomentum(inner_steps=4), 1),
+            (gm.SlowcalSGD(inner_steps=4), 1),
+            (gm.Mu2SGD(inner_steps=4), 1),
+            (gm.Storm(inner_steps=4), 1),
+            (gm.AnytimeSGD(inner_steps=4), 1),
+        ),
     ],
     ids=lambda value: getattr(value, "name", None),
 )

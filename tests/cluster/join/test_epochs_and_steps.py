@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+from harnesses.tiers import scheduled
 
 H = 5
 METHODS = [
@@ -69,7 +70,9 @@ def together(folder, method, rounds, loop, workers=2):
         return list(threads.map(site, range(workers), timeout=PATIENCE_S))
 
 
-@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+@pytest.mark.parametrize(
+    "method", [*METHODS[::3], *scheduled(*METHODS[1:3])], ids=lambda method: method.name
+)
 def test_an_epoch_is_one_pass_of_all_sites_and_the_last_round_is_short(tmp_path, method):
     def loop(program, run):
         loader = run.prepare(DataLoader(range(105), batch_size=4, shuffle=True))
@@ -87,7 +90,9 @@ def test_an_epoch_is_one_pass_of_all_sites_and_the_last_round_is_short(tmp_path,
     assert a.run.summary["samples"] + b.run.summary["samples"] == 210
 
 
-@pytest.mark.parametrize("method", METHODS[:3], ids=lambda method: method.name)
+@pytest.mark.parametrize(
+    "method", [*METHODS[:2], *scheduled(METHODS[2])], ids=lambda method: method.name
+)
 def test_a_lost_sites_examples_are_trained_by_the_other_at_the_runs_rates(tmp_path, method):
     def loop(program, run):
         loader = run.prepare(DataLoader(range(120), batch_size=4, shuffle=True))

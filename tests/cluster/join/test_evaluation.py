@@ -24,6 +24,7 @@ from gossamer.comm.syncers.reports import Unmerged
 from gossamer.measure.sketches import sketch_parameters
 from gossamer.methods import Method
 from harnesses.joining import PATIENCE_S, with_syncers
+from harnesses.tiers import scheduled
 
 HELD_OUT = torch.linspace(-1, 2, 20).view(5, 4)
 METHODS = [
@@ -126,7 +127,9 @@ def test_evaluation_changes_no_bit_of_the_training(tmp_path: Path) -> None:
     assert torch.equal(*results)
 
 
-@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
+@pytest.mark.parametrize(
+    "method", [*METHODS[1::2], *scheduled(*METHODS[::2])], ids=lambda method: method.name
+)
 def test_one_site_ends_the_run_for_all(tmp_path: Path, method: Method, unmerged: set[int]) -> None:
     def ends_at(rounds: int) -> bool:
         return rounds >= 8 and not (method.num_syncers and unmerged)

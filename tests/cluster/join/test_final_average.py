@@ -24,6 +24,7 @@ from gossamer.errors import LinkFailed, RunFailed, TooLate
 from gossamer.methods import Method, build_method
 from gossamer.runtime.context import WorkerContext
 from harnesses.joining import PATIENCE_S, coordinator
+from harnesses.tiers import scheduled
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:(resuming run|the coordinator holds run|the run is over|the final average)",
@@ -97,7 +98,7 @@ def check_is_mean(folder: Path, states: Sequence[State], rounds: int = 2) -> Non
     "method",
     [
         build_method("GlobalM1", {"inner_steps": 2, "codec": "int8"}),
-        build_method("eager_diloco", {"inner_steps": 2}),
+        *scheduled(build_method("eager_diloco", {"inner_steps": 2})),
     ],
     ids=lambda method: method.name,
 )

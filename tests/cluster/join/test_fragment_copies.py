@@ -28,6 +28,7 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.coordinators import running
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+from harnesses.tiers import scheduled
 
 SIZE = 300
 FIRST, SECOND = [slice(0, SIZE)], [slice(SIZE, 2 * SIZE)]
@@ -151,7 +152,8 @@ def test_a_learner_answers_with_whole_steps_and_their_counts(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    "settings", [{"quorum": 2}, {}, {"codec": "int8", "codec_down": "int8"}, {"due_steps": 2}]
+    "settings",
+    [{"codec": "int8", "codec_down": "int8"}, {"due_steps": 2}, *scheduled({"quorum": 2}, {})],
 )
 async def test_learners_that_answer_between_steps_are_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]

@@ -39,6 +39,7 @@ from gossamer.training.settings import Training
 from harnesses.joining import PATIENCE_S, coordinator, own_worker, train
 from harnesses.notices import noticed
 from harnesses.polling import wait_until
+from harnesses.tiers import scheduled
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "own_loop.py"
 
@@ -515,6 +516,7 @@ def test_a_checkpoint_of_another_model_is_told_the_first_difference(tmp_path: Pa
             pass
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["fp32", "bf16"])
 @pytest.mark.parametrize("is_told", [True, False], ids=["told", "not told"])
 def test_master_weights_follow_the_agreement_or_end_the_worker(
@@ -591,7 +593,7 @@ def test_a_loop_that_does_not_end_with_the_run_is_told(tmp_path: Path) -> None:
     assert len(results) == 3 and all(torch.equal(result, results[0]) for result in results)
 
 
-@pytest.mark.parametrize("slow_step", [0, 3], ids=["first step", "evaluation"])
+@pytest.mark.parametrize("slow_step", [3, *scheduled(0)], ids=["evaluation", "first step"])
 def test_the_others_wait_for_one_that_is_at_work(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -33,6 +33,7 @@ from gossamer.report.page import Page
 from harnesses.coordinators import Worker, running
 from harnesses.joining import PATIENCE_S, with_syncers
 from harnesses.programs import make_job, warm_up
+from harnesses.tiers import scheduled
 
 MARKUP = "</script><b>größe"
 
@@ -83,7 +84,9 @@ async def test_a_new_metric_needs_only_its_entry_and_its_value(
     assert list(curves["worker 0"]["value"]) == [10, 20, 30]
 
 
-@pytest.mark.parametrize("kind", [gm.FactoredGossip, gm.GASLoC, gm.DiLoCo, gm.LocalMixVR])
+@pytest.mark.parametrize(
+    "kind", [gm.GASLoC, gm.LocalMixVR, *scheduled(gm.FactoredGossip, gm.DiLoCo)]
+)
 def test_a_loop_logs_curves_and_has_ages(tmp_path: Path, kind: type[Method]) -> None:
     method = kind(inner_steps=4)
 

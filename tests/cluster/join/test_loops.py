@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Sequence
 from multiprocessing.process import BaseProcess
 from pathlib import Path
+from threading import Event
 
 import pytest
 import torch
 
 import gossamer as gm
 from gossamer import cli
-from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import read_vectors
 from gossamer.methods import build_method
 from gossamer.report.run_folder import RunFolder
@@ -22,20 +21,9 @@ from harnesses.loops import fork, found_in, run_example, run_trainer, write_text
 from harnesses.polling import wait_until
 
 
-def incarnations(address: str) -> int:
-    """How many processes have had places in a run."""
-
-    async def ask() -> int:
-        client = Client(address)
-        try:
-            return sum(worker.incarnation for worker in (await client.status()).workers)
-        finally:
-            await client.close()
-
-    return asyncio.run(ask())
-
-
-def start_and_kill(address: str, folder: Path, ways: Sequence[str]) -> list[BaseProcess]:
+def start_and_kill(
+    address: str, folder: Path, ways: Sequence[str], has_donor: Event
+) -> list[BaseProcess]:
     """Start a worker in each way; kill the second after 2 rounds, and start it again."""
     logs = [folder / f"{place}.txt" for place in range(len(ways))]
     started = [
@@ -46,7 +34,7 @@ def start_and_kill(address: str, folder: Path, ways: Sequence[str]) -> list[Base
     started[1].kill()
     started[1].join()
     started[1] = fork(run_example, ways[1], address, folder, log=logs[1])
-    wait_until(lambda: incarnations(address) == len(ways) + 1)
+    assert has_donor.wait(PATIENCE_S)  # or the others might finish without it
     (folder / "go").touch()
     return started
 
@@ -62,8 +50,14 @@ def test_a_loop_trains_a_model_that_transformers_loads(
 ) -> None:
     """A worker that is killed comes back. All end with the same model."""
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    with coordinator(tmp_path, gm.DiLoCo(inner_steps=20), workers=len(ways), rounds=8) as address:
-        for process in start_and_kill(address, tmp_path, ways):
+    method, has_donor = gm.DiLoCo(inner_steps=4), Event()
+
+    def hear(kind: str, fields: dict[str, object]) -> None:
+        if kind == "entry" and fields["start"] == "donor" and fields["incarnation"] != 1:
+            has_donor.set()
+
+    with coordinator(tmp_path, method, workers=len(ways), rounds=8, listener=hear) as address:
+        for process in start_and_kill(address, tmp_path, ways, has_donor):
             process.join(PATIENCE_S)
     logs = [tmp_path / f"{place}.txt" for place in range(len(ways))]
     assert len({found_in(log, r"^held-out loss (\d\.\d+)$") for log in logs}) == 1
@@ -93,6 +87,7 @@ def test_a_trainer_keeps_its_place_while_it_evaluates(tmp_path: Path) -> None:
     assert rounds[-1]["totals"]["samples"] == 12 * 4 * 8  # tokens
 
 
+@pytest.mark.scheduled
 @pytest.mark.processes
 def test_trainers_end_gossip_with_the_mean_of_their_models(tmp_path: Path) -> None:
     logs = [tmp_path / f"{place}.txt" for place in range(3)]

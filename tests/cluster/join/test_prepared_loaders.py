@@ -19,6 +19,7 @@ from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.order.division import Division
 from gossamer.order.messages import Grant
 from gossamer.order.queue import QueueSettings, StepQueue
+from harnesses.tiers import scheduled
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*set_vital", "ignore:This DataLoader will create")
 DATA = torch.arange(50)
@@ -150,7 +151,7 @@ def with_noise(examples):
     [
         (DataLoader, {}),
         (stateful, {"persistent_workers": True}),
-        (DataLoader, {"persistent_workers": True, "multiprocessing_context": "spawn"}),
+        *scheduled((DataLoader, {"persistent_workers": True, "multiprocessing_context": "spawn"})),
     ],
 )
 @pytest.mark.processes

@@ -17,6 +17,7 @@ from gossamer.cluster.join.loop_exit import is_left_by_break
 from gossamer.outer.rule import outer_rule
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.polling import wait_until
+from harnesses.tiers import scheduled
 
 DILOCO = gm.DiLoCo(inner_steps=5)
 AUTO = gm.DiLoCo(inner_steps=5, outer="auto")
@@ -136,7 +137,11 @@ def test_given_rounds_decide_with_a_warning_if_they_differ(
 
 @pytest.mark.parametrize(
     ("method", "loses_store"),
-    [(AUTO, False), (AUTO, True), (gm.DecoupledDiLoCo(inner_steps=5, outer="auto"), False)],
+    [
+        (AUTO, True),
+        (gm.DecoupledDiLoCo(inner_steps=5, outer="auto"), False),
+        *scheduled((AUTO, False)),
+    ],
 )
 def test_a_finished_run_continues_with_more_epochs_and_its_outer_values(
     tmp_path, method, loses_store
@@ -194,7 +199,9 @@ def test_a_new_coordinator_keeps_the_length_of_a_running_run(tmp_path, loses_sto
             assert working.result(PATIENCE_S).run.summary["rounds_completed"] == 4
 
 
-@pytest.mark.parametrize("method", SYSTEMS, ids=lambda method: method.name)
+@pytest.mark.parametrize(
+    "method", [*SYSTEMS[::2], *scheduled(*SYSTEMS[1::2])], ids=lambda method: method.name
+)
 def test_loops_that_end_in_the_last_round_hold_one_saved_model(tmp_path, method):
     def loop(site, run):
         with run:

@@ -23,6 +23,7 @@ from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.join.schedule_pacing import PacedSchedule
 from gossamer.errors import TooLate
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
+from harnesses.tiers import scheduled
 
 METHOD = gm.LocalSGD(inner_steps=3)
 EPOCH, EPOCHS = 6, 4
@@ -161,7 +162,12 @@ def test_sites_and_restarts_draw_apart_and_equal_ranks_stay_equal():
 
 @pytest.mark.parametrize(
     ("kind", "method"),
-    [*((kind, METHOD) for kind in KINDS), ("after", gm.LocalMixVR(inner_steps=7))],
+    [
+        ("before", METHOD),
+        ("timed epochs", METHOD),
+        ("after", gm.LocalMixVR(inner_steps=7)),
+        *scheduled(("after", METHOD), ("epoch", METHOD), ("timed steps", METHOD)),
+    ],
 )
 def test_restarts_end_with_the_bits_of_an_uninterrupted_run(kind, method, tmp_path, notices):
     def weights(folder, crashes):
@@ -211,7 +217,7 @@ def together(site, workers):
         return list(threads.map(site, range(workers), timeout=PATIENCE_S))
 
 
-@pytest.mark.parametrize("kind", KINDS[:3])
+@pytest.mark.parametrize("kind", ["epoch", *scheduled("before", "after")])
 def test_after_a_resize_all_sites_are_at_the_step_of_the_new_schedule(kind, tmp_path):
     def site(worker):
         program = Program(kind, 2 * EPOCH * EPOCHS // workers)
@@ -231,9 +237,9 @@ def test_after_a_resize_all_sites_are_at_the_step_of_the_new_schedule(kind, tmp_
 @pytest.mark.parametrize(
     ("kind", "method", "crash_at"),
     [
-        ("after", gm.LocalMixVR(inner_steps=5), 7),
         ("before", METHOD, 7),
         ("after", gm.DecoupledDiLoCo(inner_steps=3), None),
+        *scheduled(("after", gm.LocalMixVR(inner_steps=5), 7)),
     ],
 )
 def test_sites_with_unequal_work_have_equal_rates(kind, method, crash_at, tmp_path, notices):
@@ -301,6 +307,7 @@ def test_no_batch_comes_twice_with_one_seed_for_all_sites_and_a_restart(tmp_path
     assert len(set(batches)) == len(batches) > 21
 
 
+@pytest.mark.scheduled
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # PyTorch's own, while it compiles
 def test_a_compiled_optimizer_keeps_its_rates(tmp_path):

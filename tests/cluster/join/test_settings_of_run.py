@@ -30,6 +30,7 @@ from gossamer.methods import FORMER_METHODS, METHODS, PRESETS
 from harnesses.joining import PATIENCE_S, serving
 from harnesses.polling import wait_until
 from harnesses.ports import reserve_address, reserve_port
+from harnesses.tiers import scheduled
 
 SHARED = (
     "seed=7",
@@ -97,7 +98,7 @@ def test_each_built_in_method_arrives_as_it_was_written(tmp_path: Path, method: 
     assert method_of(received(planned(tmp_path, method)), option="") == written.method
 
 
-@pytest.mark.parametrize("name", ["factored_gossip", "gasloc", "local_mixvr-stable"])
+@pytest.mark.parametrize("name", ["local_mixvr-stable", *scheduled("factored_gossip", "gasloc")])
 def test_a_program_without_settings_trains_as_one_with_them(tmp_path: Path, name: str) -> None:
     values: dict[str, Any] = {"inner_steps": 4} | ({} if "mixvr" in name else {"outer": "auto"})
     text = f"{name}:" + ",".join(f"{key}={value}" for key, value in values.items())

@@ -28,6 +28,7 @@ from gossamer.training.layout import copy_of
 from gossamer.utils.host_memory import return_unused_memory
 from harnesses.joining import coordinator_and_syncers
 from harnesses.thread_sites import thread_sites
+from harnesses.tiers import scheduled
 
 pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="pages are dropped on Linux only"),
@@ -59,11 +60,11 @@ def in_fork(work: Callable[[], Any]) -> Any:
 @pytest.mark.parametrize(
     ("name", "dtype"),
     [
-        ("diloco", torch.float32),
         ("factored_gossip", torch.bfloat16),
-        ("gasloc", torch.bfloat16),
         ("decoupled_diloco", torch.float32),
-        ("local_mixvr", torch.float32),
+        *scheduled(
+            ("diloco", torch.float32), ("gasloc", torch.bfloat16), ("local_mixvr", torch.float32)
+        ),
     ],
 )
 def test_a_fork_has_the_users_tensors_and_no_page_of_the_workers(

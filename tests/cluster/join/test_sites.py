@@ -23,10 +23,12 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.methods import build_method
 from harnesses import learner_site, site_checks, site_programs, warm_python
 from harnesses.joining import PATIENCE_S, coordinator, with_syncers
+from harnesses.tiers import scheduled
 
 Line = dict[str, Any]
 
-METHODS = ("diloco", "factored_gossip", "gasloc", "local_mixvr", "sparseloco-overlapped")
+METHODS = ["factored_gossip", "local_mixvr"]
+FURTHER_METHODS = ["diloco", "gasloc", "sparseloco-overlapped"]
 ROUNDS, STEPS = 3, {"inner_steps": 4}
 ONE = {"size": 1, "strategy": "one"}
 SHARDED = {"size": 2, "strategy": "fully_shard"}
@@ -48,12 +50,13 @@ def running_sites(**options: Any) -> Iterator[Iterator[Line]]:
 
 
 @pytest.mark.processes
-def test_sites_do_what_single_processes_do(tmp_path: Path) -> None:
-    """Of another size and strategy each, with all methods one after the other."""
+@pytest.mark.parametrize("methods", [METHODS, *scheduled(FURTHER_METHODS)], ids="+".join)
+def test_sites_do_what_single_processes_do(tmp_path: Path, methods: list[str]) -> None:
+    """Of another size and strategy each, with the methods one after the other."""
 
     def serve(stack: ExitStack, folder: str) -> list[tuple[str, str, dict[str, int]]]:
         runs = []
-        for name in METHODS:
+        for name in methods:
             (tmp_path / folder / name).mkdir(parents=True)
             method = build_method(name, STEPS)
             served = coordinator(tmp_path / folder / name, method, workers=3, rounds=ROUNDS)

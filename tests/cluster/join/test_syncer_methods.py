@@ -28,6 +28,7 @@ from gossamer.methods import Method
 from gossamer.training.layout import ParameterLayout, Slot
 from harnesses.joining import PATIENCE_S, with_syncers
 from harnesses.polling import wait_until
+from harnesses.tiers import scheduled
 
 Hook = Callable[[Any], object]
 
@@ -58,7 +59,7 @@ def learner(
     [
         (1, {}, False),
         (2, {"codec": "int8", "codec_down": "fp32"}, True),
-        (2, {"codec": "int8", "syncers_divide": "learners"}, False),
+        *scheduled((2, {"codec": "int8", "syncers_divide": "learners"}, False)),
     ],
     ids=["one", "fragments-int8-tls", "learners-int8"],
 )

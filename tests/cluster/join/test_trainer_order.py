@@ -153,6 +153,7 @@ def test_a_site_does_the_work_of_a_lost_one_and_acts_once_at_each_step(tmp_path,
     assert site.logged == [(step, pytest.approx(LOSS)) for step in saved(tmp_path)]
 
 
+@pytest.mark.matrix
 @both
 @pytest.mark.parametrize("resumes", [None, 21])
 def test_a_restarted_trainer_goes_on_as_an_uninterrupted_one(tmp_path, fit, resumes):
@@ -167,6 +168,7 @@ def test_a_restarted_trainer_goes_on_as_an_uninterrupted_one(tmp_path, fit, resu
     )
 
 
+@pytest.mark.matrix
 @both
 @pytest.mark.parametrize("rounds", [None, 9])
 def test_shards_by_hand_are_not_divided_again(tmp_path, fit, rounds):

@@ -23,6 +23,7 @@ from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.progress import Progress
 from gossamer.training.replica import TrainReport
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+from harnesses.tiers import scheduled
 
 H, ROUNDS = 10, 8
 
@@ -80,8 +81,8 @@ def train(
     ("name", "bad_step", "dtype"),
     [
         ("diloco", 3, torch.float32),
-        ("gasloc", 63, torch.float32),
         ("decoupled_diloco", 43, torch.bfloat16),  # only fragments of such a model are copied
+        *scheduled(("gasloc", 63, torch.float32)),
     ],
 )
 def test_a_bad_batch_leaves_no_trace_in_weights_buffers_or_optimizer(

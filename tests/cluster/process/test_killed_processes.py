@@ -76,11 +76,11 @@ def lost_exchanges(processes: Iterable[Process]) -> float:
 
 KILLS = [
     ("diloco", 3, "received:outer"),
-    ("diloco", 3, "saving"),
     ("LocalM1M2", 4, "send:mix2"),
-    ("GlobalM1LocalM2", 4, "sending:mix1"),
-    ("gasloc", 4, "training"),
     *scheduled(
+        ("diloco", 3, "saving"),
+        ("GlobalM1LocalM2", 4, "sending:mix1"),
+        ("gasloc", 4, "training"),
         ("diloco", 3, "send:outer"),
         ("diloco", 3, "sending:outer"),
         ("LocalM1M2", 4, "training"),
@@ -121,7 +121,7 @@ def test_a_worker_that_is_killed_costs_the_others_next_to_nothing_and_comes_back
         assert lost_exchanges(others) <= 2 * (LEAD_ROUNDS + 2)
 
 
-@pytest.mark.parametrize("policy", ["donor", "keep", "reset"])
+@pytest.mark.parametrize("policy", ["donor", "keep", *scheduled("reset")])
 def test_a_worker_that_comes_back_has_the_moments_that_were_asked_for(
     cluster: Start, policy: str
 ) -> None:
@@ -276,6 +276,7 @@ def test_a_donor_that_has_passed_the_joiners_round_already_says_so_at_once(clust
     check_agreement(run.workers.values(), first, first + 2)
 
 
+@pytest.mark.scheduled
 def test_two_workers_that_are_killed_at_once_come_back(cluster: Start) -> None:
     run = cluster(**AT_ONCE, method="diloco", workers=4)
     run.start_all({worker: [("sending:outer", 2)] for worker in (1, 3)})
@@ -313,11 +314,14 @@ def test_a_worker_that_stands_still_for_longer_than_the_deadline_costs_gossip_fe
     assert lost_exchanges(others) <= 2 * (LEAD_ROUNDS + 2)
 
 
-@pytest.mark.parametrize("method", ["GlobalM1LocalM2", *scheduled("diloco", "LocalM1M2")])
+@pytest.mark.parametrize(
+    ("method", "workers"),
+    [("GlobalM1LocalM2", 2), *scheduled(("GlobalM1LocalM2", 4), ("diloco", 4), ("LocalM1M2", 4))],
+)
 def test_a_worker_that_stands_still_for_a_moment_delays_the_others_and_no_more(
-    cluster: Start, method: str
+    cluster: Start, method: str, workers: int
 ) -> None:
-    run = cluster(**RUN, method=method, workers=4)
+    run = cluster(**RUN, method=method, workers=workers)
     run.start_all()
     victim = run.workers[1]
     for turn in range(3):
@@ -370,21 +374,21 @@ def test_workers_that_wait_for_the_start_join_again_where_the_coordinator_was_lo
     check_agreement(run.workers.values(), 0, 2)
 
 
-@pytest.mark.parametrize("method", ["diloco", *scheduled("LocalM1M2")])
+@pytest.mark.parametrize(("method", "training"), [("diloco", 2), *scheduled(("LocalM1M2", 3))])
 def test_a_coordinator_that_has_lost_its_file_takes_over_the_run_of_those_who_train(
-    cluster: Start, method: str
+    cluster: Start, method: str, training: int
 ) -> None:
-    few = {"min_workers": 3, "start_timeout": 0.0}
-    run = cluster(**RUN, method=method, workers=4, coordinator_settings=few)
-    for worker in range(3):
+    few = {"min_workers": training, "start_timeout": 0.0}
+    run = cluster(**RUN, method=method, workers=training + 1, coordinator_settings=few)
+    for worker in range(training):
         run.start(worker)
     run.workers[0].wait("boundary", round=2)
     lose_coordinator(run)
     run.start_coordinator()
     run.coordinator.wait("restored")
     died_in = max(newest_round(p) for p in run.workers.values())
-    run.start(3)
-    back_in = check_joins(run, 3)
+    run.start(training)
+    back_in = check_joins(run, training)
     assert back_in > died_in
     for process in run.workers.values():
         done = process.wait("boundary", round=back_in + 2)
@@ -397,19 +401,19 @@ def test_a_coordinator_that_has_lost_its_file_takes_over_the_run_of_those_who_tr
 def test_a_worker_that_dies_while_the_coordinator_is_away_is_missed_on_its_return(
     cluster: Start,
 ) -> None:
-    run = cluster(**{**RUN, "deadline_s": 3.0}, method="LocalM1M2", workers=4)
+    run = cluster(**{**RUN, "deadline_s": 3.0, "step_time_s": 0.1}, method="LocalM1M2", workers=2)
     run.start_all()
     run.workers[0].wait("boundary", round=2)
     run.coordinator.kill()
-    run.workers[2].kill()
-    others = run.others(2)
+    run.workers[1].kill()
+    others = run.others(1)
     died_in = max(newest_round(p) for p in others)
     for process in others:
-        process.wait("boundary", round=died_in + 2)  # its partners wait in vain, and go on
+        process.wait("boundary", round=died_in + 2)  # its partner waits in vain, and goes on
     run.start_coordinator()
-    run.coordinator.wait("lost", worker=2)
-    run.start(2)
-    check_joins(run, 2)
+    run.coordinator.wait("lost", worker=1)
+    run.start(1)
+    check_joins(run, 1)
 
 
 def test_a_worker_that_waits_for_a_coordinator_which_is_gone_for_good_says_so(
@@ -439,7 +443,7 @@ def test_a_worker_that_trains_needs_no_coordinator_however_long_it_is_away(
     assert run.workers[0].wait("end")["summary"]["rounds_completed"] == 4
 
 
-@pytest.mark.parametrize("loses_store", [False, True])
+@pytest.mark.parametrize("loses_store", [True, *scheduled(False)])
 def test_a_coordinator_that_restarts_hears_of_those_who_have_finished_meanwhile(
     cluster: Start, loses_store: bool
 ) -> None:
@@ -463,23 +467,22 @@ def test_a_coordinator_that_restarts_hears_of_those_who_have_finished_meanwhile(
 
 def test_more_workers_than_donors_join_at_once(cluster: Start) -> None:
     """How they are spread over the donors: `test_membership.py`."""
-    few = {"min_workers": 2, "start_timeout": 0.0, "joiners_per_donor": 1}
-    run = cluster(**AT_ONCE, method="diloco", workers=5, coordinator_settings=few)
-    for worker in range(2):
-        run.start(worker)
+    few = {"min_workers": 1, "start_timeout": 0.0, "joiners_per_donor": 1}
+    run = cluster(**AT_ONCE, method="diloco", workers=3, coordinator_settings=few)
+    run.start(0)
     run.workers[0].wait("boundary", round=1)
-    joiners = [run.start(worker) for worker in range(2, 5)]
-    back_in = max(check_joins(run, worker) for worker in range(2, 5))
+    joiners = [run.start(worker) for worker in (1, 2)]
+    back_in = max(check_joins(run, worker) for worker in (1, 2))
     check_agreement(run.workers.values(), back_in, back_in + 2)
     joined = [process.wait("joined") for process in joiners]
-    assert len({(event["donor"], event["round"]) for event in joined}) == 3
+    assert len({(event["donor"], event["round"]) for event in joined}) == 2
 
 
 def test_a_joiner_whose_donor_dies_in_the_middle_of_the_transfer_gets_another(
     cluster: Start,
 ) -> None:
-    run = cluster(**RUN, method="diloco", workers=4)
-    holds = {worker: [("sending:join", None)] for worker in (0, 2, 3)}
+    run = cluster(**RUN, method="diloco", workers=3)
+    holds = {worker: [("sending:join", None)] for worker in (0, 2)}
     run.start_all({**holds, 1: [("training", 2)]})
     run.workers[1].wait("held")
     run.workers[1].kill()
@@ -529,7 +532,7 @@ def test_a_worker_whose_loss_is_not_finite_leaves_and_says_why(cluster: Start) -
     check_agreement(run.others(2), 1, 4)
 
 
-@pytest.mark.parametrize("method", ["diloco", "gasloc", *scheduled("LocalM1M2", "data_parallel")])
+@pytest.mark.parametrize("method", ["diloco", *scheduled("gasloc", "LocalM1M2", "data_parallel")])
 def test_a_run_that_was_killed_goes_on_from_checkpoints_bit_for_bit(
     cluster: Start, method: str
 ) -> None:

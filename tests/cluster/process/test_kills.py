@@ -11,6 +11,7 @@ import pytest
 
 from harnesses.kills import Death, Kills
 from harnesses.processes import Cluster
+from harnesses.tiers import scheduled
 
 RUN: dict[str, Any] = {
     "hyperparameters": {"inner_steps": 4},
@@ -32,7 +33,7 @@ DEATHS = {
 }
 
 
-@pytest.mark.parametrize("method", DEATHS)
+@pytest.mark.parametrize("method", ["diloco", "decoupled_diloco", *scheduled("GlobalM1LocalM2")])
 def test_a_run_of_which_everything_is_killed_loses_a_round_at_most_and_leaves_nothing(
     cluster: Callable[..., Cluster], method: str
 ) -> None:

@@ -50,7 +50,7 @@ def again(run: Cluster) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "method", ["diloco", "factored_gossip", *scheduled("gasloc", "local_mixvr")]
+    "method", ["diloco", *scheduled("factored_gossip", "gasloc", "local_mixvr")]
 )
 def test_a_rollback_without_changes_ends_with_the_same_bits(
     cluster: Callable[..., Cluster], gossamer: Command, method: str

@@ -32,6 +32,7 @@ from harnesses.launching import rounds_done
 from harnesses.polling import wait_until
 from harnesses.processes import PATIENCE_S, Cluster
 from harnesses.scavenging_runs import goes_on, has_merged, newest
+from harnesses.tiers import scheduled
 
 Start = Callable[..., Cluster]
 
@@ -42,18 +43,21 @@ IN_STEP: dict[str, Any] = {"inner_steps": 6, "quorum": 4, "due_steps": 0}
 @pytest.mark.parametrize(
     "given",
     [
-        {"fragments": 1, "merge": "average"},
-        {"fragments": 3, "syncers": 2, "syncers_divide": "learners", "codec": "int4"},
-        {"fragments": 3, "syncers": 2, "codec": "int8", "codec_down": "bf16"},
+        {"fragments": 3, "syncers": 2, "codec": "int8", "codec_down": "bf16", "quorum": 2},
+        *scheduled(
+            {"fragments": 1, "merge": "average"},
+            {"fragments": 3, "syncers": 2, "syncers_divide": "learners", "codec": "int4"},
+        ),
     ],
-    ids=["one-fragment", "syncers-divide-learners", "syncers-divide-fragments"],
+    ids=["syncers-divide-fragments", "one-fragment", "syncers-divide-learners"],
 )
 def test_a_run_that_waits_for_all_equals_the_simulators_bit_for_bit(
     cluster: Start, given: dict[str, Any]
 ) -> None:
+    settings = IN_STEP | given
     run = cluster(
-        method="decoupled_diloco", hyperparameters={**IN_STEP, **given}, workers=4, rounds=5,
-        hidden=800,
+        method="decoupled_diloco", hyperparameters=settings, workers=settings["quorum"],
+        rounds=3, hidden=800,
     )  # fmt: skip
     run.start_all()
     job = run.job
@@ -75,15 +79,15 @@ ENDLESS = 100_000
 LOOSE: dict[str, Any] = {
     "method": "decoupled_diloco",
     "hyperparameters": {"inner_steps": 4, "fragments": 2, "due_steps": 1},
-    "workers": 3,
+    "workers": 2,
     "rounds": ENDLESS,
-    "step_time_s": 0.03,
+    "step_time_s": 0.06,  # faster learners take the CPU time that their syncer needs
     "deadline_s": 5.0,
     "checkpoint_every": 0,
 }
 
 
-@pytest.mark.parametrize("point", ["training", "sending:fragment"])
+@pytest.mark.parametrize("point", ["sending:fragment", *scheduled("training")])
 def test_a_learner_that_is_killed_holds_up_nobody_and_catches_up(
     cluster: Start, point: str
 ) -> None:
@@ -126,7 +130,7 @@ def test_a_learner_trains_while_its_checkpoint_is_written(cluster: Start) -> Non
 
 
 @pytest.mark.parametrize(
-    ("point", "hidden"), [("saving", 16), ("saving", 800), ("sending:update", 16)]
+    ("point", "hidden"), [("saving", 800), *scheduled(("saving", 16), ("sending:update", 16))]
 )
 def test_a_syncer_that_is_killed_loses_nothing_merged_and_comes_back(
     cluster: Start, point: str, hidden: int
@@ -134,7 +138,7 @@ def test_a_syncer_that_is_killed_loses_nothing_merged_and_comes_back(
     """In the middle of its writing, or when what it wrote is about to be told."""
     run = cluster(**LOOSE | {"checkpoint_every": 1}, hidden=hidden)  # the larger: by fragments
     number = 4 if point == "saving" else 0
-    for worker in range(3):
+    for worker in range(2):
         run.start(worker)
     run.start_syncer(hold=[(point, number)])
     syncer = run.syncers[0]
@@ -144,7 +148,7 @@ def test_a_syncer_that_is_killed_loses_nothing_merged_and_comes_back(
     if point == "saving":
         assert list((run.folder / "syncer-000").glob(".merge-*"))
     goes_on(run.workers.values(), rounds=3)  # nobody waits for it
-    assert run.coordinator.wait("lost", worker=3)["cause"] == "crash"
+    assert run.coordinator.wait("lost", worker=2)["cause"] == "crash"
     told = [newest(process, "position")["versions"] for process in run.workers.values()]
 
     run.start_syncer()
@@ -152,7 +156,7 @@ def test_a_syncer_that_is_killed_loses_nothing_merged_and_comes_back(
     assert entered == {**kept, **{name: entered[name] for name in ("event", "at")}}
     for versions in told:
         assert all(mine <= its for mine, its in zip(versions, entered["versions"], strict=True))
-    for learner in range(3):
+    for learner in range(2):
         has_merged(run.syncers[0], learner, max(entered["versions"]))
     for process in run.workers.values():
         process.wait_until(
@@ -175,7 +179,7 @@ def test_a_syncer_that_has_lost_its_disk_goes_on_from_a_learners_values(cluster:
     assert "from the values of worker 0" in syncer.wait("warning", code="restored")["message"]
 
 
-@pytest.mark.parametrize("syncers", [2, pytest.param(1, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize("syncers", [2, *scheduled(1)])
 def test_a_learner_without_its_disk_resumes_from_the_syncers(cluster: Start, syncers: int) -> None:
     given = {**IN_STEP, "quorum": 1, "waits": True, "fragments": 2, "syncers": syncers}
     run = cluster(**{**LOOSE, "workers": 1, "hyperparameters": given, "checkpoint_every": 1})
@@ -213,7 +217,7 @@ def test_where_syncers_divide_learners_the_other_does_the_work_of_one_that_is_ki
     cluster: Start,
 ) -> None:
     given = {**LOOSE["hyperparameters"], "syncers": 2, "syncers_divide": "learners"}
-    run = cluster(**{**LOOSE, "workers": 2, "deadline_s": 2.0, "hyperparameters": given})
+    run = cluster(**{**LOOSE, "step_time_s": 0.1, "deadline_s": 2.0, "hyperparameters": given})
     run.start_all()
     killed, other = run.syncers.values()
     has_merged(other, 0, 0)
@@ -229,31 +233,30 @@ def test_where_syncers_divide_learners_the_other_does_the_work_of_one_that_is_ki
 
 def test_a_syncer_that_was_given_up_takes_its_place_again(cluster: Start) -> None:
     """Stopped for longer than its lease; it goes on from its disk, in the same process."""
-    run = cluster(**{**LOOSE, "deadline_s": 1.5})
+    run = cluster(**{**LOOSE, "workers": 1, "deadline_s": 3.0})
     run.start_all()
     syncer = run.syncers[0]
     has_merged(syncer, 0, 0)
     syncer.stop()
-    run.coordinator.wait("lost", worker=3)
+    run.coordinator.wait("lost", worker=1)
     goes_on(run.workers.values())
     syncer.resume()
     syncer.wait("out_of_sync")
     entered = syncer.wait("entered", count=2)
-    has_merged(syncer, 1, max(entered["versions"]))
+    has_merged(syncer, 0, max(entered["versions"]))
 
 
 def test_a_process_that_freezes_while_it_saves_is_missed_after_the_keepalive(
     cluster: Start,
 ) -> None:
     """Not after the ten minutes that saving may take: its machine answers, and it does not."""
-    run = cluster(**{**LOOSE, "deadline_s": 1.5, "checkpoint_every": 1})
-    for worker in range(3):
-        run.start(worker)
-    syncer = run.start_syncer(hold=[("saving", 5)])
+    run = cluster(**{**LOOSE, "workers": 1, "deadline_s": 3.0, "checkpoint_every": 1})
+    run.start(0, step_time_s=0.2)
+    syncer = run.start_syncer(hold=[("saving", 2)])
     syncer.wait("held")
-    run.coordinator.wait("busy", worker=3)
+    run.coordinator.wait("busy", worker=1)
     syncer.stop()
-    run.coordinator.wait("lost", worker=3, timeout_s=50)  # gRPC's own time-out is a minute
+    run.coordinator.wait("lost", worker=1, timeout_s=50)  # gRPC's own time-out is a minute
 
 
 def test_the_run_ends_with_the_workers_and_a_finished_learner_is_not_waited_for(

@@ -19,6 +19,7 @@ from gossamer.testing.namespaced import NamespaceHarness, namespaced
 from gossamer.testing.namespaces import missing
 from gossamer.testing.simulated import SimHarness
 from harnesses import warm_python
+from harnesses.tiers import scheduled
 
 
 @pytest.fixture(scope="session")
@@ -43,7 +44,7 @@ def between_namespaces(certs: Path) -> Iterator[NamespaceHarness]:
 WORLDS = (
     "simulated",
     "simulated with latency",
-    "loopback",
+    *scheduled("loopback"),
     "loopback with TLS",
     "data path with TLS",
     pytest.param("namespaces with TLS", marks=pytest.mark.processes),

@@ -31,6 +31,7 @@ from gossamer.errors import (
 from gossamer.testing.harness import PATIENCE_S, fate, numbers, same_bits
 from gossamer.testing.loopback import CuttableLink
 from harnesses.polling import until
+from harnesses.tiers import scheduled
 from harnesses.transports import connected
 
 LIMITS = Limits(keepalive=1.0)
@@ -246,11 +247,12 @@ async def test_control_messages_do_not_wait_behind_payload() -> None:
 
 
 @pytest.mark.processes
-async def test_processes_that_are_forked_meanwhile_live() -> None:
+@pytest.mark.parametrize("forks", [15, *scheduled(60)])
+async def test_processes_that_are_forked_meanwhile_live(forks: int) -> None:
     """A data loader forks its own in the middle of a run."""
 
     async with two() as (first, second):
-        for step in range(60):
+        for step in range(forks):
             tag = TAG._replace(step=step)
             first.send(1, tag, VALUES)
             if (child := os.fork()) == 0:
