@@ -112,7 +112,7 @@ def test_a_signal_ends_a_program_without_losing_a_round(
     ("arguments", "message"),
     [
         (["--method", "diloco", "python", "train.py"], r"^--method is for a program .* `--`"),
-        (["--workers", "2", "--", "python"], r"^a program needs --method too"),
+        (["--", "python"], r"^a program needs --workers too"),
         (
             ["cluster", *ASKED, "--", "python"],
             r"^give the recipe 'cluster' or a program .* not both",

@@ -88,7 +88,8 @@ def launch(
     method: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME[:KEY=VALUE,...]", help="The method, if the workers are a PROGRAM."
+            metavar="NAME[:KEY=VALUE,...]",
+            help="The method of a PROGRAM; default: the preset `recommended`.",
         ),
     ] = None,
     workers: Annotated[
@@ -132,7 +133,7 @@ def launch(
 
         gossamer launch --resume runs/real
 
-        gossamer launch --method diloco:inner_steps=50 --workers 2 -- python train.py
+        gossamer launch --workers 2 -- python train.py
     """
     require_cluster_extra("ray" if on == "ray" else "cluster")
     from gossamer.cluster.coordinator.metrics_server import check_metrics_address

@@ -21,7 +21,7 @@ MethodOption = Annotated[
     str | None,
     typer.Option(
         metavar="NAME[:KEY=VALUE,...]",
-        help="Without a RECIPE: the method of programs that call `gossamer.join`.",
+        help="Without a RECIPE: the method of your program; default: the preset `recommended`.",
     ),
 ]
 RevokeOption = Annotated[
@@ -87,7 +87,7 @@ def prepare(
 
         gossamer prepare my.toml --coordinator 10.0.0.1:7700 --out my-run
 
-        gossamer prepare --method gasloc --workers 2:8 --coordinator a.org:443 --out ab
+        gossamer prepare --workers 2:8 --coordinator a.org:443 --out ab
 
         gossamer prepare --out my-run --add-site
     """

@@ -122,7 +122,7 @@ RateOption = Annotated[
 
 RoundsOption = Annotated[
     int | None,
-    typer.Option(help="With --method: number of rounds; default: the program's length."),
+    typer.Option(help="Without a RECIPE: number of rounds; default: the program's length."),
 ]
 
 BucketOption = Annotated[
@@ -155,7 +155,7 @@ ProgramMethodOption = Annotated[
     str | None,
     typer.Option(
         metavar="NAME[:KEY=VALUE,...]",
-        help="Without a RECIPE: the method of programs that call `gossamer.join`.",
+        help="Without a RECIPE: the method of your program; default: the preset `recommended`.",
     ),
 ]
 
@@ -173,7 +173,7 @@ def coordinator(
     certs: CertsOption = None,
     store: StoreOption = Path("coordinator.sqlite"),
     method: ProgramMethodOption = None,
-    workers: Annotated[int | None, typer.Option(help="With --method: number of workers.")] = None,
+    workers: Annotated[int | None, typer.Option(help="Without a RECIPE: number of sites.")] = None,
     rounds: RoundsOption = None,
     begin_again: BeginAgainOption = False,
     bucket: BucketOption = None,
@@ -192,7 +192,7 @@ def coordinator(
 
         gossamer coordinator cluster --listen 10.0.0.1:7700 --certs certs
 
-        gossamer coordinator --method diloco:inner_steps=50 --workers 2
+        gossamer coordinator --workers 2
 
         gossamer coordinator cluster --begin-again
     """
@@ -302,8 +302,13 @@ def _coordinated(
 ) -> tuple[Recipe, dict[str, Any]]:
     """Return the settings and the configuration of a recipe's run, or of users' loops."""
     from gossamer.deployment import job_of, stored_configuration
+    from gossamer.launch.program_method import method_to_store, stored_method
 
     if recipe is None:
+        if method is None and store is not None:
+            method = stored_method(stored_configuration(store))
+        if workers is not None:
+            method, changes = method_to_store(method, changes)
         return user_loops_of(method, workers, rounds, changes)
     if method is not None or workers is not None or rounds is not None:
         raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
@@ -341,9 +346,7 @@ def user_loops_of(
 ) -> tuple[Recipe, dict[str, Any]]:
     """Return the settings and the configuration of a run of users' own training loops."""
     if method is None or workers is None:
-        raise ConfigError(
-            "give a RECIPE, or --method and --workers for programs that join by themselves"
-        )
+        raise ConfigError("give a RECIPE, or --workers for programs that join by themselves")
     return of_user_loops(
         method, workers, rounds, changes, allowed=program_settings(), base=Path.cwd()
     )

@@ -23,6 +23,7 @@ from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.settings import ClusterSettings
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
+from gossamer.launch.program_method import method_to_store
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.launch.site_file import (
     COORDINATOR_FILE,
@@ -177,6 +178,8 @@ def _changed(
             )
         sizes = [f"train.{key}={update.pop(key)}" for key in ("workers", "rounds") if key in update]
         changes = [*changes, *sizes]
+    elif update.get("workers", settings.workers) is not None:
+        update["method"], changes = method_to_store(update.get("method", settings.method), changes)
     by_key = {change.partition("=")[0].strip(): change for change in (*settings.changes, *changes)}
     return settings.model_copy(update={**update, "changes": tuple(by_key.values())})
 
@@ -188,7 +191,7 @@ def _resolved(settings: PreparedSettings) -> tuple[Recipe, dict[str, Any]]:
         prepare(recipe)
         configuration = job_of(recipe).configuration
     elif settings.method is None or settings.workers is None:
-        raise ConfigError("give a RECIPE, or --method and --workers for your own program")
+        raise ConfigError("give a RECIPE, or --workers for your own program")
     else:
         allowed = [key for key in (*program_settings(), "cluster.restarts") if key not in _REPLACED]
         run = settings.method, settings.workers, settings.rounds, settings.changes

@@ -18,6 +18,7 @@ from gossamer.cluster.storage.folder_settings import configurations_in
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.events import Failed
+from gossamer.launch.program_method import method_to_store
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.launch.programs import NOT_ATTACHED, Program, RecipeProgram, SiteProgram
 from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
@@ -111,13 +112,11 @@ def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) 
         given: fields of `LaunchedProgram`.
         changes: KEY=VALUE of further settings.
     """
-    missing = [f"--{name}" for name in ("method", "workers") if name not in given]
-    if missing:
-        raise ConfigError(
-            f"a program needs {' and '.join(missing)} too, such as --method diloco:inner_steps=50 "
-            f"--workers 2"
-        )
-    asked = LaunchedProgram(**given, changes=tuple(changes), directory=Path.cwd())
+    if "workers" not in given:
+        raise ConfigError("a program needs --workers too, such as --workers 2")
+    method, others = method_to_store(given.get("method"), changes)
+    given = {**given, "method": method}
+    asked = LaunchedProgram(**given, changes=tuple(others), directory=Path.cwd())
     recipe, _ = asked.resolved()  # which refuses before anything is made
     asked = _with_outer_values(asked)
     if out is None:
@@ -142,11 +141,9 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     if recorded is not None:  # the coordinator has resolved them
         kept = _with_outer_values(kept, outer_values_in(recorded["method"]))
     _, old = kept.resolved()
-    of_method = [change for change in changes if change.startswith("method.")]
-    others = (*kept.changes, *(change for change in changes if change not in of_method))
-    asked = LaunchedProgram(**{**dict(kept), **given, "changes": others})
-    for change in of_method:
-        asked = _with_setting(asked, change.removeprefix("method."))
+    written, others = method_to_store(given.get("method", kept.method), changes)
+    given = {**dict(kept), **given, "method": written, "changes": (*kept.changes, *others)}
+    asked = LaunchedProgram(**given)
     asked = _with_outer_values(asked, outer_values_in(old["method"]))
     recipe, new = asked.resolved()  # which refuses before anything is changed
     method = recipe.method
@@ -178,12 +175,6 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     return ProgramPlan(asked, folder, start[0], offsets, start[1])
 
 
-def _with_setting(asked: LaunchedProgram, setting: str) -> LaunchedProgram:
-    """Return a program whose method has a further KEY=VALUE, which replaces an earlier one."""
-    comma = "," if "=" in asked.method else ":"
-    return asked.model_copy(update={"method": f"{asked.method}{comma}{setting}"})
-
-
 def _with_outer_values(asked: LaunchedProgram, kept: OuterValues | None = None) -> LaunchedProgram:
     """Return a program with values in place of `outer = "auto"`, so that a resume keeps them."""
     method = asked.resolved()[0].method
@@ -192,7 +183,9 @@ def _with_outer_values(asked: LaunchedProgram, kept: OuterValues | None = None) 
     values = kept or (asked.rounds and method.outer_for(asked.workers, asked.rounds))
     if not values:
         return asked
-    return _with_setting(asked, f"outer=fixed,{str(values).replace(' ', '')}")
+    comma = "," if "=" in asked.method else ":"
+    fixed = f"outer=fixed,{str(values).replace(' ', '')}"  # a later KEY=VALUE replaces an earlier
+    return asked.model_copy(update={"method": f"{asked.method}{comma}{fixed}"})
 
 
 def _write_settings(folder: Path, asked: LaunchedProgram) -> None:

@@ -247,7 +247,7 @@ def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
     _refuse_unknown_keys(values)
     if "method" not in values:
         raise ConfigError(
-            'the recipe has no [method]; add one, such as [method] with name = "diloco" '
+            'the recipe has no [method]; add one, such as [method] with name = "recommended" '
             f"(allowed: {', '.join([*METHODS, *PRESETS])})"
         )
     with units_needed():
@@ -335,6 +335,22 @@ def dump_recipe(recipe: Recipe) -> str:
 _OWN_CLASS = re.compile(r"([^:=]+:\w+)(?::(.*))?$")
 
 
+def split_method(text: str) -> tuple[str, dict[str, Any]]:
+    """Return the name and the settings in NAME:key=value,key=value. Raises `ConfigError`."""
+    name, _, written = text.partition(":")
+    if "," in name:
+        raise ConfigError(f"--method {text!r}: one method each; repeat --method for the others")
+    if name not in METHODS and name not in PRESETS and (own := _OWN_CLASS.match(text)):
+        name, written = own.groups(default="")
+    given: dict[str, Any] = {}
+    for pair in filter(None, split_outside_brackets(written)):
+        key, equals, literal = pair.partition("=")
+        if not equals or not key.strip():
+            raise ConfigError(f"--method {text!r}: NAME:key=value,key=value expected; got {pair!r}")
+        given[key.strip()] = parse_value(literal)
+    return name, given
+
+
 def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
     """Return `recipe` with another method, written NAME or NAME:key=value,key=value.
 
@@ -345,18 +361,9 @@ def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
     Args:
         base: the folder in which FILE.py of FILE.py:Class is looked for first; default: the cwd.
     """
-    name, _, written = text.partition(":")
-    if "," in name:
-        raise ConfigError(f"--method {text!r}: one method each; repeat --method for the others")
-    if name not in METHODS and name not in PRESETS and (own := _OWN_CLASS.match(text)):
-        name, written = own.groups(default="")
+    name, given = split_method(text)
+    if ":" in name:
         name = located(name, base or Path.cwd())
-    given: dict[str, Any] = {}
-    for pair in filter(None, split_outside_brackets(written)):
-        key, equals, literal = pair.partition("=")
-        if not equals or not key.strip():
-            raise ConfigError(f"--method {text!r}: NAME:key=value,key=value expected; got {pair!r}")
-        given[key.strip()] = parse_value(literal)
     name, given = upgrade_method(name, given)
     with _named(f"--method {text!r}"):
         kind, preset = find_method(name)

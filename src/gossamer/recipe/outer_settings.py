@@ -25,7 +25,7 @@ def without_replaced_outer(table: Mapping[str, Any], given: Mapping[str, Any]) -
         rest = "".join(f"; {name} has the method's default" for name in names if name not in given)
         notify_once(
             "auto_outer",
-            f'the recipe\'s outer = "auto" is replaced by the given {" and ".join(written)}{rest}',
+            f'outer = "auto" is replaced by the given {" and ".join(written)}{rest}',
             severity="info",
         )
     return {name: value for name, value in table.items() if name not in replaced}

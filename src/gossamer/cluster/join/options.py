@@ -213,7 +213,7 @@ def check_takes_programs(settings: RunSettings, address: str) -> None:
     if settings.has_recipe:
         raise ConfigError(
             f"the run at {address} trains a recipe, so `gm.join` cannot take part; start a worker "
-            f"with that recipe, or make a run with --method and --workers in its place"
+            f"with that recipe, or make a run with --workers and no recipe in its place"
         )
 
 

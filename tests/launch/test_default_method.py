@@ -1,0 +1,62 @@
+"""Runs of programs without `--method`: they take the recommended preset, and keep its values."""
+
+from pathlib import Path
+
+import pytest
+
+from gossamer import deployment
+from gossamer.commands.processes import _coordinated
+from gossamer.errors import ConfigError
+from gossamer.launch.preparation import prepare_run
+from gossamer.launch.program_method import method_to_store
+from gossamer.launch.program_session import new_run
+from gossamer.methods import PRESETS, RECOMMENDED, build_method
+from gossamer.recipe.loading import split_method
+
+PROGRAM = {"words": ("python",), "workers": 2}
+
+
+def test_launched_and_prepared_runs_outlast_a_change_of_the_preset(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, preset = PRESETS[RECOMMENDED]
+    launched = new_run(PROGRAM, [], tmp_path / "launched").asked
+    prepare_run(tmp_path / "prepared", {"workers": 2}, [], coordinator="127.0.0.1:7700")
+
+    monkeypatch.setitem(PRESETS, RECOMMENDED, ("diloco", {}))
+    again = prepare_run(tmp_path / "prepared", {}, ["method.codec=int4"], coordinator=None)
+
+    assert launched.resolved()[0].method == build_method(name, preset)
+    assert split_method(again.settings.method or "") == (name, preset | {"codec": "int4"})
+
+
+@pytest.mark.parametrize("method", [None, "gasloc", "GlobalM1LocalM2-subset:codec=int8"])
+def test_a_coordinator_keeps_the_method_of_its_store(
+    method: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, first = _coordinated(None, method, 2, 10, [], store=tmp_path / "store")
+    monkeypatch.setitem(PRESETS, RECOMMENDED, ("diloco", {}))
+    monkeypatch.setattr(deployment, "stored_configuration", lambda _: first)
+
+    assert _coordinated(None, None, 2, 10, [], store=tmp_path / "store")[1] == first
+
+
+@pytest.mark.parametrize(
+    ("given", "changes"),
+    [({"method": "recommended:outer_momentum=0.5"}, []), ({}, ["method.outer_momentum=0.5"])],
+)
+def test_a_setting_changes_the_preset(
+    given: dict[str, str], changes: list[str], tmp_path: Path
+) -> None:
+    _, configuration = new_run(PROGRAM | given, changes, tmp_path / "run").asked.resolved()
+
+    assert configuration["method"].items() >= {"outer_momentum": 0.5, "codec": "int8"}.items()
+
+
+def test_a_named_method_gets_only_the_given_settings() -> None:
+    assert method_to_store("decoupled_diloco", ["seed=1"]) == ("decoupled_diloco", ["seed=1"])
+    text, _ = method_to_store('a.py:B:x=["a,b"],y="true"', ["method.z={k=inf}", "method.t=true"])
+    values = {"x": ["a,b"], "y": "true", "z": {"k": float("inf")}, "t": True}
+    assert split_method(text) == ("a.py:B", values)
+    with pytest.raises(ConfigError, match="give --method gasloc"):
+        method_to_store(None, ["method.name=gasloc"])
