@@ -80,6 +80,7 @@ def test_all_members_hold_the_same_bits(kind: str, codec: str, num_workers: int,
         assert torch.equal(results, averaged(kind, values, [Coding()] * num_workers))
 
 
+@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize("codec", ["int4", "e3m0", "topk:0.01", "fp16"])
 @pytest.mark.parametrize(("num_workers", "size"), [(2, 7), (3, 5000), (8, 20_000)])

@@ -152,6 +152,7 @@ def test_a_group_that_is_not_everybody_averages_itself_only() -> None:
     assert torch.allclose(results[4], values[[1, 4]].mean(0), rtol=1e-15, atol=1e-15)
 
 
+@pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize("num_workers", [2, 3, 8])
 @pytest.mark.parametrize("size", [1, 1000, 9001])

@@ -33,6 +33,7 @@ from gossamer.sim.faults import CrashAt, Faults
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate
 from gossamer.tasks.toy import Quadratic
+from harnesses.tiers import scheduled
 
 RUN = "0" * 32
 ANYONE = FoundingSettings(min_workers=1, start_timeout=0)
@@ -108,7 +109,9 @@ def test_the_lag_of_uploads_needs_no_decision() -> None:
     assert returns(run, 0, 22, saving=Saving(has_url=True)) == 22
 
 
-@pytest.mark.parametrize("name", ["factored_gossip", "gasloc", "decoupled_diloco", "local_mixvr"])
+@pytest.mark.parametrize(
+    "name", ["factored_gossip", "decoupled_diloco", *scheduled("gasloc", "local_mixvr")]
+)
 def test_a_simulated_run_waits_for_its_newest_checkpoint(name: str) -> None:
     crashes = (
         CrashAt(worker=1, start=15, return_after=60),

@@ -73,6 +73,7 @@ def test_from_the_second_round_on_a_slow_link_costs_neither_time_nor_steps(
     assert np.diff(per_round(result, "time_s")).mean() <= 1.02 * (STEPS + num_peers)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("workers", "rates", "settings"),
     [
@@ -93,6 +94,7 @@ def test_with_equal_edges_or_within_the_budget_it_is_the_paper_s_algorithm(
     assert timed.summary["time_s"] < 1.01 * equal.summary["time_s"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("settings", [{}, {"topology": "complete"}, {"codec": "int8"}])
 def test_the_mean_has_every_worker_s_steps_whatever_fails(settings: dict[str, Any]) -> None:
     result = run(by_time(**settings), {1: 0.01, 3: 0.02}, failing=0.1, workers=5)

@@ -140,6 +140,7 @@ class WithBuffers(TinyMLP):
         return Counting()
 
 
+@pytest.mark.sampled
 @every_method
 def test_buffers_are_mixed_as_well(method: Method) -> None:
     result = run(

@@ -225,7 +225,7 @@ def reference_model(task: Any):
     return copy.deepcopy(engine.model)
 
 
-@pytest.mark.parametrize("rounds", [1, 2, 6])
+@pytest.mark.parametrize("rounds", [2, *scheduled(1, 6)])
 def test_diloco_is_the_textbook_loop(rounds):
     task = TinyMLP()
     training = Training(learning_rate=0.01, schedule="constant", clip_norm=0)

@@ -464,7 +464,7 @@ def test_links_that_fail_change_nothing_but_the_time() -> None:
     assert torch.equal(stormy.parameters, calm.parameters)
 
 
-@pytest.mark.parametrize("return_after", [None, 15.0])
+@pytest.mark.parametrize("return_after", [15.0, *scheduled(None)])
 def test_the_others_go_on_without_a_crashed_worker_and_take_it_back(return_after: Any) -> None:
     faults = Faults(crashes=[CrashAt(worker=2, start=9.0, return_after=return_after)])
     network = Network(deadline="20s")

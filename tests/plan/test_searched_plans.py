@@ -19,6 +19,7 @@ from gossamer.plan.evidence import PUBLISHED, loss_increase
 from gossamer.plan.question import Question, build_question
 from gossamer.recipe.loading import build_recipe, variant
 from gossamer.sim.simulate import simulate
+from harnesses.tiers import scheduled
 
 LLAMA_3 = {"vocab_size": 128256, "dim": 4096, "num_layers": 32, "num_heads": 32}
 LLAMA_3 |= {"num_kv_heads": 8, "ffn_dim": 14336}
@@ -50,9 +51,7 @@ def test_no_hand_set_value_beats_the_search(changes: dict[str, Any], method: str
         ("recommended", 3, {}),
         ("decoupled_diloco", 2, LORA),
         ("GlobalM1", 8, {"network": "250Mbit/s"}),  # a syncer's link would carry seven models
-        pytest.param(
-            "gasloc", 4, {"network": ["10Gbit/s"] * 3 + ["15Mbit/s"]}, marks=pytest.mark.matrix
-        ),
+        *scheduled(("gasloc", 4, {"network": ["10Gbit/s"] * 3 + ["15Mbit/s"]})),
     ],
 )
 def test_each_system_wins_somewhere(expected: str, sites: int, changes: dict[str, Any]) -> None:

@@ -175,7 +175,7 @@ def test_a_replay_clips_long_gradients_as_the_run_did(
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 
-@pytest.mark.parametrize("name", ["diloco", "factored_gossip"])
+@pytest.mark.parametrize("name", ["diloco", *scheduled("factored_gossip")])
 def test_a_replay_sends_as_far_ahead_as_the_run_did(
     name: str, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,7 +86,9 @@ def test_equal_or_stated_weights_raise_nothing(train: dict[str, Any], weight: fl
     assert not heard.warnings
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(s, marks=pytest.mark.matrix) for s in (1, 2))])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(s, marks=pytest.mark.scheduled) for s in (1, 2))]
+)
 @pytest.mark.parametrize("name", ["diloco", "gasloc", "decoupled_diloco"])
 def test_noisy_shards_with_a_straggler_and_a_joiner_raise_nothing(name: str, seed: int) -> None:
     timing = gm.Timing(step_time=1, speeds=(1, 0.5))

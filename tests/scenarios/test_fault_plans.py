@@ -41,12 +41,12 @@ def test_workers_that_round_their_state_for_joiners_agree_after_any_fault_plan(
         replace(random_fault_case(seed), method=method).verify()
 
 
-@pytest.mark.parametrize("seed", [*range(4), *scheduled(*range(4, 2 * len(KINDS)))])
+@pytest.mark.parametrize("seed", [*range(2), *scheduled(*range(2, 2 * len(KINDS)))])
 def test_after_the_last_fault_mixes_and_merges_return_to_their_usual_rate(seed: int) -> None:
     random_progress_case(seed).verify()
 
 
-@pytest.mark.parametrize("seed", [1, 6, 9, 10, *scheduled(*range(11, 2 * len(KINDS)))])
+@pytest.mark.parametrize("seed", [1, 6, *scheduled(9, 10, *range(11, 2 * len(KINDS)))])
 def test_they_do_so_when_newcomers_replace_the_planned_workers(seed: int) -> None:
     with_turnover(random_progress_case(seed)).verify()
 

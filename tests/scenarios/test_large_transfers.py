@@ -98,7 +98,7 @@ def test_a_slow_partner_costs_no_simulated_worker_its_place() -> None:
     assert losses_of(simulated("ad_psgd", {}, rounds=8, timing=timing)) == []
 
 
-@pytest.mark.parametrize("method", ["diloco", "GlobalM1LocalM2", *scheduled("ad_psgd", "sgp")])
+@pytest.mark.parametrize("method", ["diloco", *scheduled("GlobalM1LocalM2", "ad_psgd", "sgp")])
 def test_a_simulated_joiner_waits_for_a_donor_that_is_behind_the_others(method: str) -> None:
     faults = Faults(crashes=[CrashAt(worker=2, start=20, return_after=5)])
     result = simulated(method, SLOW_LINKS["all links"], rounds=8, faults=faults)

@@ -192,7 +192,7 @@ def test_a_method_that_returns_early_has_not_finished_between_processes(cluster:
     assert "returned after 2 of 4 rounds" in run.workers[0].wait("error")["message"]
 
 
-@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.parametrize("workers", [3, *scheduled(2)])
 def test_a_process_that_votes_against_and_goes_on_is_removed(cluster: Start, workers: int) -> None:
     """It notices nothing. The others believed it, left the round, and it trained alone."""
     run = cluster(**{**RUN, "workers": workers, "rounds": 4})

@@ -15,6 +15,7 @@ from gossamer.cluster.transport.site_path import SitePath
 from gossamer.comm.syncers import background
 from gossamer.training.layout import add_to_
 from harnesses.thread_sites import train_sites
+from harnesses.tiers import scheduled
 
 # With the blocking calls and all commands that a round of two steps may take. Timing adds a call
 # to some messages, and moves others into the next round; usually there are half as many calls.
@@ -43,7 +44,9 @@ def test_a_round_takes_few_commands(
     assert sites.num_calls + sites.num_posts <= commands
 
 
-@pytest.mark.parametrize("method", [SYSTEMS[i][0] for i in (1, 2, 4)], ids=lambda m: m.name)
+@pytest.mark.parametrize(
+    "method", [SYSTEMS[2][0], SYSTEMS[4][0], *scheduled(SYSTEMS[1][0])], ids=lambda m: m.name
+)
 def test_encoded_differences_do_not_depend_on_the_ranks(method: gm.Method, tmp_path: Path) -> None:
     codecs = {"codec", "codec_down"} & type(method).model_fields.keys()
     method = method.model_copy(update=dict.fromkeys(codecs, "int8"))
@@ -51,7 +54,7 @@ def test_encoded_differences_do_not_depend_on_the_ranks(method: gm.Method, tmp_p
     assert torch.equal(sites.weights, train_sites(tmp_path / "alone", method, (1, 1)).weights)
 
 
-@pytest.mark.parametrize("codec", [pytest.param("none", marks=pytest.mark.matrix), "int8"])
+@pytest.mark.parametrize("codec", [pytest.param("none", marks=pytest.mark.scheduled), "int8"])
 def test_a_site_works_on_fragments_during_its_steps(
     codec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -59,6 +59,7 @@ def advised(method: str, line: str) -> list[str]:
     return [choice if ":" in choice else f"{method}:{choice}" for choice in choices]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "load"),
     [
@@ -129,6 +130,7 @@ TROUBLE = Faults(
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "load", "given"),
     [
