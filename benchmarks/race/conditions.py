@@ -18,12 +18,13 @@ INNER_STEPS = 30
 STEP_S = 0.2  # of the fastest sites
 PAYLOAD_SHARE = (MTU - 52) / (MTU + 14)  # of a link, beside the headers of TCP, IP and Ethernet
 
-# What choose-a-method.md and own-loop.md tell a user to write, beside H and outer = "auto".
+# The settings beside the preset's H, codec and outer = "auto", which all methods get.
 METHODS: dict[str, dict[str, Any]] = {
+    "recommended": {},
     "diloco": {},
+    "factored_gossip": {},
     "GlobalM1": {},
     "gasloc": {"local_steps": "by_time"},
-    "decoupled_diloco": {},
 }
 
 
@@ -32,7 +33,7 @@ class Condition:
     """The sites' links, speeds and failures.
 
     Args:
-        transfer_steps: the time that the model takes on each site's link, in steps.
+        transfer_steps: the time that the model in fp32 takes on each site's link, in steps.
         kills: a site, and the time of its SIGKILL as a share of the run of one site alone.
     """
 
@@ -42,7 +43,8 @@ class Condition:
 
     @property
     def mbits(self) -> list[float]:
-        megabits = 32e-6 * llama.make_model(0).num_parameters() / PAYLOAD_SHARE
+        parameters = sum(each.numel() for each in llama.make_model(0).parameters())
+        megabits = 32e-6 * parameters / PAYLOAD_SHARE
         return [round(megabits / (steps * STEP_S), 2) for steps in self.transfer_steps]
 
 
@@ -64,7 +66,12 @@ class Entry:
 
     @property
     def settings(self) -> dict[str, Any]:
-        return {"inner_steps": INNER_STEPS, "outer": "auto", **METHODS[self.method]}
+        return {
+            "inner_steps": INNER_STEPS,
+            "codec": "int8",
+            "outer": "auto",
+            **METHODS[self.method],
+        }
 
     @property
     def num_syncers(self) -> int:
@@ -86,7 +93,8 @@ class Entry:
 def predicted_goodput(entry: Entry, restarts_s: list[float]) -> float:
     """Simulate a run's times. Of the real run it knows only how long Python took to restart."""
     condition = CONDITIONS[entry.condition]
-    mbits = condition.mbits + [sum(condition.mbits)] * entry.num_syncers
+    # A simulated syncer has its own link, which also carries what stays within site 0.
+    mbits = condition.mbits + [condition.mbits[0] * SITES / (SITES - 1)] * entry.num_syncers
     links = [
         {"worker": index, "bandwidth": f"{mbit * PAYLOAD_SHARE}Mbit/s"}
         for index, mbit in enumerate(mbits)

@@ -1,15 +1,18 @@
-"""The race's task: a small Hugging Face Llama on the bytes of Shakespeare's works."""
+"""The race's task: a small Llama on the bytes of Shakespeare's works."""
 
 from __future__ import annotations
 
 import lzma
+import math
 from collections.abc import Iterator
 from functools import cache
 from importlib import resources
 
 import torch
 from torch import Tensor
-from transformers import LlamaConfig, LlamaForCausalLM, get_cosine_schedule_with_warmup
+from torch.nn.functional import cross_entropy
+
+from gossamer.tasks.models.llama import Llama, LlamaShape
 
 BATCH_SIZE = 4
 SEQUENCE_LENGTH = 32
@@ -33,24 +36,30 @@ def batches(seed: int) -> Iterator[Tensor]:
         yield rows[torch.randint(len(rows), (BATCH_SIZE,), generator=generator)].long()
 
 
-def make_model(seed: int) -> LlamaForCausalLM:
+def make_model(seed: int) -> Llama:
     torch.manual_seed(seed)
-    sizes = {"hidden_size": 64, "intermediate_size": 176, "num_hidden_layers": 2}
-    return LlamaForCausalLM(LlamaConfig(vocab_size=256, num_attention_heads=2, **sizes))
+    return Llama(LlamaShape(dim=64, num_layers=1, num_heads=2, num_kv_heads=2, ffn_dim=256))
+
+
+def loss_of(model: Llama, batch: Tensor) -> Tensor:
+    return cross_entropy(model(batch[:, :-1]).flatten(0, 1), batch[:, 1:].flatten())
 
 
 class Training:
     """AdamW with warm-up, a cosine schedule and clipping, for the sites and for one alone."""
 
-    def __init__(self, model: LlamaForCausalLM, learning_rate: float, num_steps: int) -> None:
+    def __init__(self, model: Llama, learning_rate: float, num_steps: int) -> None:
         self.model = model
         self.optimizer = torch.optim.AdamW(model.parameters(), lr=learning_rate, fused=True)
-        self.scheduler = get_cosine_schedule_with_warmup(self.optimizer, num_steps // 20, num_steps)
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(
+            self.optimizer,
+            lambda step: min(20 * step / num_steps, math.cos(math.pi / 2 * step / num_steps) ** 2),
+        )
 
     def step(self, batch: Tensor) -> Tensor:
         """Take one optimizer step, and return the batch's loss."""
         self.optimizer.zero_grad()
-        loss = self.model(batch, labels=batch, use_cache=False).loss
+        loss = loss_of(self.model, batch)
         loss.backward()
         torch.nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
         self.optimizer.step()
@@ -59,9 +68,9 @@ class Training:
 
 
 @torch.no_grad()
-def held_out_loss(model: LlamaForCausalLM) -> float:
+def held_out_loss(model: Llama) -> float:
     rows = sequences()[:HELD_OUT].long()
-    return model(rows, labels=rows, use_cache=False).loss.item()
+    return loss_of(model, rows).item()
 
 
 class Task:
@@ -70,11 +79,11 @@ class Task:
     unit = "tokens"
     units_per_batch = TOKENS_PER_STEP
 
-    def build(self) -> LlamaForCausalLM:
+    def build(self) -> Llama:
         return make_model(0)
 
-    def loss(self, model: LlamaForCausalLM, batch: Tensor) -> Tensor:
-        return model(batch, labels=batch, use_cache=False).loss
+    def loss(self, model: Llama, batch: Tensor) -> Tensor:
+        return loss_of(model, batch)
 
     def train_batch(self, worker: int, step: int) -> Tensor:
         return next(batches(hash((worker, step))))

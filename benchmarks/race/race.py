@@ -30,7 +30,7 @@ from conditions import CONDITIONS, INNER_STEPS, METHODS, STEP_S, Entry, predicte
 from gossamer.report.statistics import SeedMean
 from gossamer.testing.namespaces import missing
 
-RATES = (0.001, 0.0015, 0.002, 0.003, 0.004)
+RATES = (0.002, 0.003, 0.0045, 0.007, 0.01)
 TUNING_SEED = 9
 Row = dict[str, Any]
 
@@ -105,8 +105,8 @@ def race_on_text(options: argparse.Namespace, conditions: list[str]) -> None:
     race = Race(options.folder, options.results or options.folder / "race.jsonl", options.rounds)
     targets = [race.alone(seed, race.learning_rate) for seed in options.seeds]
     for method in options.methods:
-        runs = product(options.seeds, conditions)
-        race.measure([Entry(c, method, seed, options.rounds) for seed, c in runs], options.together)
+        runs = product(conditions, options.seeds)
+        race.measure([Entry(c, method, seed, options.rounds) for c, seed in runs], options.together)
     print(f"All have the learning rate that is best for one site, {race.learning_rate:g}.\n")
     headings = ["condition", "method", "goodput", "predicted", "seconds to the target, by seed"]
     show(*headings, "seconds in all", "final loss")

@@ -29,14 +29,12 @@ class Sites:
     processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     def start_servers(self, flags: Sequence[str], num_syncers: int = 0) -> None:
-        """Start the coordinator with the run's flags; one syncer beside it, or one at each site."""
+        """Start the coordinator with the run's flags, and syncer i at site i, on its link."""
         flags = [*flags, "--certs", "certs"]
         command = ["-m", "gossamer", "coordinator", *flags, "--listen", COORDINATOR]
         self._start("coordinator", self.hosts.hub, command)
         for index in range(num_syncers):
             host, address = self.hosts.inside(index), self.hosts.address(index)
-            if num_syncers == 1:
-                host, address = self.hosts.hub, HUB_ADDRESS
             command = ["-m", "gossamer", "syncer", *flags, "--join", COORDINATOR, "--out", "run"]
             command += ["--index", str(index), "--listen", f"{address}:7702"]
             self._start(f"syncer-{index}", host, command)
