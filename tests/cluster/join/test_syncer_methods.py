@@ -189,7 +189,8 @@ def test_the_syncer_hears_that_a_learner_is_done_and_a_newcomer_is_averaged(
     assert summary["failure"] is None
 
 
-def test_a_step_without_its_samples_is_refused() -> None:
+def test_a_budget_of_tokens_needs_each_steps_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gm.Run, "tokens", 1e6)
     run = gm.join("127.0.0.1:1", method=gm.DecoupledDiLoCo(), model=nn.Linear(2, 1))
     for given in ({}, {"num_samples": -1}):
         with pytest.raises(ConfigError, match=r"^run.step: decoupled_diloco .*num_samples="):

@@ -327,18 +327,14 @@ def _check_closure(method: Method, *, is_given: bool) -> None:
         )
 
 
-def _known_samples(method: Method, num_samples: int | None, *, has_budget: bool) -> int:
-    """Return a step's samples. Raises `ConfigError` if a budget of tokens lacks them."""
-    if not method.weighs_by_samples:
-        return 0 if num_samples is None else num_samples
-    if num_samples is None and not has_budget:
-        return 1  # merges then weight the workers by their steps
-    if num_samples is None or num_samples < 0:
+def _known_samples(method: Method, num_samples: int | None) -> int:
+    """Return a step's samples, 0 if unknown. Raises `ConfigError` if merges need them."""
+    if method.weighs_by_samples and (num_samples is None or num_samples < 0):
         raise ConfigError(
             f"run.step: {method.name} counts what each worker has trained on; pass "
             f"`num_samples=`, the tokens or samples of this step (0 or more); got {num_samples}"
         )
-    return num_samples
+    return 0 if num_samples is None else num_samples
 
 
 def _is_built(model: nn.Module | None) -> bool:
@@ -649,7 +645,8 @@ class Run(Registration):
             if counted is None:
                 return True
             num_samples = counted if num_samples is None else num_samples
-        num_samples = _known_samples(self._method, num_samples, has_budget=self.tokens is not None)
+        counts_steps = num_samples is None and self._method.weighs_by_samples and not self.tokens
+        num_samples = 1 if counts_steps else _known_samples(self._method, num_samples)
         if self._started_in is not None:
             self._started_in = threading.current_thread()
         if self._is_inside:
