@@ -38,7 +38,7 @@ def batches(seed: int) -> Iterator[Tensor]:
 
 def make_model(seed: int) -> Llama:
     torch.manual_seed(seed)
-    return Llama(LlamaShape(dim=64, num_layers=1, num_heads=2, num_kv_heads=2, ffn_dim=256))
+    return Llama(LlamaShape(dim=64, num_layers=1, num_heads=2, num_kv_heads=2, ffn_dim=448))
 
 
 def loss_of(model: Llama, batch: Tensor) -> Tensor:
