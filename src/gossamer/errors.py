@@ -35,6 +35,8 @@ from __future__ import annotations
 import difflib
 from collections.abc import Iterable
 
+SPOILT = "the run has ended, but its result is spoilt"  # begins the text of such a `RunFailed`
+
 
 class GossamerError(Exception):
     """Base class of all errors that Gossamer raises on purpose."""

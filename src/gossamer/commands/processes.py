@@ -27,7 +27,7 @@ from gossamer.commands.options import (
     SetOption,
     print_json,
 )
-from gossamer.errors import ConfigError, Interrupted, RunFailed, TooLate
+from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.launch.program_recipe import of_user_loops, program_settings
 from gossamer.notices import NoticeRecord, notify
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
@@ -283,7 +283,7 @@ def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
         but = " without --begin-again" if begin_again else ""
         raise Interrupted(f"stopped; the same command{but} continues the run from {store}")
     if status.failure:
-        raise RunFailed(f"the run has ended, but its result is spoilt: {status.failure}")
+        raise RunFailed(f"{SPOILT}: {status.failure}")
     new = "`gossamer prepare`" if is_supervised() else "--store, or --begin-again"
     print_note(
         f"the run has ended after {status.num_rounds} rounds; to train on, set more rounds or a "

@@ -19,7 +19,7 @@ from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.cluster.storage.totals import RunClock
 from gossamer.deployment import credentials_of
-from gossamer.errors import ConfigError, GossamerError, Interrupted, RunFailed
+from gossamer.errors import SPOILT, ConfigError, GossamerError, Interrupted, RunFailed
 from gossamer.launch.programs import Program
 from gossamer.launch.resources import Resources
 from gossamer.launch.supervisor import DEATH_LINES, StartedProcess, Supervisor, describe_exit
@@ -146,7 +146,7 @@ class Session(ABC):
         finally:
             await self._coordinator.close(0.2)
         if failure := self._coordinator.status().failure:
-            raise RunFailed(f"the run has ended, but its result is spoilt: {failure}")
+            raise RunFailed(f"{SPOILT}: {failure}")
         return summary
 
     async def _supervise(self) -> None:
@@ -376,5 +376,6 @@ def follow(
         raise
     except GossamerError as error:
         error.add_note(f"files: {folder}")
-        error.add_note(resume_advice("again from the newest checkpoints"))
+        if not str(error).startswith(SPOILT):  # such a run has no rounds left, and names its remedy
+            error.add_note(resume_advice("continue from the newest checkpoints with"))
         raise

@@ -22,7 +22,7 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.outcome import RESTARTS, Outcome, read_outcome
-from gossamer.errors import ConfigError, Interrupted, RunFailed
+from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed
 from gossamer.launch.places import Tenant
 from gossamer.launch.programs import NOT_ATTACHED, SiteProgram
 from gossamer.launch.reaper import REFUSED
@@ -51,7 +51,6 @@ ASK_S = 20.0  # for which a finished site asks; a coordinator that starts with i
 LINGER_S = 10.0  # in which syncers end by themselves after `gossamer stop`; not after a drain
 GRACE_S = 120.0  # for saving, unless a user or a scheduler has asked, who can cut it short
 _CONTINUES = "the same command continues the run"
-_SPOILT = "the run has ended, but its result is spoilt"
 _RUN_NAME = "prepared-run.txt"  # in --out
 
 
@@ -178,7 +177,7 @@ class SiteSession:
                 f"After either its model is outdated: start the coordinator, then this site again",
             )
         if earlier.ending == "spoilt":
-            raise RunFailed(f"{_SPOILT}: {earlier.message}")
+            raise RunFailed(f"{SPOILT}: {earlier.message}")
         return earlier
 
     async def _supervise(self) -> None:
@@ -325,7 +324,7 @@ class SiteSession:
             case Outcome("refused", message):
                 failure = ConfigError(f"{name}: {message}")
             case Outcome("spoilt", message):
-                failure = RunFailed(f"{_SPOILT}: {message}")
+                failure = RunFailed(f"{SPOILT}: {message}")
             case Outcome("finished") if code and not was_asked:
                 failure = RunFailed(
                     f"{name} has finished the run and written its results, and then failed "
