@@ -84,6 +84,9 @@ FORMER_METHODS: dict[str, type[Method]] = {FirstGASLoC.name: FirstGASLoC}
 RECOMMENDED = "recommended"
 """The preset for a user who has no reason to choose another method."""
 
+WITHOUT_SYNCER = "diloco:codec=int8,outer=auto"
+"""The method to take if no machine can hold that preset's syncer."""
+
 PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
     RECOMMENDED: (
         "decoupled_diloco",
@@ -148,6 +151,7 @@ __all__ = [
     "PRESETS",
     "RECOMMENDED",
     "SGP",
+    "WITHOUT_SYNCER",
     "A2CiD2",
     "AcceleratedGASLoC",
     "AnytimeSGD",

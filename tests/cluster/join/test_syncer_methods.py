@@ -128,7 +128,7 @@ def test_a_model_that_does_not_fit_into_a_syncer_is_refused() -> None:
     method = gm.DecoupledDiLoCo(fragments=70, syncers=10)
     need = (2 * 7 + 3) * 4 * size
     check_room(method, layout, 3, 2, need + 10**6)
-    with pytest.raises(ConfigError, match=r"^syncer 3 needs at least 68.* for 7.*70.*`syncers`"):
+    with pytest.raises(ConfigError, match=r"^syncer 3 needs at least 68.* for 7.*70.*d diloco:"):
         check_room(method, layout, 3, 2, need - 1)
 
 
@@ -190,11 +190,25 @@ def test_the_syncer_hears_that_a_learner_is_done_and_a_newcomer_is_averaged(
 
 
 def test_a_budget_of_tokens_needs_each_steps_samples(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gm.Run, "tokens", 1e6)
+    monkeypatch.setattr("gossamer.cluster.join.run.Run.tokens", 1e6)
     run = gm.join("127.0.0.1:1", method=gm.DecoupledDiLoCo(), model=nn.Linear(2, 1))
     for given in ({}, {"num_samples": -1}):
         with pytest.raises(ConfigError, match=r"^run.step: decoupled_diloco .*num_samples="):
             run.step(0.0, **given)
+
+
+def test_steps_without_samples_are_merged(tmp_path: Path) -> None:
+    outer: dict[str, Any] = {"outer_learning_rate": 0.5, "outer_momentum": 0.0}
+    method = gm.DecoupledDiLoCo(inner_steps=2, due_steps=0, waits=True, **outer)
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    with with_syncers(tmp_path, method, 1, 2) as (address, _):
+        run = gm.join(address, method=method, model=model)
+        with run:
+            while not run.over:
+                model.weight.data += 1
+                run.step(0.0)
+    assert model.weight.item() == pytest.approx(4 * 0.5)
 
 
 def test_a_layout_is_sent_whole() -> None:

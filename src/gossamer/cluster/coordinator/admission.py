@@ -122,6 +122,8 @@ def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreReque
     remedy = "start it with the run's own recipe and files"
     if own.get("task") == USER_TASK:
         remedy = "the run has no recipe: start a program or syncer with its settings, or with none"
+        if str(difference).startswith("method"):
+            remedy += "; leave `method=` out of the program, or give the run the same --method"
     if str(difference).startswith("task.data") and "data_weights" not in own.get("train", {}):
         remedy += ', or, if each site has its own data, give the run train.data_weights = "size"'
     auto = ', or with outer = "auto" if the run has that' * ("method.outer_" in str(difference))

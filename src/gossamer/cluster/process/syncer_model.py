@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from gossamer.comm.state import state_tensors
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
+from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
@@ -42,9 +43,9 @@ def replica_of(layout: ParameterLayout, values: Tensor) -> Replica:
     return Replica(0, layout, values, values.new_empty(0), counters, optimizer=None)
 
 
-def blank_replica(layout: ParameterLayout, numel: int, device: str = "cpu") -> Replica:
+def blank_replica(layout: ParameterLayout, numel: int) -> Replica:
     """Return a replica whose parameters are `numel` zeros that take no memory."""
-    return replica_of(layout, torch.zeros(1, dtype=layout.dtype, device=device).expand(numel))
+    return replica_of(layout, torch.zeros(1, dtype=layout.dtype, device="cpu").expand(numel))
 
 
 def copy_share(model: nn.Module, layout: ParameterLayout, share: SyncerShare, to: Tensor) -> None:
@@ -62,7 +63,9 @@ def check_room(
     share = method.syncer_share(layout, index)
     if free is None or share is None:
         return
-    state = method.init_syncer(blank_replica(layout, share.numel, "meta"), num_workers)
+    # Not expanded: to clone that, PyTorch imports SymPy, while the learners train without merges.
+    values = torch.empty(share.numel, dtype=layout.dtype, device="meta")
+    state = method.init_syncer(replica_of(layout, values), num_workers)
     parts = filter(share.holds, method.syncer_parts(state, layout).values())
     largest = max((sum(s.stop - s.start for s in part) for part in parts), default=share.numel)
     need = sum(tensor.nbytes for tensor in state_tensors(state).values())
@@ -71,6 +74,6 @@ def check_room(
         raise ConfigError(
             f"syncer {index} needs at least {format_bytes(need)} for {format_count(share.numel)} "
             f"of the model's {format_count(layout.numel)} parameters, and its host has "
-            f"{format_bytes(free)} free; give it more memory, or use decoupled_diloco with more "
-            f'`syncers` and `fragments`, and syncers_divide = "fragments"'
+            f"{format_bytes(free)} free; train without a syncer by --method {WITHOUT_SYNCER} "
+            f"(in a recipe: [method]), or divide the fragments among more `syncers`"
         )

@@ -165,11 +165,11 @@ class MergeWatch:
         elif is_unmerged and passed_s > ctx.deadline:
             cause = "the link to it is broken, or too slow for so short a run"
         else:
-            if is_unmerged:  # no failure: whether so short a run has a merge is a race
+            if is_unmerged and rounds:  # no failure: whether so short a run has a merge is a race
                 ctx.warn_once(
                     "unmerged",
                     f"worker {ctx.worker} has ended after {passed_s:.3g} s, before its first "
-                    f"merge: it has trained alone. Set more rounds",
+                    f"merge, so the result is the plain average of the workers' models",
                 )
             return
         ctx.spoil(
