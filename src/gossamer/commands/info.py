@@ -135,6 +135,11 @@ def methods(
     console.print("Presets (use them as a name):")
     for label, (base, settings) in PRESETS.items():
         console.print(f"    {label}: {base} with {_written(settings)}", soft_wrap=True)
+    console.print(
+        "\nGive no method, and `launch` and `prepare` take the preset `recommended`. Choose "
+        "another only if the coordinator's machine cannot hold its syncer, or with many sites on "
+        "slow links; `gossamer plan` then names one."
+    )
 
 
 def _print_settings(fields: list[dict[str, Any]]) -> None:

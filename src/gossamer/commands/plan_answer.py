@@ -202,8 +202,10 @@ def detail_lines(
     lines += [_changed(question, change) for change in decision.changes]
     return [
         *lines,
-        "For a convex problem, choose local_mixvr-stable and see `gossamer plan rounds`: its paper "
-        "(arXiv:2606.01128) bounds the rounds, but gives no loss to plan with.",
+        f"For a convex problem with more than about {question.num_sites**4:,} samples (sites^4), "
+        "take local_mixvr-stable. Evidence: arXiv:2606.01128 proves a bound of fewer rounds than "
+        "accelerated minibatch SGD's (see `gossamer plan rounds`). The paper has no language "
+        "model's loss, so the table cannot rank this method.",
     ]
 
 

@@ -1,7 +1,7 @@
 """Decoupled DiLoCo: workers never wait, and a server merges the results that have arrived.
 
-Best for    many learners that fail, come and go, or differ in speed: none of them waits for
-            another.
+Best for    most runs, as the preset `recommended`, which is the default. No learner waits for
+            another, so learners may fail, come and go, or differ in speed.
 
 Source:     "Decoupled DiLoCo", 2026, arXiv:2604.21428v1, Algorithms 1 and 2.
 

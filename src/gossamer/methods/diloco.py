@@ -1,7 +1,7 @@
 """DiLoCo: H local steps on each worker, then one Nesterov step along their average change.
 
-Best for    a few sites whose all-reduce of the parameters takes a small part of a round. The first
-            method to try, and the one to beat.
+Best for    a few sites whose all-reduce of the parameters takes a small part of a round. Take it
+            if no machine can hold the syncer of the default, the preset `recommended`.
 
 Source:     A. Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language
             Models", 2023, arXiv:2311.08105, Algorithm 1.

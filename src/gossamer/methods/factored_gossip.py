@@ -1,6 +1,7 @@
 """Factored Gossip DiLoCo: one average during training, and a smaller one that workers wait for.
 
-Best for    links on which diloco waits long: most of the communication overlaps with training.
+Best for    runs without a syncer, on links on which diloco waits long: most of the communication
+            overlaps with training. Take the preset `GlobalM1`.
             `GlobalM1LocalM2-subset` is a good start; `GlobalM1` never waits.
 
 Source:     C. Koneputugodage et al., "Factored Gossip DiLoCo: Reducing Blocking Communication in

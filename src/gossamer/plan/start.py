@@ -10,7 +10,7 @@ from typing import Any
 
 from gossamer.cluster.net.addresses import join_address
 from gossamer.errors import ConfigError
-from gossamer.methods import build_method
+from gossamer.methods import RECOMMENDED, build_method
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method
 from gossamer.plan.estimate import RunEstimate, planned_settings, settled
@@ -120,7 +120,9 @@ def _start(
     method = build_method(name, settings)
     address = join_address(hub.host, question.port)
     written = ",".join(f"{key}={value}" for key, value in settings.items())
-    run = ["--method", f"{name}:{written}" if written else name, "--workers", str(len(sites))]
+    run = ["--workers", str(len(sites))]
+    if written or name != RECOMMENDED:
+        run = ["--method", f"{name}:{written}" if written else name, *run]
     if question.checkpoint_every is not None:
         run += ["--set", f"cluster.checkpoint_every={question.checkpoint_every}"]
     tokens = [question.step_tokens * share for _, share in sites]
