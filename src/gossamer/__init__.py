@@ -53,6 +53,7 @@ if TYPE_CHECKING:
         StreamingDiLoCo,
         build_method,
     )
+    from gossamer.methods.auto_outer import OuterMethod
     from gossamer.methods.base import Sends
     from gossamer.runs import load, simulate
     from gossamer.sim.compute import Timing
@@ -113,6 +114,7 @@ __all__ = [
     "Mu2SGD",
     "Network",
     "NoLoCo",
+    "OuterMethod",
     "Sends",
     "SimulationResult",
     "SlowMo",
@@ -180,6 +182,7 @@ _HOMES = {
     "Mu2SGD": "gossamer.methods",
     "Network": "gossamer.sim.network.links",
     "NoLoCo": "gossamer.methods",
+    "OuterMethod": "gossamer.methods.auto_outer",
     "SGP": "gossamer.methods",
     "Sends": "gossamer.methods.base",
     "SimulationResult": "gossamer.sim.simulate",
