@@ -164,7 +164,10 @@ def compare(
     _check_keys(keys)
     if alone_rounds is not None and "train.rounds" in map(key_of, ranges or []):
         raise ConfigError("--alone-rounds and --tune both set train.rounds; give one of them")
-    axes = _axes_of(sweeps or [])
+    per_run = _refused_by_own_method(recipe, changes or []) if methods else []
+    changes = [change for change in changes or [] if change not in per_run]
+    keys += map(key_of, per_run)
+    axes = [*([change] for change in per_run), *_axes_of(sweeps or [])]
     num_labels = len(written) * math.prod(map(len, axes))
     check_limit(
         num_labels * ((seeds or 1) + (tries if ranges else 0)),
@@ -172,7 +175,7 @@ def compare(
         "compare: runs",
         "give fewer --method, values of --sweep, --seeds or --tries, as they multiply",
     )
-    base = _common_recipe(recipe, changes or [], in_processes=jobs > 1 or on == "ray")
+    base = _common_recipe(recipe, changes, in_processes=jobs > 1 or on == "ray")
     lacking = _lacking(base, written, keys, has_alone_rounds=alone_rounds is not None)
     entries = entries_of(
         written,
@@ -189,6 +192,29 @@ def compare(
         _tell_of_measurements(base)
     comparison = Comparison.create(out, base, entries, tuning=tuning)
     run_comparison(comparison, jobs=jobs, on=on, json=json)
+
+
+def _refused_by_own_method(path: Path, changes: Sequence[str]) -> list[str]:
+    """Return the changes that the recipe's own method refuses; the compared methods judge those."""
+    from gossamer.methods.base import training_of
+    from gossamer.recipe.loading import load_recipe
+
+    def fits(some: Sequence[str]) -> bool:
+        try:
+            recipe = load_recipe(path, some)
+            training_of(recipe.method, recipe.train)
+        except ConfigError:
+            return False
+        return True
+
+    if not changes or path.is_fifo() or fits(changes):  # a pipe can be read only once
+        return []
+    load_recipe(path, [c for c in changes if not re.match(r"\s*method\.(?!name\b)", c)])  # or raise
+    common: list[str] = []
+    for change in changes:
+        if fits([*common, change]):
+            common.append(change)
+    return [change for change in changes if change not in common]
 
 
 def _common_recipe(path: Path, changes: Sequence[str], *, in_processes: bool) -> Recipe:

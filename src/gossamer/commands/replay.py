@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from json import loads
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -24,6 +25,12 @@ if TYPE_CHECKING:
 
 MAY_CHANGE = ("seed", "task.*", "train.*", "method.*", "run.threads")
 FIXED_BY_TAPE = ("train.workers", "train.rounds")
+_TAPED_AS = {
+    "seed": "seed",
+    "deadline_s": "network.deadline",
+    "keepalive_s": "network.keepalive",
+    "rejoin_moments": "faults.rejoin_moments",
+}
 
 
 def replay(
@@ -60,7 +67,8 @@ def replay(
     With --set the run is repeated with another setting, such as a learning rate, and with the same
     events. With --without it is simulated with the remaining failures.
 
-    If the run was not started by `gossamer launch`, give its RECIPE, too.
+    If the run was not started by `gossamer launch`, give its RECIPE, too. The run's own
+    settings, such as those of `gossamer prepare --set`, replace the recipe's.
 
     Examples:
 
@@ -127,10 +135,43 @@ def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Reci
     own = {name: then["train"].get(name, default) for name, default in PER_SITE.items()}
     if other := [f"train.{k}={v}" for k, v in own.items() if getattr(recipe.train, k) != v]:
         recipe = with_changes(recipe, other)
+    if path is not None:
+        with suppress(ConfigError):  # the difference below says more
+            recipe = with_outer_values(_with_taped_settings(recipe, then), then["method"])
     now = job_of(recipe).configuration
     difference = first_difference(then, loads(canonical(now)))
     if difference is not None:
         raise ConfigError(f"the recipe is not that of the run in {str(run)!r}: {difference}")
+    return recipe
+
+
+def _with_taped_settings(recipe: Recipe, then: dict[str, Any]) -> Recipe:
+    """Return the recipe with the settings of a tape's configuration, except for files and code."""
+    from gossamer.deployment import job_of
+    from gossamer.launch.site_file import check_names_no_code
+    from gossamer.recipe.loading import build_recipe, recipe_tables
+    from gossamer.utils.fingerprint import canonical
+
+    now, tables = loads(canonical(job_of(recipe).configuration)), recipe_tables(recipe)
+    values = {key: (then.get(name), now[name]) for name, key in _TAPED_AS.items()}
+    for section in ("method", "train", "task"):
+        fixed = {"name", *recipe.task.files()} if section == "task" else set()
+        for name in sorted({*then[section], *now[section]} - fixed):
+            values[f"{section}.{name}"] = then[section].get(name), now[section].get(name)
+    taken = {key: taped for key, (taped, own) in values.items() if taped != own}
+    if not taken:
+        return recipe
+    check_names_no_code([f"{key}={value}" for key, value in taken.items()])
+    if "method.name" in taken:
+        tables["method"] = {k: v for k, v in then["method"].items() if v is not None}
+    for key, value in taken.items():
+        section, _, name = key.rpartition(".")
+        table = tables[section] if section else tables
+        table.pop(name, None)
+        if value is not None:
+            table[name] = f"{value}s" if section == "network" else value
+    recipe = build_recipe(tables, base=Path.cwd())
+    print_note(f"taken from the run, in place of the recipe's: {', '.join(taken)}")
     return recipe
 
 
