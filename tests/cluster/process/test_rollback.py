@@ -101,6 +101,7 @@ def test_a_site_that_was_away_brings_nothing_back_even_without_the_store(
     assert run.workers[1].find("boundary")[0]["round"] == 3
 
 
+@pytest.mark.scheduled
 def test_a_running_run_goes_back_with_its_syncer(
     cluster: Callable[..., Cluster], gossamer: Command
 ) -> None:

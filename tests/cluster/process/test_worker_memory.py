@@ -23,12 +23,14 @@ PROGRAM = """
 import json, sys
 import numpy as np
 from pathlib import Path
-from gossamer.utils.host_memory import return_freed_memory
 
 def rss():
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
-done = return_freed_memory() if sys.argv[1] == "yes" else None
+done = None
+if sys.argv[1] == "yes":  # only then, as the import of PyTorch takes seconds
+    from gossamer.utils.host_memory import return_freed_memory
+    done = return_freed_memory()
 before = rss()
 for _ in range(3):
     blocks, pins = [], []
