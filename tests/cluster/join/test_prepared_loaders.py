@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch.utils import data
 from torch.utils.data import DataLoader
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 import gossamer as gm
 from gossamer.cluster.join.loaders import LoaderRun, prepared_loader, streams
@@ -23,6 +24,22 @@ from harnesses.tiers import scheduled
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*set_vital", "ignore:This DataLoader will create")
 DATA = torch.arange(50)
+
+
+@pytest.fixture(autouse=True)
+def _loader_processes_end(monkeypatch):
+    """End them in order: PyTorch waits 5 s for each one that is left to the garbage collector."""
+    iterators, start = [], _BaseDataLoaderIter.__init__
+
+    def noted(iterator, loader):
+        start(iterator, loader)
+        if loader.num_workers:
+            iterators.append(iterator)
+
+    monkeypatch.setattr(_BaseDataLoaderIter, "__init__", noted)
+    yield
+    for iterator in iterators:
+        iterator._shutdown_workers()
 
 
 class Rank:
