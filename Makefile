@@ -20,7 +20,7 @@ DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl
 unexport PYTHONDONTWRITEBYTECODE
 
 help:
-	@echo 'make demo         compare four methods with one worker alone on the shipped text'
+	@echo 'make demo         four processes train on the shipped text; one is killed and returns'
 	@echo 'make test         every test; with TIER=full, every case of each too'
 	@echo 'make quick        the first tests of each file, in about two minutes'
 	@echo 'make sites        sites in namespaces, Slurm, Kubernetes and torchtitan (Debian, as root)'
@@ -33,7 +33,7 @@ help:
 
 # A complete .venv serves the demo too.
 demo: $(if $(wildcard $(STAMP)),$(STAMP),$(DEMO_STAMP))
-	$(BIN)/gossamer demo
+	$(BIN)/python examples/demo.py
 
 # Hundreds of processes import the package. Without compiled files each would compile it again.
 # Four workers keep two cores busy, as many tests wait. Each takes whole files, in the order that
@@ -75,8 +75,8 @@ format: $(STAMP)
 
 environment: $(STAMP)
 
-# plotext draws the demo's curves in the terminal, and Bokeh its page.
-$(DEMO_STAMP): PACKAGES := -e . plotext bokeh
+# Bokeh draws the demo's page, and plotext the curves of `gossamer demo`, the next step.
+$(DEMO_STAMP): PACKAGES := -e '.[cluster]' plotext bokeh
 $(STAMP): PACKAGES := -e '.[dev,docs]'
 
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt

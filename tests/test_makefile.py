@@ -21,7 +21,7 @@ case "$*" in
   *"pip install"*) echo "$*" | sed 's/.*constraints.txt //' >> installed; exit {offline} ;;
 esac
 """
-FOR_THE_DEMO = "-e . plotext bokeh"
+FOR_THE_DEMO = "-e .[cluster] plotext bokeh"
 EVERYTHING = "-e .[dev,docs]"
 
 

@@ -26,6 +26,17 @@ jobs:
       - run: uv pip install --editable '.[dev]'
       - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder --tier full
 
+  demo:
+    name: The demo, with only the packages that it installs
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make demo
+
   stress:
     name: ${{ matrix.check }}
     runs-on: ubuntu-latest

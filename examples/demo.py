@@ -1,0 +1,138 @@
+"""`make demo`: real processes train a language model, and one of them is killed and returns.
+
+The program runs four commands of Gossamer, and prints each command first. Its arguments change the
+recipe, demo.toml:
+
+    python examples/demo.py train.workers=2 train.rounds=60
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+
+from gossamer import cli
+from gossamer.errors import ConfigError
+from gossamer.utils.shell import gossamer_command
+
+RECIPE = Path(os.path.relpath(Path(__file__).with_suffix(".toml")))
+KILLED_WORKER = 1
+KILL_AFTER = 0.2  # of the rounds; the rest leaves a slow machine time to restart the worker
+
+
+def say(text: str) -> None:
+    """Print a paragraph of the demo's own, between the output of the commands."""
+    print(f"\n== {text}", flush=True)
+
+
+def gossamer(*arguments: str | Path) -> None:
+    """Run a command in this process, which saves an import of PyTorch. Exit if it fails."""
+    print(f"$ {gossamer_command(*arguments)}", flush=True)
+    if code := cli.run([str(argument) for argument in arguments]):
+        sys.exit(code)
+
+
+def kill_worker(run: Path, after_round: int, ended: threading.Event) -> None:
+    """Send SIGKILL to a worker's process as soon as the run has completed a round."""
+    from gossamer.report.run_folder import RunFolder
+
+    folder = RunFolder(run)
+    while not ended.wait(0.2):
+        rounds = folder.events("round") if (run / "metrics.jsonl").exists() else []
+        if rounds and rounds[-1]["round"] >= after_round:
+            place = {e["worker"]: e["place"] for e in folder.events("started")}[KILLED_WORKER]
+            say(f"The demo now kills worker {KILLED_WORKER} ({place}). The others keep training.")
+            os.kill(int(place.removeprefix("process ")), signal.SIGKILL)
+            return
+
+
+def launch_with_crash(run: Path, changes: Sequence[str], num_rounds: int) -> None:
+    """Launch the recipe, and kill a worker on the way."""
+    ended = threading.Event()
+    killer = threading.Thread(target=kill_worker, args=(run, int(KILL_AFTER * num_rounds), ended))
+    killer.start()
+    try:
+        gossamer("launch", RECIPE, *(f"--set={change}" for change in changes), "--out", run)
+    finally:
+        ended.set()
+        killer.join()
+
+
+def crash_line(run: Path) -> str:
+    """Return a sentence on the killed worker, from the run's events."""
+    from gossamer.report.run_folder import RunFolder
+
+    events = [e for e in RunFolder(run).events() if e.get("worker") == KILLED_WORKER]
+    kinds = [event["kind"] for event in events]
+    if "died" not in kinds:
+        return "The run ended before a worker could be killed; raise train.rounds."
+    restart = kinds.index("died")
+    rounds = [event["round"] for event in events[restart:] if event["kind"] == "activity"]
+    if not rounds:
+        return f"Worker {KILLED_WORKER} was killed, and the others finished before its return."
+    return f"Worker {KILLED_WORKER} was killed, and trained again from round {rounds[0]} on."
+
+
+def comparison(run: Path, alone: Path) -> str:
+    """Return the losses of the run and of its baseline, and the terms of that comparison."""
+    from gossamer.report.run_folder import RunFolder
+
+    ours, single = RunFolder(run).summary(), RunFolder(alone).summary()
+    steps = ours["rounds"] * ours["inner_steps"]
+    return (
+        f"Loss on held-out text after {steps} steps (lower is better):\n"
+        f"  {ours['eval_loss']:.3f}  {ours['workers']} workers\n"
+        f"  {single['eval_loss']:.3f}  one worker alone\n"
+        f"In those steps the {ours['workers']} workers together trained on "
+        f"{ours['tokens'] / single['tokens']:.1f} times as much text as one worker.\n"
+        f"Both runs have the same seed, learning rate and batch size per worker."
+    )
+
+
+def main(changes: Sequence[str]) -> None:
+    """Run the demo in the next free folder runs/first-N."""
+    say("Loading PyTorch. The demo takes about two minutes on two cores; Ctrl-C stops it.")
+    # The imports of this file that load PyTorch are late, so that the line above appears at once.
+    from gossamer.recipe.loading import dump_recipe, load_recipe, with_changes, with_one_worker
+    from gossamer.report.run_folder import claim_next
+
+    recipe = load_recipe(RECIPE, changes)
+    if recipe.train.workers <= KILLED_WORKER:
+        raise ConfigError("train.workers: the demo kills a worker, so it needs 2 or more, got 1")
+    folder = claim_next("first")
+    run, alone, page = folder / "together", folder / "alone", folder / "report.html"
+
+    say(f"{recipe.train.workers} worker processes train one language model on Shakespeare's plays.")
+    launch_with_crash(run, changes, recipe.train.rounds)
+
+    say("For comparison, one worker takes the same number of steps alone.")
+    baseline = with_changes(with_one_worker(recipe), ["run.world=sim", "run.play=false"])
+    (folder / "alone.toml").write_text(dump_recipe(baseline))
+    gossamer("train", folder / "alone.toml", "--out", alone)
+
+    say("The report shows the loss, the crash and the timeline of each worker.")
+    gossamer("report", run, "--out", page)
+
+    say("The workers' model writes. A model this small learns spelling, but no sense.")
+    gossamer("sample", run, "--length", "300", "--temperature", "0.6")
+
+    say(f"{crash_line(run)}\n{comparison(run, alone)}")
+    say(
+        f"Open the report in a browser: {page.resolve().as_uri()}\n"
+        "Next, after `. .venv/bin/activate`:\n"
+        "  gossamer launch --workers 2 -- python examples/own_loop.py   # or your own program\n"
+        "  gossamer demo   # simulates four methods on slow links, in about ten minutes"
+    )
+
+
+if __name__ == "__main__":
+    try:
+        main(sys.argv[1:])
+    except ConfigError as error:
+        sys.exit(f"error: {error}")
+    except KeyboardInterrupt:
+        sys.exit(cli.INTERRUPTED)

@@ -1,0 +1,55 @@
+"""The program of `make demo`, in a short version."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from gossamer.report.run_folder import RunFolder
+
+DEMO = Path(__file__).parents[2] / "examples" / "demo.py"
+SHORT = ["train.workers=2", "train.rounds=6", "task.model=llama-pico", "train.sequence_length=16"]
+LETTER_ENTROPY = 3.3  # about the loss of a model that knows only how frequent each byte is
+
+pytestmark = pytest.mark.processes
+
+
+def demo(python: Path, folder: Path, *changes: str) -> subprocess.CompletedProcess[str]:
+    command = [str(python), str(DEMO), *SHORT, *changes]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+
+
+def test_the_demo_survives_its_kill_and_shows_the_results(
+    tmp_path: Path, warm_python: Path
+) -> None:
+    (tmp_path / "runs" / "first-1").mkdir(parents=True)  # of an earlier demo
+    done = demo(warm_python, tmp_path)
+    assert done.returncode == 0, done.stderr
+    folder = tmp_path / "runs" / "first-2"
+    run, alone = RunFolder(folder / "together"), RunFolder(folder / "alone")
+
+    assert [(e["worker"], e["exit"]) for e in run.events("died")] == [(1, "killed by SIGKILL")]
+    # On a busy machine a run this short may end before the worker is back.
+    has_returned = (run.path / "worker-1" / "final.safetensors").exists()
+    assert "Worker 1 was killed, and " + "trained again" * has_returned in done.stdout
+
+    assert alone.summary()["tokens"] == 6 * 30 * 4 * 16 < run.summary()["tokens"]
+    for label, result in (("2 workers", run), ("one worker alone", alone)):
+        loss = result.summary()["eval_loss"]
+        assert loss < LETTER_ENTROPY
+        assert f"{loss:.3f}  {label}" in done.stdout
+    text = done.stdout.partition("--temperature 0.6")[2].partition("\n== ")[0]
+    assert len(re.findall("[a-z]+", text)) > 20
+    assert (folder / "report.html").as_uri() in done.stdout
+    assert "decoupled_diloco" in (folder / "report.html").read_text()
+
+
+@pytest.mark.scheduled
+def test_the_demo_fails_if_the_training_diverges(tmp_path: Path, warm_python: Path) -> None:
+    done = demo(warm_python, tmp_path, "train.learning_rate=1000", "cluster.restarts=0")
+    assert done.returncode == 1, done.stderr
+    assert "error: " in done.stderr
+    assert "Loss on held-out text" not in done.stdout
