@@ -44,6 +44,8 @@ def kill_worker(run: Path, after_round: int, ended: threading.Event) -> None:
     while not ended.wait(0.2):
         rounds = folder.events("round") if (run / "metrics.jsonl").exists() else []
         if rounds and rounds[-1]["round"] >= after_round:
+            if folder.events("given_up"):
+                return  # a process has failed for good, and its id may be outdated
             place = {e["worker"]: e["place"] for e in folder.events("started")}[KILLED_WORKER]
             say(f"The demo now kills worker {KILLED_WORKER} ({place}). The others keep training.")
             os.kill(int(place.removeprefix("process ")), signal.SIGKILL)
@@ -69,7 +71,7 @@ def crash_line(run: Path) -> str:
     events = [e for e in RunFolder(run).events() if e.get("worker") == KILLED_WORKER]
     kinds = [event["kind"] for event in events]
     if "died" not in kinds:
-        return "The run ended before a worker could be killed; raise train.rounds."
+        return "No worker was killed and restarted; raise train.rounds or cluster.restarts."
     restart = kinds.index("died")
     rounds = [event["round"] for event in events[restart:] if event["kind"] == "activity"]
     if not rounds:
@@ -117,7 +119,7 @@ def main(changes: Sequence[str]) -> None:
     say("The report shows the loss, the crash and the timeline of each worker.")
     gossamer("report", run, "--out", page)
 
-    say("The workers' model writes. A model this small learns spelling, but no sense.")
+    say("The workers' model writes. A model this small learns short words, but no grammar.")
     gossamer("sample", run, "--length", "300", "--temperature", "0.6")
 
     say(f"{crash_line(run)}\n{comparison(run, alone)}")

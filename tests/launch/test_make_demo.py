@@ -33,7 +33,8 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
 
     assert [(e["worker"], e["exit"]) for e in run.events("died")] == [(1, "killed by SIGKILL")]
     # On a busy machine a run this short may end before the worker is back.
-    has_returned = (run.path / "worker-1" / "final.safetensors").exists()
+    died_s = run.events("died")[0]["time_s"]
+    has_returned = any(e["worker"] == 1 and e["time_s"] > died_s for e in run.events("activity"))
     assert "Worker 1 was killed, and " + "trained again" * has_returned in done.stdout
 
     assert alone.summary()["tokens"] == 6 * 30 * 4 * 16 < run.summary()["tokens"]
@@ -50,6 +51,6 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
 @pytest.mark.scheduled
 def test_the_demo_fails_if_the_training_diverges(tmp_path: Path, warm_python: Path) -> None:
     done = demo(warm_python, tmp_path, "train.learning_rate=1000", "cluster.restarts=0")
-    assert done.returncode == 1, done.stderr
-    assert "error: " in done.stderr
+    assert done.returncode == 3, done.stderr
+    assert "is not finite" in done.stderr
     assert "Loss on held-out text" not in done.stdout
