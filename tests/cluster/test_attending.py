@@ -61,7 +61,7 @@ def test_the_status_of_a_run_is_a_table_for_people_and_json_for_machines(
     assert cli.run(["status", str(run.folder)]) == 0  # where the store is
     told = capsys.readouterr().out
     assert f"run {answer['run_id'][:8]} (running): round" in told
-    assert "worker 2 is lost in round" in told and "nobody listens" in told
+    assert "worker 2 is lost in round" in told and "its process at" in told
 
 
 def test_a_worker_in_a_long_round_is_not_shown_as_blocked(

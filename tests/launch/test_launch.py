@@ -329,7 +329,7 @@ async def test_who_dies_is_started_again_until_it_has_finished() -> None:
     assert sorted(starter.started) == [0, 1, 1, 1]
     died = [fields for worker, kind, fields in told if kind == "died"]
     assert [d["exit"] for d in died] == ["killed by SIGKILL", "exit code 3"]
-    assert ["memory runs out" in d["last_words"] for d in died] == [True, False]
+    assert ["memory may have run out" in d["last_words"] for d in died] == [True, False]
     assert [d["restarts_left"] for d in died] == [2, 1]
     assert [d["pause_s"] for d in died] == [0.001, 0.002]
     assert {w: record.state for w, record in supervisor.workers.items()} == dict.fromkeys(
@@ -514,7 +514,7 @@ def test_the_view_says_what_is_the_matter() -> None:
     lost = status(alive=False, phase="lost", why="no progress for 20 s")
     assert "no progress for 20 s" in rendered(lost, {})
     assert "pausing" in rendered(lost, {0: "pausing"})
-    assert "takes the state of worker 1" in rendered(status(phase="joining", donor=1), {})
+    assert "copies the state of worker 1" in rendered(status(phase="joining", donor=1), {})
     assert "gives its state to 1" in rendered(status(joiners=(1,)), {})
 
 

@@ -352,7 +352,7 @@ def test_a_run_begins_when_all_are_there_and_in_reach() -> None:
     rig.enter(None)
     rig.join(2)
     assert rig.members.phase == "gathering"
-    assert note_of(rig.members) == "2 of 3 are here; waiting for worker 2"
+    assert note_of(rig.members) == "2 of 3 processes have joined; waiting for worker 2"
     rig.attach(2)
     assert rig.members.phase == "running"
     assert rig.members.log.planned(0).workers == (0, 1, 2)
@@ -964,7 +964,8 @@ def test_a_worker_that_was_drained_is_not_awaited_when_all_others_come_back(dies
     rig.enter(0, (5, 6))
     note = note_of(rig.members)  # whose machine may be gone for good
     assert note.startswith(
-        "1 of 2 are here; waiting for worker 1; the run continues without them from round 6"
+        "1 of 2 processes have joined; waiting for worker 1; "
+        "the run continues without them from round 6"
     )
     assert note.endswith("at once with `gossamer drain`")
     rig.enter(1, (5, 6))
@@ -1215,7 +1216,7 @@ def test_a_first_step_that_others_wait_for_is_named() -> None:
 def test_a_syncer_that_is_waited_for_is_not_called_a_worker() -> None:
     rig = Rig(2, num_syncers=1)
     rig.enter(0)
-    assert note_of(rig.members) == "1 of 3 are here; waiting for worker 1 and syncer 0"
+    assert note_of(rig.members) == "1 of 3 processes have joined; waiting for worker 1 and syncer 0"
 
 
 def test_a_checkpoint_after_the_last_round_is_refused() -> None:

@@ -155,4 +155,6 @@ def _print_steps(out: Path, done: Preparation, *, only_adds: bool, revokes: bool
             command = gossamer_command("relay", "relay.json", "--listen", "HOST:PORT")
         typer.echo(f"    {command}" + "    # on each machine" * bool(file.places))
     if done.is_new:
-        print_note(f"whoever has a file can take part; {out / 'certs'} stays with you")
+        print_note(
+            f"Keep the files secret: each has a key to the run. Do not copy {out / 'certs'}."
+        )

@@ -107,7 +107,9 @@ def _headlines(answer: dict[str, Any]) -> list[str]:
     headline = f"run {answer['run_id'][:8]} ({answer['phase']})"
     if answer["round"] >= 0:
         members = ", ".join(str(worker) for worker in answer["members"])
-        headline += f": round {answer['round']} of {answer['num_rounds']}, with workers {members}"
+        headline += (
+            f": round {answer['round']} of {answer['num_rounds']}; active workers: {members}"
+        )
     if answer["spares"]:
         headline += f"; spare machines: {answer['spares']}"
     return [headline, *([f"waits: {answer['note']}"] if answer["note"] else [])]

@@ -234,7 +234,7 @@ def _discard(folder: Path) -> None:
 class ProgramSession(Session):
     """A session whose workers are programs that join by themselves."""
 
-    stopping = "stopping the programs (again: at once)"
+    stopping = "stopping the programs (Ctrl-C again stops at once)"
     too_late = "killed, as they did not end in time"
 
     def __init__(self, plan: ProgramPlan, resources: Resources, view: ClusterView) -> None:

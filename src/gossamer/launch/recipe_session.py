@@ -92,7 +92,7 @@ class RecipeSession(Session):
         plan.folder.track(recipe)
         self._saves_at_stop = plan.job.checkpoint_every not in (None, 1)
         if self._saves_at_stop:
-            self.stopping = "stopping, after this round if there are unsaved ones (again: at once)"
+            self.stopping = "stopping when all rounds so far are saved (Ctrl-C again stops at once)"
 
     async def _supervise(self) -> None:
         if is_measured_first(self._plan.job.task) and not self._plan.folder.events("measure"):

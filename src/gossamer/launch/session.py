@@ -66,7 +66,7 @@ class Session(ABC):
         earlier: the last event with totals of the session that this one resumes.
     """
 
-    stopping = "stopping after the step that each worker is in (again: at once)"
+    stopping = "stopping after the step that each worker is in (Ctrl-C again stops at once)"
     _saves_at_stop = False  # of a recipe; a user's program reports this itself
     too_late = "killed, as their step took too long"
 

@@ -222,7 +222,7 @@ class SiteSession:
         if not self._is_interrupted:
             self._is_interrupted = True
             self._supervisor.stop_restarting()
-            again = " (again: at once)" if os.isatty(0) else ""
+            again = " (Ctrl-C again stops at once)" if os.isatty(0) else ""
             notify(
                 "stopping",
                 f"stopping; waiting for the processes to save and end{again}",

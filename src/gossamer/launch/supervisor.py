@@ -38,8 +38,8 @@ HEALTHY_S = 600.0  # a process that has run so long has all restarts again
 KILLED_S = 2.0  # time for a killed process to end
 CHUNK_BYTES = 2**16
 DEATH_LINES = {
-    "died": "has died ({exit}): {last_words}; started again in {pause_s:g} s, {restarts_left} "
-    "restarts left",
+    "died": "has died ({exit}): {last_words}; restarting in {pause_s:g} s ({restarts_left} "
+    "restarts left)",
     "given_up": "has died too often ({exit}) and is not restarted: {last_words}",
 }
 _REFUSAL = re.compile(r"\bgossamer\.[\w.]*(?:ConfigError|JoinRefused): (.*)")  # ends a traceback
@@ -209,7 +209,7 @@ class Supervisor:
                 record.restarts = 0
             last_words = process.last_words() or "no error message"
             if code == -signal.SIGKILL:
-                last_words += " (Linux kills a process when memory runs out)"
+                last_words += " (if nobody killed the process, memory may have run out)"
             died = dict(Died(exit=describe_exit(code), last_words=last_words))
             if record.restarts >= self.restarts:
                 record.state = "given up"

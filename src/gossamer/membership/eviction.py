@@ -237,8 +237,8 @@ def _awaited_in_vain(
     waits = [(peer, wait_s) for peer, wait_s, _ in counted]
     worst = max(sorted(dict(waits)), key=lambda peer: sum(s for p, s in waits if p == peer))
     reason = (
-        "the others have waited for its messages in vain, although it is in their round and can be "
-        "reached: check that it runs the same code as they do"
+        "the other workers have waited in vain for this worker's messages, although it is in the "
+        "same round and can be reached: check that all workers run the same code"
     )
     return Eviction(worst, FAULTY, reason)
 

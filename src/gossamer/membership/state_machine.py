@@ -300,9 +300,9 @@ class Membership:
         record.suspicion = Suspicion(now_s + self.plan.keepalive_s)
         # Accepted: it lives, or hangs, or is about to end: dialled again until it is attached.
         if answer == "refused":
-            self._lose(record, "crash", f"nobody listens at {record.address} any more", now_s)
+            self._lose(record, "crash", f"its process at {record.address} has ended", now_s)
         elif answer == "absent":
-            why = "it has not connected again: it has ended, or its link or its proxy is down"
+            why = "its process has ended, or its link or its proxy is down"
             self._lose(record, "crash", why, now_s)
         elif (
             answer == "silent"  # perhaps at once, as where a route is missing for a moment

@@ -68,9 +68,9 @@ def note_of(membership: Membership) -> str:
         if s.busy is not None and s.busy_told
     ]
     if busy:
-        return "; ".join(busy[:8]) + ": it is waited for where it is needed"
+        return "; ".join(busy[:8]) + ": the other workers wait when they need a busy one"
     if membership.is_stopping:
-        note = "all processes end at their next boundary, as somebody has stopped the run"
+        note = "somebody has stopped the run; all processes end after their current round"
         return note if any(record.alive for record in records) else ""
     if membership.phase == "gathering":
         return _why_gathering(membership)
@@ -139,7 +139,7 @@ def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
             f"waiting up to {plan.founding.start_timeout:g} s (cluster.start_timeout) for more"
         )
     names = _names([record.worker for record in absent], plan)
-    note = f"{len(ready)} of {len(ready) + len(absent)} are here; waiting for {names}"
+    note = f"{len(ready)} of {len(ready) + len(absent)} processes have joined; waiting for {names}"
     is_empty = all(record.phase == "running" for record in ready)
     if is_empty and membership.log.newest_started >= plan.num_rounds - 1 >= 0:
         return f"{note}; if they have finished the last round, the run is over"

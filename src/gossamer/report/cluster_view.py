@@ -208,7 +208,7 @@ def _phase(row: Mapping[str, Any]) -> Text:
 
 def _note(row: Mapping[str, Any]) -> str:
     if row["donor"] is not None:
-        return f"takes the state of worker {row['donor']}"
+        return f"copies the state of worker {row['donor']}"
     if row["joiners"]:
         return "gives its state to " + ", ".join(str(j) for j in row["joiners"])
     if row["why"]:

@@ -16,7 +16,7 @@ _STARTS = {
     "seed": "begins at round {round} with the initial parameters",
     "checkpoint": "resumes from its checkpoint of {unit} {round}",
     "lent": "resumes after round {round}, from a newer state than its own (syncers or bucket)",
-    "donor": "joins at round {round} and takes the state of worker {donor}",
+    "donor": "joins after round {round} and copies the state of worker {donor}",
     "rollback": "goes back to its checkpoint of round {round}",
     "learners": "has no checkpoint of the run, and starts again from the learners' values",
     "wait": "waits for its turn",
@@ -60,7 +60,9 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
     """Return an event in words; None for one that its fields describe well enough."""
     match kind, fields:
         case "joined", {"seconds": seconds, "donor": donor, "round": index}:
-            return f"joined at round {index} with the state of worker {donor}, in {seconds:.3g} s"
+            return (
+                f"joined after round {index} with the state of worker {donor}, in {seconds:.3g} s"
+            )
         case "joined", {"round": index, **rest}:
             donor = rest.get("donor")
             state = "" if donor is None else f", with the state of worker {donor}"

@@ -67,7 +67,7 @@ def _perplexity(value: float) -> str:
 
 
 _QUALITY = (
-    Column("{} to\nalone's\nloss", "time_to_target_s", _number, units=TIME_UNITS),
+    Column("{} to\nloss of\n1 worker", "time_to_target_s", _number, units=TIME_UNITS),
     Column("speed-\nup", "speedup", "{:.1f}".format),
     Column("rounds", "rounds_done", lambda v: f"{v:.0f}"),
     Column("training\nloss", "last_train_loss", lambda v: f"{v:.4f}"),

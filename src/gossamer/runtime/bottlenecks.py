@@ -116,7 +116,7 @@ class BottleneckWatch:
             if is_awaited and own.time_s >= _STRAGGLER * (own.time_s - more_s):
                 found["speed", worker] = (
                     f"worker {worker} is a straggler, and the others wait for it: its steps of a "
-                    f"round take {format_duration(own.train_s)}, theirs "
+                    f"round take {format_duration(own.train_s)}, the other workers' steps "
                     f"{format_duration(usual.train_s)}. "
                     + remedies.for_straggler(self._method, usual.train_s / own.train_s)
                 )
@@ -154,8 +154,8 @@ class BottleneckWatch:
         worker, usual = slow
         line = (
             f"worker {worker} is a straggler by its link, and the others wait for it: {times}, at "
-            f"{format_megabits(rate)} Mbit/s with it and {format_megabits(usual)} among them. "
-            f"{remedies.for_slow_link(self._method, exchange)}. {fitting}"
+            f"{format_megabits(rate)} Mbit/s with worker {worker} and {format_megabits(usual)} "
+            f"among the others. {remedies.for_slow_link(self._method, exchange)}. {fitting}"
         )
         return {("links", worker): line}
 

@@ -84,7 +84,7 @@ class _Unsent:
         self._dst = dst
 
     async def delivered(self) -> None:
-        raise PeerLost(f"worker {self._dst} takes no part in this round")
+        raise PeerLost(f"worker {self._dst} is absent from this round")
 
     def cancel(self) -> None:
         """Do nothing: no transfer was started."""
@@ -540,7 +540,7 @@ class WorkerContext(Outlet, Mail):
 
     async def _received(self, src: int, tag: Tag, wait_s: float) -> Tensor:
         if self._members().is_forsaken(src, tag):
-            raise PeerLost(f"worker {src} takes no part in this round")
+            raise PeerLost(f"worker {src} is absent from this round")
         return await self._endpoint.recv(src, tag, wait_s)
 
     # -------------------------------------------------------------------------------------- letters

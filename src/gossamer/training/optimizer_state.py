@@ -143,8 +143,8 @@ class OptimizerState:
             notify(
                 "optimizer_state_not_kept",
                 f"{type(self.optimizer).__name__} keeps tensors in its attribute "
-                f"{lost[0].split()[2]!r}, which it has not made here yet, so that they begin anew; "
-                f"make them in its constructor, or keep them in its `state`",
+                f"{lost[0].split()[2]!r}, which this process lacks so far, so the tensors are "
+                f"not restored; make them in the optimizer's constructor, or keep them in `state`",
             )
 
 

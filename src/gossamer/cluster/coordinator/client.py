@@ -93,6 +93,7 @@ from gossamer.utils.fingerprint import canonical, fingerprint
 
 SERVICE = "gossamer.Coordinator"
 FORGOTTEN = "forgotten"  # code of a refusal: the coordinator asks for the run by `Restore`
+_USUAL_WAIT_S = 10.0  # healthy workers start and end this far apart, which needs no message
 AWAY_PATIENCE_S = 600.0  # long enough to start a coordinator again by hand
 _PAUSES_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 _LAST_EVENTS_S = 2.0  # by which a silent coordinator may delay a process that leaves
@@ -576,6 +577,7 @@ class Client:
         failures = 0
         loop = asyncio.get_running_loop()
         refused_since_s: float | None = None
+        is_told = False
         while True:
             try:
                 return await self._call(method, request, kind)
@@ -591,7 +593,10 @@ class Client:
                 else:
                     self._note_connected()
                     if refused_since_s is None:
-                        refused_since_s = loop.time()
+                        refused_since_s, is_told = loop.time(), False
+                    quiet_s = _USUAL_WAIT_S if _code(away) == UNDECIDED else 0.0
+                    if not is_told and loop.time() - refused_since_s >= quiet_s:
+                        is_told = True
                         until = "" if timeout_s is None else f" for up to {timeout_s:g} s"
                         notify(
                             "join_delayed",
@@ -671,7 +676,7 @@ class Client:
         elif self._away_since_s is None:
             notify(
                 "waits_for_coordinator",
-                f"no coordinator answers at {self.address} ({why}); it is waited for, up to "
+                f"no coordinator answers at {self.address} ({why}); waiting for up to "
                 f"{self._gives_up_s or AWAY_PATIENCE_S:g} s",
                 severity="info",
             )
@@ -682,7 +687,7 @@ class Client:
     def _note_other_run(self, message: str) -> None:
         """Note that the coordinator does not hold this process's run, and log that once."""
         if not self._other_run:
-            then = "this process trains on without it if it can, and keeps asking"
+            then = "training continues where possible, while this process tries to reconnect"
             notify("other_run", f"{message} ({self.address}); {then}")
         self._other_run = message
         self.connected = False

@@ -137,10 +137,10 @@ class Declarations:
             self._since_s, self._note = None, ""
             return
         names = ", ".join(map(str, sorted(missing)[:8])) + " and more" * (len(missing) > 8)
-        limit = f"after {timeout_s:g} s, {least} are enough"
+        limit = f"after {timeout_s:g} s the run begins with {least} or more"
         self._note = (
-            f"{len(here)} of {len(here | missing)} are here; waiting for the batch size and length "
-            f"of worker {names} ({limit if least else 'cluster.min_workers would let fewer begin'})"
+            f"{len(here)} of {len(here | missing)} workers are ready to train; waiting for "
+            f"worker {names} ({limit if least else 'to begin with fewer, set cluster.min_workers'})"
         )
         raise EventRefused(UNDECIDED, self._note, permanent=False)
 

@@ -143,7 +143,7 @@ KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
 CERTIFICATES_EVERY_S = 1.0  # between two checks of revocations and expiry dates
 _SAVING_S = 25.0  # of the 30 s that schedulers allow after SIGTERM
-_NO_LENGTH = "the programs have yet to start, and to say how long they train"
+_NO_LENGTH = "the workers' programs have not yet started and reported how long they train"
 _log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
@@ -477,7 +477,7 @@ class Coordinator:
         if self._has_length or self._declarations.note:
             return self._declarations.note or note_of(self.membership)
         if self.membership.phase == "ended":
-            return f"the run has ended; for up to {AWAY_PATIENCE_S:g} s programs may ask for more"
+            return f"the run has ended; programs have {AWAY_PATIENCE_S:g} s to ask for more rounds"
         return _NO_LENGTH
 
     def _of_history(self) -> dict[str, Any]:
@@ -815,7 +815,9 @@ class Coordinator:
             if note := outer_note(method, self.settings.workers, rounds, self.settings.max_workers):
                 notify("auto_outer", note, severity="info")
         self._replan(self.settings.with_rounds(rounds, reached.outer if reached else None))
-        notify("rounds_derived", f"the programs' length gives {rounds} rounds", severity="info")
+        notify(
+            "rounds_derived", f"the programs' training loops take {rounds} rounds", severity="info"
+        )
 
     def _replan(self, settings: CoordinatorSettings) -> None:
         """Continue with other rounds, as after a restart with them; no process takes part."""

@@ -220,7 +220,7 @@ class UserState:
 
     def _restore(self, name: str, encoded: Tensor, source: str) -> None:
         own = self.objects[name]
-        advice = "make it as it was then, or give it another name to begin anew"
+        advice = "build the object as when it was saved, or give it another name to begin anew"
         with self._on_all_ranks(f"state[{name!r}] cannot be restored from {source}", advice):
             own.load_state_dict(decode_state(encoded, partial(self._placed, name)))
             if getattr(own, "next_iter_state", None):

@@ -120,9 +120,9 @@ def issue(
     Returns the files written. Raises `ConfigError` where it would overwrite one.
     """
     if num_workers < 1:
-        raise ConfigError(f"at least one worker, got {num_workers}")
+        raise ConfigError(f"the number of workers must be 1 or more, got {num_workers}")
     if num_syncers < 0:
-        raise ConfigError(f"no syncers, or some, got {num_syncers}")
+        raise ConfigError(f"the number of syncers must be 0 or more, got {num_syncers}")
     check_limit(num_workers, CERTIFICATES_MAX, "--workers: certificates of workers")
     check_limit(num_syncers, SYNCERS_MAX, "--syncers: syncers")
     peer_ids = range(num_workers + num_syncers)

@@ -392,7 +392,7 @@ class Process(Participant):
             notify(
                 "end_not_reported",
                 f"this {self.role} has finished, and its results are written; it waits up to "
-                f"{RESTART_S:g} s for the coordinator, to say so",
+                f"{RESTART_S:g} s to report that to the coordinator",
             )
             await leave(timeout_s=RESTART_S)
         except TooLate:

@@ -44,7 +44,7 @@ class ModelDelivery:
         if self._call is not None:
             await self._write(HELLO + self._hello.model_dump_json().encode())
         if not (await asyncio.wait([self._serving], timeout=_QUIET_S))[0]:
-            text = "this worker ends when the others have, and the coordinator has the model"
+            text = "waiting until all workers have finished and the coordinator has the model"
             notify("delivering_model", text, severity="info")
         if (failure := await self._serving) and not url:
             notify("model_not_delivered", collector.not_delivered(failure), severity="error")

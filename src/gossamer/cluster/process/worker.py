@@ -599,7 +599,7 @@ class WorkerProcess(Process, Worker):
         if state.rounds_completed:
             source = f"its checkpoint in {self.root}"
             if self._ctx is not None and self._entered.donor in self._ctx.syncers:
-                source = "the syncers' state, without that of its inner optimizer"
+                source = "the syncers' state, with a new inner optimizer state"
             elif self._entered.donor is not None:
                 source = f"the state of worker {self._entered.donor}"
             where = f"round {state.rounds_completed}, step {self._replica.steps_completed}"
@@ -870,7 +870,7 @@ class WorkerProcess(Process, Worker):
         if is_last:
             done = await self._end_in_order(state)
             if self._checkpoints is not None:
-                done.add_note(f"saved in {self.root}; the same command comes back")
+                done.add_note(f"saved in {self.root}; the same command rejoins the run")
             raise done
         if index >= ctx.num_rounds:
             await self._measure(index, is_end=True)
