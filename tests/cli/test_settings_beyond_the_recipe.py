@@ -10,7 +10,7 @@ import pytest
 from gossamer.commands.replay import _recipe_of
 from gossamer.deployment import job_of
 from gossamer.errors import ConfigError
-from gossamer.recipe.loading import load_recipe, with_outer_values
+from gossamer.recipe.loading import load_recipe, variant, with_outer_values
 
 
 def test_compare_takes_settings_that_only_the_compared_method_has(
@@ -25,6 +25,12 @@ def test_compare_takes_settings_that_only_the_compared_method_has(
     (recipe,) = map(load_recipe, tmp_path.glob("out/*/config.toml"))
     assert (dict(recipe.method)["merge"], recipe.train.tokens) == ("average", 64)
     assert "method.merge: unknown" in gossamer(*asked, "--method=diloco").error_line
+
+
+def test_the_recipes_codec_goes_to_the_methods_that_take_one() -> None:
+    recipe = load_recipe(Path("digits"), ["method.name=recommended"])
+
+    assert [variant(recipe, name).method.codec for name in ("diloco", "storm")] == ["int8", "none"]
 
 
 def test_replay_takes_settings_from_the_tape_but_no_code(tmp_path: Path) -> None:

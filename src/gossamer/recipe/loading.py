@@ -371,6 +371,10 @@ def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
     _refuse_unknown_method_keys(name, kind, given)
     preset = without_replaced_outer(preset, given)
     shared = without_replaced_outer(shared, preset | given)
+    if kind.sends in (None, Method.sends) and (codec := shared.pop("codec", None)):
+        shared.pop("error_feedback", None)
+        note = f"{kind.name} takes no codec, and runs without the recipe's {codec}"
+        notify_once("setting_unused", note, severity="info")
     method = parse_method({"name": name, **shared, **preset, **given})
     train = recipe.train
     if recipe.run.numerics == "none" and method.makes_own_steps:
