@@ -1,7 +1,6 @@
-r"""A Hugging Face Llama in a plain PyTorch loop, on one machine or several.
+"""A Hugging Face Llama in a plain PyTorch loop, on one machine or several.
 
-    gossamer launch --method diloco:inner_steps=20,outer=auto --workers 2 --out runs/llama -- \
-        python examples/llama_loop.py
+    gossamer launch --workers 2 --out runs/llama -- python examples/llama_loop.py
     python examples/llama_write.py runs/llama "ROMEO:"
     gossamer report runs/llama
 

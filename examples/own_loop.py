@@ -1,8 +1,7 @@
-r"""Your own training loop: alone, or as two workers with their coordinator.
+"""Your own training loop: alone, or as two workers with their coordinator.
 
     python examples/own_loop.py
-    gossamer launch --method diloco:inner_steps=50,outer=auto --workers 2 -- \
-        python examples/own_loop.py
+    gossamer launch --workers 2 -- python examples/own_loop.py
 
 Between machines each site starts it from a prepared file: see docs/how-to/cluster.md.
 """

@@ -104,10 +104,6 @@ PANELS: dict[str, tuple[Callable[..., None], ...]] = {  # of the help page
         stop.stop,
         stop.drain,
         rollback.rollback,
-        certs.certs,
-        processes.coordinator,
-        processes.worker,
-        syncer.syncer,
         relay.relay,
         probe.probe,
         replay.replay,
@@ -118,6 +114,12 @@ PANELS: dict[str, tuple[Callable[..., None], ...]] = {  # of the help page
         topology.topology,
         reproduce.reproduce,
         info.doctor,
+    ),
+    "Advanced: single processes, without site files": (
+        certs.certs,
+        processes.coordinator,
+        processes.worker,
+        syncer.syncer,
     ),
 }
 for panel, functions in PANELS.items():

@@ -296,7 +296,7 @@ python examples/own_loop.py
         $ awk '/^```diff/{p=1;next} /^```/{if(p)exit} p' $DOCS/how-to/real-models.md > sites.diff
         200s $ torchrun --standalone --nproc-per-node 2 train.py
         $ patch train.py sites.diff
-        prepare --method diloco:inner_steps=50,outer=auto --workers 2 \
+        prepare --workers 2 \
 --coordinator 127.0.0.1:7700 --out pair
         start pair/coordinator.json &
         start pair/site-0.json -- torchrun --standalone --nproc-per-node 2 train.py &
