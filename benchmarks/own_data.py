@@ -1,6 +1,6 @@
 """The share that a site's own data gets, with and without `train.data_weights`. Simulated.
 
-    python benchmarks/own_data.py [--methods gasloc diloco] [--parts number digits texts]
+    python benchmarks/own_data.py --methods gasloc diloco --parts number digits texts
 
 number  A model of one number, which the last site's data pulls to 1 and the others' to 0, so it
         ends at that site's share. The site has a quarter of the speed and of the batch.

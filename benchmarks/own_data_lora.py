@@ -61,7 +61,7 @@ def train_together(out: Path, recipe: str, step_s: float) -> Path:
     paced = f'[run]\nplay = true\n[timing]\nstep_time = "{SLOWDOWN * step_s:.3f}s"\n'
     for machine, more in zip(machines, ("", "", paced), strict=True):
         machine.mkdir()
-        (machine / "own.toml").write_text(recipe + more)
+        (machine / "my.toml").write_text(recipe + more)
     for site, machine in enumerate(machines[1:]):
         shutil.copy(out / f"rows-{site}.jsonl", machine)
     subprocess.run(prepare, cwd=machines[0], check=True)
@@ -90,11 +90,11 @@ def main() -> None:
     if options.model:
         recipe = re.sub(r'model = ".*"', f'model = "{options.model}"', recipe)
     out.mkdir(parents=True)
-    (out / "own.toml").write_text(recipe)
+    (out / "my.toml").write_text(recipe)
     sites = range(len(ROWS))
     for site in sites:
         (out / f"rows-{site}.jsonl").write_text(rows_of(site))
-    engine = job_of(load_recipe(out / "own.toml")).build_engine()
+    engine = job_of(load_recipe(out / "my.toml")).build_engine()
     engine.weigh_sites()
     task: Any = engine.task
 

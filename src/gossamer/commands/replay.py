@@ -68,7 +68,7 @@ def replay(
     events. With --without it is simulated with the remaining failures.
 
     If the run was not started by `gossamer launch`, give its RECIPE, too. The run's own
-    settings, such as those of `gossamer prepare --set`, replace the recipe's.
+    settings, such as those given to `gossamer prepare`, replace the recipe's.
 
     Examples:
 
