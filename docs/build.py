@@ -159,18 +159,17 @@ def python_page() -> Iterator[str]:
     """Yield the page of all public names; methods have pages of their own."""
     groups: dict[str, list[str]] = {"Functions": [], "Settings": [], "Classes": [], "Errors": []}
     methods = []
+    bases = (gm.Method, gm.OuterMethod)  # for users to subclass: they have no method page
     for name in sorted(set(gm.__all__) - {"__version__"}):
         value = getattr(gm, name)
         if not isinstance(value, type):
             groups["Functions"].append(f"gossamer.{name}")
         elif issubclass(value, Exception):
             groups["Errors"].append(f"gossamer.{name}")
-        elif issubclass(value, gm.Method) and value is not gm.Method:
+        elif issubclass(value, gm.Method) and value not in bases:
             methods.append((f"`gm.{name}`", f"[`{value.name}`](methods/{value.name}.md)"))
         else:
-            kind = (
-                "Settings" if issubclass(value, Settings) and value is not gm.Method else "Classes"
-            )
+            kind = "Settings" if issubclass(value, Settings) and value not in bases else "Classes"
             groups[kind].append(f"gossamer.{name}")
     inherited = "\n    options:\n      inherited_members: true"
     groups["Classes"].append(f"gossamer.cluster.join.run.Run{inherited}")
