@@ -121,6 +121,18 @@ def test_a_model_that_stays_at_the_sites_is_announced(
     assert ("was not delivered" in caplog.text) == collects
 
 
+def test_a_model_that_stays_at_its_site_needs_no_coordinator() -> None:
+    async def main() -> None:
+        async with serving(collects=False) as (_, (link, _)), asyncio.timeout(60):
+            site = ModelDelivery(Path("site-0"), link, SiteHello(need_bytes=1))
+            while site.is_wanted:
+                await asyncio.sleep(0.01)
+        assert await site.finish(is_copied=False) == ""
+        await site.aclose()
+
+    asyncio.run(main())
+
+
 def test_a_site_cannot_fetch_and_does_not_wait_for_ever(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

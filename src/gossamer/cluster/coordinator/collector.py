@@ -37,6 +37,7 @@ from gossamer.utils.run_files import BEST, DELIVERED, DELIVERED_RECIPE
 
 MODELS = "gossamer.Models"
 HELLO, REQUEST, ANSWER, FAILURE, RELEASE = b"h", b"q", b"a", b"f", b"r"
+UNWANTED = b"u"  # the final model stays at the sites, which need no release
 RECONNECT_S = 30.0  # for which either end waits for the other
 _LIST_S, _ANSWER_S = 60.0, 3600.0  # a site reads a whole checkpoint before it describes it
 _POLL_S = 0.05
@@ -166,6 +167,8 @@ class ModelCollector:
             self._announce(site.hello)
         self._seen.add(worker)
         self._sites[worker] = site
+        if not self._collects:
+            site.frames.put_nowait(UNWANTED)
         if not site.hello.is_ending:
             return
         if worker not in self._holders():

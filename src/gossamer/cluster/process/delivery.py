@@ -34,11 +34,14 @@ class ModelDelivery:
         self._listings: dict[str, ModelFiles] = {}
         self._thread = ThreadPoolExecutor(1, "gossamer-delivery")
         self._call: Any = None
+        self.is_wanted = True  # until the coordinator says otherwise
         self._writing = asyncio.Lock()
         self._serving = asyncio.create_task(self._serve())
 
     async def finish(self, *, is_copied: bool) -> str:
         """Wait until the coordinator has the model or does not want it; return any failure."""
+        if not self.is_wanted:
+            return ""
         url = self._hello.url if is_copied else ""
         self._hello = self._hello.model_copy(update={"is_ending": True, "url": url})
         if self._call is not None:
@@ -71,8 +74,14 @@ class ModelDelivery:
             self._call = self._channel.stream_stream(f"/{collector.MODELS}/Serve")()
             await self._write(HELLO + self._hello.model_dump_json().encode())
             was_connected = self._channel.get_state() is grpc.ChannelConnectivity.READY
+            self.is_wanted |= was_connected  # a restarted coordinator may have other settings
             with suppress(grpc.RpcError), cancellable():
                 while frame := await self._call.read():
+                    if frame == collector.UNWANTED:
+                        self.is_wanted = False
+                        if self._hello.is_ending:
+                            return ""
+                        continue
                     if frame[:1] == RELEASE:
                         return printable(frame[1:].decode(errors="replace"))
                     answer = await loop.run_in_executor(self._thread, self._answer, frame[1:], loop)
