@@ -82,6 +82,14 @@ def test_sites_may_evaluate_at_different_rounds(history: History) -> None:
     assert evaluated(history, 1, {5: 4, 9: 8}, [0, 1]) == [(5, 10, []), (9, 5, [])]
 
 
+def test_a_finished_site_is_not_missing_from_a_later_evaluation(history: History) -> None:
+    evaluated(history, 0, {10: 4, 12: 0}, [0, 1])
+    evaluated(history, 1, {11: 8}, [0, 1])
+    history.complete_evaluations([], 0, is_in_step=False, finished=[0, 1])
+    assert evaluated(history, 0, {}, []) == [(11, 5, []), (12, 2, [])]
+    assert (history.latest_held_out() or {})["missing"] == []
+
+
 def test_a_program_that_trains_alone_has_its_metrics() -> None:
     run = gm.join(model=nn.Linear(1, 1), evaluate=lambda _: {"loss": (6, 3), "accuracy": 0.5})
     for _ in run.steps(2):

@@ -252,7 +252,12 @@ class History:
                 self._insert(db, self._round_of(self._at("boundary", *position)))
 
     def complete_evaluations(
-        self, taking_part: Sequence[int], generation: int, *, is_in_step: bool
+        self,
+        taking_part: Sequence[int],
+        generation: int,
+        *,
+        is_in_step: bool,
+        finished: Sequence[int] = (),
     ) -> None:
         """Pool the evaluations that none of these workers can add to any more.
 
@@ -262,6 +267,7 @@ class History:
 
         Args:
             is_in_step: the workers wait for each other, so one's round tells of the others'.
+            finished: workers that are not missing, so that their last evaluation stands.
         """
         evaluated = {w: _position(r) for (k, w), r in self._newest.items() if k == "held_out"}
         last = self._newest.get(("pooled", _NOBODY))
@@ -282,6 +288,9 @@ class History:
             own = self._at("held_out", *position)
             parts |= {site["worker"]: site for site in own}
             if awaited <= parts.keys():
+                for worker in evaluated.keys() & finished:
+                    if (generation, 0) <= evaluated[worker] < tuple(position):
+                        parts[worker] = self._newest["held_out", worker]
                 with self._writing() as db:
                     if len(parts) > len(own):
                         self._pool_held_out(db, list(parts.values()))

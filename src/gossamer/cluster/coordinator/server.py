@@ -303,7 +303,8 @@ class Coordinator:
         workers = [record.worker for record in running if record.role == "worker"]
         self.history.complete_rounds(workers)
         generation, is_in_step = self.membership.generation, not self.settings.syncers
-        self.history.complete_evaluations(workers, generation, is_in_step=is_in_step)
+        done = [record.worker for record in self.membership.seats if record.phase == "finished"]
+        self.history.complete_evaluations(workers, generation, is_in_step=is_in_step, finished=done)
         judge(self.membership, self._store, self.history, has_own_data=bool(self.data_weights))
 
     def _warn_of_overshoot(self) -> None:
