@@ -99,7 +99,7 @@ def _check_data_weights(changes: Changes, *, has_recipe: bool) -> None:
         case [None, after] if has_recipe:
             raise ConfigError(
                 f"train.data_weights was unset and is now {after!r}, and a recipe's run that began "
-                f"without it keeps dividing one dataset"
+                f"without it keeps dividing one dataset: give the setting to a new run"
             )
 
 

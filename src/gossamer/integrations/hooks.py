@@ -86,6 +86,7 @@ def warn_of_own_best(run: Run, option: str) -> None:
         notify(
             "own_best_model",
             f"{option}: each site chooses among its own checkpoints, by its own evaluations, so "
-            f"the sites' best models may differ. The run's model is that of its last round "
-            f"(`gossamer export`); early stopping ends the run for all",
+            f"the sites' best models may differ, and be poor on another site's own data. "
+            f"`gossamer export` writes the run's last model, and with --best its best saved one; "
+            f"early stopping ends the run for all",
         )

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch.utils.data import DataLoader, IterableDataset
 
 import gossamer as gm
 from gossamer.exporting import export_run
@@ -67,3 +71,41 @@ def test_an_export_of_checkpoints_is_weighted_as_the_final_model(
         shutil.copytree(saved, tmp_path / "copy" / saved.relative_to(tmp_path))
     export_run(tmp_path / "copy", tmp_path / "out")
     assert float(load_file(tmp_path / "out/model.safetensors")["x"]) == pytest.approx(0.75)
+
+
+class Endless(IterableDataset[float]):
+    def __init__(self, value: float) -> None:
+        self.value = value
+
+    def __iter__(self) -> Iterator[float]:
+        return itertools.repeat(self.value)
+
+
+@pytest.mark.parametrize(
+    ("datasets", "share"), [(([0.0] * 2, [1.0] * 6), 0.75), ((Endless(0.0), Endless(1.0)), 0.5)]
+)
+def test_own_loaders_count_by_size_or_warn(
+    datasets: Any, share: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The first site joins before the shares are known, and has to apply them all the same."""
+
+    def train(worker: int) -> float:
+        model = torch.nn.ParameterDict({"x": torch.ones(1)})
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        run = gm.join(address, model=model, optimizer=optimizer, worker=worker)
+        loader = run.prepare(DataLoader(datasets[worker]), shard=False)
+        with run:
+            while not run.over:
+                for batch in loader:
+                    model["x"].grad = model["x"].data - batch.float()
+                    optimizer.step()
+                    run.step(1.0)
+        return float(model["x"].data)
+
+    method = gm.DiLoCo(**PLAIN)
+    with (
+        joining.coordinator(tmp_path, method, workers=2, rounds=1, linger_s=0.0) as address,
+        ThreadPoolExecutor(2) as threads,
+    ):
+        assert list(threads.map(train, (0, 1))) == pytest.approx([share, share])
+    assert ('set train.data_weights to "equal"' in caplog.text) == isinstance(datasets[0], Endless)
