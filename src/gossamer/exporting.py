@@ -106,8 +106,8 @@ def export_run(
     check_is_new(out)
     if (folder / DELIVERED).is_dir():  # of all sites, while those beside it may be only some
         folder = max((folder / DELIVERED, folder), key=newest_in)
-    if which == BEST and folder.name == DELIVERED and (folder / BEST).is_dir():
-        folder /= BEST
+    if which and folder.name == DELIVERED and (folder / str(which)).is_dir():
+        folder /= str(which)
     if worker_folders_of(folder):
         selection = select_models(folder, result=result_in(folder), which=which)
         return export_selected(selection, out, recipe)

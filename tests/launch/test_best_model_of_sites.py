@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -31,16 +32,18 @@ with gm.join(model=model, evaluate=lambda model: (model.weight.item() - 12) ** 2
         while run.rounds_completed == 18 and os.path.exists("hold"):
             print("holds", flush=True)
             time.sleep(0.1)
+        if run.worker and run.rounds_completed == 5 and os.path.exists("lose"):
+            os._exit(1)
         with torch.no_grad():
             model.weight += 1
         run.step(1.0 + run.worker)
 """
 
 
-def start(gossamer: Any, machines: Machines) -> None:
+def start(gossamer: Any, machines: Machines, *options: str) -> None:
     Path("train.py").write_text(PROGRAM)
     method = "--method=diloco:inner_steps=1,outer_learning_rate=1,outer_momentum=0"
-    run = method, "--workers=2", "--rounds=24", "--out=run"
+    run = method, "--workers=2", "--rounds=24", "--out=run", *options
     assert gossamer("prepare", *run, "--coordinator", machines.address).code == 0
     machines.start(COORDINATOR, "--out=disk")
     for site in SITES:
@@ -62,6 +65,19 @@ def test_the_coordinator_gets_the_best_model(gossamer: Any, machines: Machines) 
     shutil.rmtree("sites")
     assert exported(gossamer, COORDINATOR) == exported(gossamer, "disk") == (10, 10.0, 4.0)
     assert newest(gossamer, COORDINATOR)[1]["weight"].item() == 24
+
+
+@pytest.mark.scheduled
+def test_the_coordinator_gets_the_last_round_of_all(gossamer: Any, machines: Machines) -> None:
+    Path("lose").touch()
+    start(gossamer, machines, "--set=train.data_weights=equal", "--set=cluster.restarts=0")
+    logs = [machines.end(file, 3) for file in (*SITES, COORDINATOR)]
+    named = int(re.findall(r"--round\s+(\d+)", logs[-1])[-1])
+    shutil.rmtree("sites")
+    outcome = gossamer("export", COORDINATOR, f"--round={named}", "--out=model", "--json")
+    assert outcome.code == 0, outcome.err
+    assert load_file("model/model.safetensors")["weight"].item() == named <= 6
+    assert [own["worker"] for own in outcome.json["left_out"]] == [1]
 
 
 @pytest.mark.scheduled

@@ -109,7 +109,7 @@ class BalanceWatch:
         self._is_over = True
         return (
             f"the sites' data seems to differ: {finding}. If each site has its own data, set "
-            f'train.data_weights to "size", "equal" or a list of shares (with a recipe: in a new run)'
+            f'train.data_weights to "size", "equal" or a list of shares (a recipe needs a new run)'
         )
 
     def _finding(self) -> str | None:

@@ -252,12 +252,18 @@ class ModelCollector:
         notify("model_delivered", f"{self._folder} has the model of {lines}", severity="info")
         if is_final and not selection.is_final:
             raise CheckpointError("only a checkpoint has arrived")
-        verdict = self._membership().checkpoints.verdict
+        run, others = self._membership(), list[Which]()
+        verdict = run.checkpoints.verdict
         if verdict and verdict.best and verdict.best.round != selection.rounds:
+            others.append(BEST)
+        if is_final and run.lost_data:  # which names this round
+            others.append(max(run.seats[worker].saving.whole_round for worker in workers))
+        for which in filter(None, others):
             try:
-                await self._mirror(self._folder / BEST, workers, BEST)
+                await self._mirror(self._folder / str(which), workers, which)
             except (CheckpointError, ConfigError, OSError) as error:
-                notify("model_not_fetched", f"the best round stays at the sites: {error}")
+                name = "the best round" if which == BEST else f"round {which}"
+                notify("model_not_fetched", f"{name} stays at the sites: {error}")
 
     async def _mirror(self, target: Path, workers: list[int], which: Which = None) -> Selection:
         with written_atomically(target) as folder:

@@ -205,6 +205,12 @@ def _select_round(
             f"can be {', '.join(map(str, others[-20:])) or 'none yet'}"
         )
     left_out = dict.fromkeys(workers - paths.keys(), f"its model of round {number} is not here")
+    for worker, share in enumerate(() if chosen[0].is_final else chosen[0].data_weights):
+        if share and worker not in paths:
+            left_out[worker] = (
+                f"its model of round {number} is not here. With gossip or syncers the others' "
+                f"may be poor on its data; if you can, add its folder and export a common round"
+            )
     weights = shares_among(chosen[0].data_weights or None, paths)
     return Selection(number, chosen[0].is_final, paths, left_out, weights, is_named=True, best=best)
 
