@@ -17,6 +17,10 @@ from gossamer.notices import notify
 
 _HELD_OUT = ("val", "eval", "loss/val")
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time")
+_OF_REPLICAS = (
+    "sees each site's own replica on its own data, so it may stop while the run's model is far "
+    "worse; allow more patience, and evaluate the exported model at each site"
+)
 
 
 def _run_name(key: str, metrics: Mapping[str, Any]) -> str:
@@ -68,6 +72,8 @@ class PooledMonitor:
                     self._tell(f"skips evaluations that lack {workers_named(result.missing)}")
                 elif (value := result.value(name)) is not None:
                     values.append(value)
+                    if result.replica and (run._has_data_weights or run._implies_size):
+                        self._tell(_OF_REPLICAS)
         return values
 
     def _tell(self, text: str) -> None:
