@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import multiprocessing
 import random
 from collections import Counter
 from types import SimpleNamespace
@@ -24,6 +25,7 @@ from harnesses.tiers import scheduled
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*set_vital", "ignore:This DataLoader will create")
 DATA = torch.arange(50)
+PLAIN_START = _BaseDataLoaderIter.__init__
 
 
 @pytest.fixture(autouse=True)
@@ -423,3 +425,18 @@ class Reshuffled(data.IterableDataset):
 def test_newcomers_read_a_stream_in_orders_of_their_own():
     ranks = [Rank(DataLoader(Reshuffled(), 4), site).enter(3) for site in (0, 2, 4)]
     assert len({tuple(batch) for rank in ranks for batch in rank.epoch()}) == 9
+
+
+@pytest.mark.parametrize("dataset", [DATA, Counting()], ids=["map", "stream"])
+@pytest.mark.processes
+def test_loader_processes_end_with_the_run_without_the_garbage_collector(dataset, monkeypatch):
+    monkeypatch.setattr(_BaseDataLoaderIter, "__init__", PLAIN_START)  # nothing else holds them
+    before = set(multiprocessing.active_children())
+    rank = Rank(DataLoader(dataset, 4, num_workers=1, persistent_workers=True)).enter(3)
+    batches = iter(rank.loader)
+    next(batches)
+    (process,) = set(multiprocessing.active_children()) - before
+    rank.loader.close()
+    del batches
+    process.join(30)
+    assert not process.is_alive()

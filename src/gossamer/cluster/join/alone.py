@@ -111,6 +111,8 @@ class AloneRun(Loops):
             self._ends_early = True
             self._end_round()
         self.over = True
+        if self._loader is not None:
+            self._loader.close()
 
     def step(
         self, loss: Tensor | float | Closure | None = None, *, num_samples: int | None = None

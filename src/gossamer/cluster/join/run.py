@@ -917,6 +917,8 @@ class Run(Registration):
         self._is_inside = False
         self._has_left = True
         self._watchdog.close()
+        if self._loader is not None:
+            self._loader.close()
 
     def _stop(self, error: BaseException | None) -> None:
         if self._process is not None:

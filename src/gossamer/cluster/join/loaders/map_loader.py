@@ -118,7 +118,8 @@ class MapLoader(PreparedLoader):
         try:
             yield from loader
         finally:
-            self._idle.append((loader, given))
+            if not self._is_closed:
+                self._idle.append((loader, given))
 
     def _batches_of(self, queue: StepQueue, index: int) -> list[list[int]]:
         """Return this rank's places in each batch of a queued step; repeated if there are few."""

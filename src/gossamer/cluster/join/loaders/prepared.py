@@ -63,7 +63,7 @@ class PreparedLoader(ABC):
     caveat: str | None = None
     _examples: int | None
     _drops_last: bool
-    _is_by_epochs = False
+    _is_by_epochs = _is_closed = False
 
     def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
         self._user, self._run, self._is_shared = user, run, shard
@@ -105,6 +105,15 @@ class PreparedLoader(ABC):
     def saved_objects(self) -> dict[str, Any]:
         """Return what the run adds to `state=` for this loader."""
         return {}
+
+    def close(self) -> None:
+        """End the loader processes that are kept between iterations, and keep none from now on.
+
+        The run and its loader form a reference cycle. The garbage collector would close the
+        processes' queues first, and PyTorch would then wait 5 s for each process.
+        """
+        self._is_closed = True
+        self._idle.clear()
 
     def use_epochs(self) -> None:
         """Note that the program counts epochs, which then need a length."""

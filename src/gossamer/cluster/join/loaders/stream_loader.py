@@ -61,6 +61,10 @@ class StreamLoader(PreparedLoader):
     def saved_objects(self) -> dict[str, Any]:
         return {"gossamer.stream": self._stream} if self._stream.has_bookmarks else {}
 
+    def close(self) -> None:
+        super().close()
+        self._stream.close()
+
     def use_epochs(self) -> None:
         super().use_epochs()
         if self._examples is None and isinstance(self._user.dataset, IterableDataset):

@@ -115,6 +115,10 @@ class Stream:
         self._read_until(number + 1)
         return self._recent[number - self._next]
 
+    def close(self) -> None:
+        """Drop the present pass, which ends its loader processes."""
+        self._batches = None
+
     def first_pass(self) -> Iterator[Any]:
         """Return the batches of the first pass, without a change of position."""
         return iter(self._loader(self._part()))
