@@ -7,9 +7,11 @@ import random
 from collections import Counter
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
+from gossamer.cluster.process.position import Position
 from gossamer.order.account import Account, stored_order
 from gossamer.order.cursor import Cursor
 from gossamer.order.division import Batching
@@ -363,3 +365,29 @@ def test_ranges_behave_as_sets():
         left, right = (Ranges.of((n, n + 1) for n in own) for own in (a, b))
         assert (list(left - right), list(left | right)) == (sorted(a - b), sorted(a | b))
         assert list(left.part(2, 7)) == sorted(a)[2:7]
+
+
+@pytest.mark.parametrize("slowdown", [1, 3, 10, 40])
+def test_a_run_ends_with_all_examples_although_a_straggler_loses_every_round(slowdown):
+    world = World(Batching(200, (2, 2)), is_asynchronous=True)
+    rounds = world.last_step // H
+    course = SimpleNamespace(shares_data=True, is_asynchronous=True, cursor=None)
+    for tick in range(10_000):
+        for site in (0,) if tick % slowdown else (0, 1):
+            queue, account = world.queues[site], world.accounts[site]
+            position = Position(course, lambda told: told())
+            position.claims = SimpleNamespace(account=account)
+            world.step(site)
+            for index in range(account.claim.round + 1, queue.step // H + 1):
+                places = position._end_round(queue, 0, has_lost_steps=site == 1 and index < rounds)
+                account.complete_round(index, queue.step, *places)
+                world.ask(site, None)
+        if all(queue.is_over for queue in world.queues.values()):
+            break
+    else:
+        pytest.fail("the run does not end")
+    world.ask(0, None)
+    assert world.accounts[0].answer.overdue == 0
+    merged, lost = world.unsaved.values()
+    assert len(merged) == len(set(merged)) and len({*merged, *lost}) == EPOCHS * 200
+    assert slowdown > 3 or set(merged) & set(lost)

@@ -176,7 +176,9 @@ class Position:
             trained |= course.cursor.advanced(self._done_at_entry, queue.read - queue.settings.read)
         if course.is_asynchronous:
             first, self._boundary_steps = self._boundary_steps, self._own_steps
-            if has_lost_steps and course.shares_data:  # so that they are granted again
+            # Lost steps are granted again, unless no site may be left to ask for them: a
+            # straggler's last step can pass several boundaries.
+            if has_lost_steps and course.shares_data and not queue.is_over:
                 return Ranges(()), skipped | trained | self.claims.account.give_up_unmerged()
             # Others can make up for shared data, so a round of it counts when all of it is merged.
             needed = self._own_steps if course.shares_data else first
