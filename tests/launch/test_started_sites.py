@@ -248,3 +248,26 @@ def test_a_late_site_says_so_once_and_loses_no_other_line(
     )
     outcome = gossamer("start", SITE, "recipe.toml")
     assert (outcome.code, outcome.out, outcome.err.count("too late")) == (0, "error: else\n", 1)
+
+
+@pytest.mark.parametrize("request_", ["stop", "drain"])
+def test_a_site_that_is_still_loading_ends_at_a_stop_or_drain(
+    gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyPatch, request_: str
+) -> None:
+    prepare(gossamer, machines.address)
+    monkeypatch.setattr(SiteProgram, "command", lambda *_: ["sleep", "60"])
+    monkeypatch.setattr(site_session, "LOOK_S", 0.01)
+    monkeypatch.setattr(site_session, "LINGER_S", 0.01)
+    file = site_session.read_site_file(Path(SITE))
+    prepared = site_session.prepared_of(file)
+    fields = {"worker": file.worker, "reason": site_session.DRAINED_AWAY}
+    calm = Mock(prepared=prepared, workers=[], events=[Mock(fields=fields, age_s=1e6)])
+    asked = Mock(prepared=prepared, workers=[], events=[Mock(fields=fields, age_s=0.0)])
+    if request_ == "stop":
+        asked.prepared, asked.events = prepared.model_copy(update={"stop": "stop"}), []
+    looks = AsyncMock(side_effect=[calm, calm, asked])
+    monkeypatch.setattr(site_session.SiteSession, "_status", AsyncMock(return_value=calm))
+    monkeypatch.setattr(site_session.SiteSession, "_status_if_there", looks)
+    outcome = gossamer("start", SITE, "recipe.toml")
+    assert outcome.code == 130 and "was stopped" in outcome.err
+    assert looks.await_count == 3  # a drain before this start does not count

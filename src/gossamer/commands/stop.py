@@ -72,8 +72,8 @@ def drain(
         print_json({"worker": worker, "round": first})
     elif not was_here:
         print_note(
-            f"worker {worker} is not in the run now, and is retired; if it is just starting, it "
-            f"joins all the same: drain it again then"
+            f"worker {worker} is not in the run now, and is retired; if it is just starting and "
+            f"joins all the same, drain it again"
         )
     else:
         print_note(event_line("leaving", {"worker": worker, "round": first}))

@@ -36,6 +36,7 @@ from gossamer.launch.supervisor import (
     Supervisor,
     describe_exit,
 )
+from gossamer.membership.drain import DRAINED_AWAY
 from gossamer.membership.protocol import Status
 from gossamer.notices import notify
 from gossamer.printing import printable
@@ -118,6 +119,8 @@ class SiteSession:
         self._failure: Exception | None = None  # the first
         self._held: dict[int, str] = {}  # by process: an error that this command may end with
         self._has_begun = asyncio.Event()  # the main process was started
+        self._loads = asyncio.Event()  # the worker was started, and was not seen to join yet
+        self._before: Status | None = None  # the status at that start
         self._is_interrupted = self._is_ending = False
 
     async def run(self) -> Outcome:
@@ -132,6 +135,7 @@ class SiteSession:
         )
         self._running = asyncio.create_task(self._supervisor.run())
         tasks = [self._running, asyncio.create_task(self._follow_file())]
+        tasks.append(asyncio.create_task(self._watch_loading()))
         try:
             # Schedulers repeat their signal, which must not cut the saving short.
             with signals_call(self._interrupt, aborts=os.isatty(0)):
@@ -240,7 +244,11 @@ class SiteSession:
         if number != MAIN:
             await self._has_begun.wait()
         if not self._is_coordinator:
-            prepared = (await self._status()).prepared
+            status = await self._status()
+            prepared = status.prepared
+            if number == MAIN and prepared is not None and not prepared.stop:
+                self._before = status
+                self._loads.set()
         elif number != MAIN:
             await self._await_own_coordinator()
             prepared = prepared_of(site.file)
@@ -393,6 +401,34 @@ class SiteSession:
             return await self._status(ASK_S)
         except (TimeoutError, ConfigError):  # another run may have the address by now
             return None
+
+    async def _watch_loading(self) -> None:
+        """End a worker that is stopped or drained before it has joined, as nothing tells it."""
+        worker, now = self._site.file.worker, asyncio.get_running_loop().time
+        began_s = now()
+        while await self._loads.wait():
+            await asyncio.sleep(LOOK_S)
+            before, status = self._before, None
+            with suppress(RunFailed):  # the worker reports a coordinator that it cannot reach
+                status = await self._status_if_there()
+            if before is None or status is None or status.prepared is None:
+                continue
+            old = {row.incarnation for row in before.workers if row.worker == worker}
+            rows = [row for row in status.workers if row.worker == worker]
+            has_joined = any(r.incarnation not in {0, *old} for r in rows)
+            is_stopped = status.prepared.stop and not (has_joined or any(r.alive for r in rows))
+            is_drained = any(
+                str(event.fields.get("reason")).startswith(DRAINED_AWAY)
+                for event in status.events
+                if event.fields.get("worker") == worker and event.age_s < now() - began_s
+            )
+            if (is_stopped or is_drained) and self._outcome is None:
+                self._outcome, self._is_ending = Outcome("stopped"), True
+                self._supervisor.stop_restarting()
+                self._supervisor.end([MAIN])
+                return
+            if has_joined and before is self._before:
+                self._loads.clear()
 
     async def _continues(self) -> bool | None:
         """Return whether the run has rounds to train; None if its coordinator does not answer."""

@@ -17,6 +17,7 @@ from gossamer.membership.state_machine import Membership
 from gossamer.membership.views import note_of
 
 LONG_ROUND_S = 5.0
+DRAINED_AWAY = "it was drained while it was away"
 
 
 def drain(membership: Membership, worker: int | None, now_s: float = 0.0) -> int:
@@ -33,7 +34,7 @@ def drain(membership: Membership, worker: int | None, now_s: float = 0.0) -> int
     for record in workers_of(membership.seats):
         if record.worker == worker and is_away(record, membership.plan):
             if not record.retired:
-                membership.retire(record, "it was drained while it was away")
+                membership.retire(record, DRAINED_AWAY)
             return max(0, membership.log.newest_started)
     workers = [record for record in workers_of(membership.seats) if record.alive or worker is None]
     if worker is not None:
