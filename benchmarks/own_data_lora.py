@@ -55,8 +55,10 @@ def train_together(out: Path, recipe: str, step_s: float) -> Path:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         page = PAGE.replace("10.0.0.1:7700", f"127.0.0.1:{free.getsockname()[1]}")
-    lines = re.findall(r"^gossamer (?:prepare|start) .*", page, re.MULTILINE)
-    prepare, *starts = ([sys.executable, "-m", *shlex.split(own, comments=True)] for own in lines)
+    lines = re.findall(r"^gossamer (?:prepare|start|export) .*", page, re.MULTILINE)
+    prepare, *starts, export = (
+        [sys.executable, "-m", *shlex.split(own, comments=True)] for own in lines
+    )
     machines = [out / name for name in ("coordinator", "site-0", "site-1")]
     paced = f'[run]\nplay = true\n[timing]\nstep_time = "{SLOWDOWN * step_s:.3f}s"\n'
     for machine, more in zip(machines, ("", "", paced), strict=True):
@@ -76,7 +78,8 @@ def train_together(out: Path, recipe: str, step_s: float) -> Path:
             time.sleep(0.5)
     if any(codes):
         sys.exit(f"exit codes {codes}; see {out}/*/output.txt")
-    return next(machines[0].glob("**/model"))
+    subprocess.run(export, cwd=machines[0], check=True)
+    return machines[0] / "model"
 
 
 def main() -> None:
