@@ -15,7 +15,8 @@ from safetensors import SafetensorError
 from torch import Tensor, nn
 
 from gossamer.cluster.job import Job
-from gossamer.cluster.storage.selection import select_models
+from gossamer.cluster.storage.checkpoint import SHARED_MODEL
+from gossamer.cluster.storage.selection import read_label, select_models
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.merge import mean_of, weighted_average
@@ -48,17 +49,20 @@ class SavesPretrained(Protocol):
         """Return the method that writes weights and configuration to a folder."""
 
 
-def read_vectors(path: Path, part: slice = _ALL) -> Vectors:
+def read_vectors(path: Path, part: slice = _ALL, *, shared: bool = False) -> Vectors:
     """Return a worker's parameters, or a `part` of them, its buffers and its counters.
 
+    With `shared`, a checkpoint that names a shared model gives that model's parameters.
     Raises `CheckpointError`.
     """
     tensors = _stored_vectors(path)
-    shape, dtype = tensors.form("parameters")
+    name = read_label(path.parent).get(SHARED_MODEL, "") if shared else ""
+    name = name if name in tensors else "parameters"  # as a delivered file calls it
+    shape, dtype = tensors.form(name)
     start, stop, _ = part.indices(shape.numel())
     parameters = torch.empty(stop - start, dtype=dtype, device="cpu")
     with tensors.opened() as file:
-        read_values(file, tensors.offset("parameters") + start * dtype.itemsize, parameters)
+        read_values(file, tensors.offset(name) + start * dtype.itemsize, parameters)
     return parameters, tensors["buffers"], tensors["counters"]
 
 
@@ -82,11 +86,11 @@ def read_average(
     The bits are those of `gossamer.measure.replicas.average`, but one file is read at a time: the
     models of all workers may not fit into memory.
     """
-    first, numel = read_vectors(paths[0], part), num_parameters_in(paths[0])
+    first, numel = read_vectors(paths[0], part, shared=True), num_parameters_in(paths[0])
     differences, small = torch.zeros_like(first[0]), [first[1:]]
     shares = [weight / max(weights) for weight in weights] if weights else [1.0] * len(paths)
     for path, share in zip(paths[1:], shares[1:], strict=True):
-        own = read_vectors(path, part)
+        own = read_vectors(path, part, shared=True)
         if num_parameters_in(path) != numel or [v.shape for v in own] != [v.shape for v in first]:
             raise CheckpointError(f"{path} is of another model than {paths[0]}")
         differences.add_(own[0] - first[0], alpha=share)

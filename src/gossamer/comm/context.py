@@ -74,6 +74,7 @@ class MethodState:
             boundary, so that a joiner is sent them once.
         update_base: the name of a tensor with the values that the worker has last received. The
             update guard measures from it, and returns to it when it drops an update.
+            With data weights it is the *shared model*, which real sites evaluate and export.
         passes_base: the method gives `Context.train` a `base` instead; for memory estimates.
         by_learner: names of a syncer's tensors that have a column for each learner, and grow where
             more come; see `comm.state.make_room`.

@@ -18,8 +18,8 @@ from gossamer.notices import notify
 _HELD_OUT = ("val", "eval", "loss/val")
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time")
 _OF_REPLICAS = (
-    "sees each site's own replica on its own data, so it may stop while the run's model is far "
-    "worse; allow more patience, and evaluate the exported model at each site"
+    "sees each site's own model, as gossip has no common one. If the sites mix slowly, the run's "
+    "model may be far worse; evaluate the exported model at each site"
 )
 
 

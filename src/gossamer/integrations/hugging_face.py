@@ -325,6 +325,13 @@ def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
             control.should_training_stop = False
         return control
 
+    def evaluation_loop(loop: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        if callable(to_eval := getattr(trainer.optimizer, "eval", None)):
+            to_eval()  # as the loop does: a schedule-free optimizer must move the site's weights
+        with run._using_shared_model():
+            return loop(*given, **named)
+
+    hooks.enter_context(wrapped(trainer, "evaluation_loop", evaluation_loop))
     hooks.enter_context(wrapped(trainer.callback_handler, "on_evaluate", _on_evaluate))
     kind = import_module("transformers.trainer_callback").EarlyStoppingCallback
     for stopping in trainer.callback_handler.callbacks:

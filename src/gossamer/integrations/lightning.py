@@ -130,6 +130,7 @@ class LightningCallback:
         if not run.is_alone:
             part.check_schedule(last_step, is_constant=not schedulers or trainer.max_steps < 0)
             _share_decisions(run, trainer, part.hooks, partial(self._report, trainer))
+            _validate_shared_model(run, trainer.fit_loop.epoch_loop.val_loop, part.hooks)
             if part.is_ordered:
                 self._follower = LoopFollower(part, trainer)
             elif not trainer.global_step and (run.steps_completed or run.worker):
@@ -278,6 +279,22 @@ def _obstacle(trainer: Any, loader: object) -> str | None:
         "the program divides its data over the ranks": ranks > 1 and has_own_part,
     }
     return next((text for text, applies in found.items() if applies), None)
+
+
+def _validate_shared_model(run: Run, loop: Any, hooks: ExitStack) -> None:
+    """Let the validation steps see the shared model; the hooks around them may swap weights too."""
+    swapped = hooks.enter_context(ExitStack())
+
+    def start(call: Callable[[], None]) -> None:
+        call()
+        swapped.enter_context(run._using_shared_model())
+
+    def end(call: Callable[[], Any]) -> Any:
+        swapped.close()
+        return call()
+
+    hooks.enter_context(wrapped(loop, "on_run_start", start))
+    hooks.enter_context(wrapped(loop, "on_run_end", end))
 
 
 def _share_decisions(run: Run, trainer: Any, hooks: ExitStack, report: Callable[[], None]) -> None:

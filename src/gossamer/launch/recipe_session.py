@@ -12,9 +12,10 @@ from typing import Any, TypeVar
 import torch
 
 from gossamer.cluster.changes import step_offset
-from gossamer.cluster.export import Vectors, read_vectors
+from gossamer.cluster.export import Vectors, read_average, read_vectors
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.abandoned import read_rollbacks
+from gossamer.cluster.storage.checkpoint import SHARED_MODEL
 from gossamer.cluster.storage.selection import Selection, read_label, select_models
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
@@ -325,9 +326,10 @@ class Measurer:
 
         def work() -> dict[str, Any]:
             name = f"{round_name(rounds)}/worker.safetensors"
-            return self._evaluate(
-                [read_vectors(worker_folder(self._folder, w) / name) for w in workers], weights
-            )
+            paths = [worker_folder(self._folder, worker) / name for worker in workers]
+            is_shared = any(SHARED_MODEL in read_label(path.parent) for path in paths)
+            exported = read_average(paths, weights=weights) if is_shared else None
+            return self._evaluate([read_vectors(path) for path in paths], weights, exported)
 
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
@@ -339,11 +341,14 @@ class Measurer:
         return await loop.run_in_executor(self._thread, self._evaluate, vectors, weights)
 
     def _evaluate(
-        self, vectors: Sequence[Vectors], weights: Sequence[float] | None = None
+        self,
+        vectors: Sequence[Vectors],
+        weights: Sequence[float] | None = None,
+        model: Vectors | None = None,
     ) -> dict[str, Any]:
         settings = self._plan.recipe.measure
         return self._with_engine(
-            lambda engine: measure_replicas(engine, vectors, settings, weights)
+            lambda engine: measure_replicas(engine, vectors, settings, weights, model)
         )
 
     def averaged_state(

@@ -51,6 +51,7 @@ def measure_replicas(
     vectors: Sequence[tuple[Tensor, Tensor, Tensor]],
     settings: Measure,
     weights: Sequence[float] | None = None,
+    model: tuple[Tensor, Tensor, Tensor] | None = None,
 ) -> dict[str, Any]:
     """Held-out loss and metrics of the averaged model, L2 and JS disagreement of the replicas.
 
@@ -58,8 +59,9 @@ def measure_replicas(
         vectors: (parameters [P], buffers [B], counters [I]) of each worker.
         settings: what else is wanted.
         weights: of each worker in the averaged model: the share of its own data; None: equal.
+        model: evaluated in place of the averaged model.
     """
-    averaged = engine.renewed(*average(vectors, weights))
+    averaged = engine.renewed(*(model or average(vectors, weights)))
     report, of_sites = _held_out(engine, averaged)
     fields: dict[str, Any] = {
         "eval_loss": report.loss,

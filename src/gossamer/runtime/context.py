@@ -189,6 +189,7 @@ class WorkerContext(Outlet, Mail):
         self.norm_ratio_max = norm_ratio_max
         self.tokens = training.tokens
         self.data_weights = data_weights
+        self.base: Tensor | None = None  # as given to the `train` that is under way
         self.cuts_averages = cuts_averages
         self._settings = training
         self._trainer = trainer
@@ -596,7 +597,9 @@ class WorkerContext(Outlet, Mail):
         self._is_in_parts = in_parts
         if self._guard is not None:
             await self._guard.before_training(base, in_parts=in_parts)
+        self.base = base
         report = await self._training("train", train(num_steps))
+        self.base = None
         self._count(report)
         if self._guard is not None and not in_parts:
             await self._guard.check_parameters()  # a finite norm proves finite values

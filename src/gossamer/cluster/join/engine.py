@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 import time
 import warnings
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -150,6 +150,8 @@ class UserEngine:
         """How this worker's part has ended; set on all processes of a site at the same step."""
         self.rounds_completed = 0
         self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's rank 0
+        self.shared_model: Callable[[bool], Tensor | None] = lambda _: None
+        """See `WorkerProcess.shared_model`; set on a site's rank 0."""
         self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
         """Counts copies from and to the model as progress; set on a site's rank 0."""
         self.loop_s = 0.0
@@ -529,7 +531,8 @@ class UserEngine:
             self._answer(self._measure(self._predict))
         if command.what == "evaluate":
             self.rounds_completed = command.rounds_completed
-            self._answer(self.over_site(sums_of(self._measure(self.evaluate))))
+            evaluate = None if self.evaluate is None else self._evaluate
+            self._answer(self.over_site(self._measure(evaluate)))
         if command.what == "state":
             with self.copying():
                 self.values.give(self._all_slots - self._behind)
@@ -734,6 +737,25 @@ class UserEngine:
             raise ConfigError("give `evaluate=` and `predict=` on all ranks of a site, or on none")
         with leaving_no_trace(self.values.model):
             return self._call_on_model(function)
+
+    def _evaluate(self, model: nn.Module) -> Sums:
+        assert self.evaluate is not None
+        with self.using_shared_model(is_at_boundary=True):
+            return sums_of(self.evaluate(model))
+
+    @contextmanager
+    def using_shared_model(self, *, is_at_boundary: bool) -> Iterator[None]:
+        """Give the model the values of `shared_model`, if any, within the block; on all ranks.
+
+        An update may arrive during the copy. Each value is then the syncers' old or new one.
+        """
+        shared = self.shared_model(is_at_boundary)
+        with ExitStack() as stack:
+            if self.outcome is None and self.site.sum([shared is not None])[0]:
+                whole = self.values.whole if shared is None else shared  # only rank 0's is read
+                with self.copying():
+                    stack.enter_context(self.values.replaced_by(whole))
+            yield
 
     def over_site(self, own: Sums) -> Sums:
         """Return the ranks' held-out sums added up; a batch that they share counts once."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
@@ -290,6 +290,28 @@ class UserParameters:
             self._site.copy_first(vector)
         self._buffers.load(self.model, self.floats, self.integers)
 
+    @contextmanager
+    def replaced_by(self, whole: Tensor) -> Iterator[None]:
+        """Give the model rank 0's parameters `whole` within the block, and then its own bits again.
+
+        The flat vector, which other threads may read, and the master weights are not touched.
+        """
+        (shares,) = self._site.divide([(whole, self.shapes)])
+        owns = [own for own, *_ in self._parameters()]
+        with ExitStack() as restore:
+            restore.callback(torch.clear_autocast_cache)
+            for index, own in enumerate(owns):
+                if self._is_view(own, index):
+                    restore.callback(setattr, own, "data", own.data)
+                    own.data = torch.empty_like(own.data)
+                else:
+                    restore.callback(_put_back, own, local_part(own).to("cpu", copy=True))
+                self._site.write(*self._locate(own, index, shares))
+                beat()
+            restore.callback(named_parameters, self.model)  # `fully_shard` drops its whole copies
+            torch.clear_autocast_cache()
+            yield
+
     def part_from_model(self) -> None:
         """Detach the flat vector from the model's memory, so that `give` can restore its values."""
         first = self.flat.data_ptr()
@@ -331,6 +353,10 @@ class UserParameters:
         """Copy the model's buffers to their flat vectors."""
         self._buffers = self._buffers.moved_with(self.model)
         self._buffers.store(self.model, self.floats, self.integers)
+
+
+def _put_back(own: Tensor, saved: Tensor) -> None:
+    local_part(own).copy_(saved)
 
 
 def sampled(own: Tensor) -> Tensor:

@@ -715,6 +715,10 @@ class Run(Registration):
         if self._process is not None:
             self._in_network_thread(self._process.end_early, str(reason))
 
+    def _using_shared_model(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context for a Trainer's own evaluation; called on all ranks."""
+        return self._own.using_shared_model(is_at_boundary=self._is_at_boundary)
+
     def _note_held_out(self, own: Sums) -> None:
         """Record a Trainer's own evaluation, the first in each round; called on all ranks."""
         if not self._is_inside or self.over or self._options.evaluate is not None:
@@ -723,8 +727,7 @@ class Run(Registration):
         if self._process is not None and sums and self._noted_round != self.rounds_completed:
             assert self._loop is not None
             self._noted_round = self.rounds_completed
-            is_apart = self._process.has_peers and not self._is_at_boundary
-            is_own = is_apart or self._process.has_own_replica
+            is_own = self._process.evaluates_own_model(self._is_at_boundary)
             report = self._process._evaluator.report(self.rounds_completed, sums, is_own=is_own)
             # The network thread may have ended, which the next step reports.
             with contextlib.suppress(RuntimeError, CancelledError, TimeoutError):
@@ -974,6 +977,7 @@ class Run(Registration):
             announce: Callable[..., None] = self._process.announce
             self._own.on_changes = partial(self._loop.call_soon_threadsafe, announce)
             progress = self._process.progress
+            self._own.shared_model = self._process.shared_model
             self._own.count_rounds = lambda: progress.rounds_completed
             self._own.copying = partial(progress.working, "copying its model", is_awaited=True)
             return await self._process.run()

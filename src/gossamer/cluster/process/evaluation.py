@@ -91,18 +91,20 @@ class Evaluator:
         self._client = client
         self._emit = emit
         self._sending: set[asyncio.Task[None]] = set()
-        self._evaluated: tuple[int, bool] | None = None
+        self._evaluated: tuple[int, bool, bool] | None = None
         self._sketched: int | None = None
         self._has_sent_losses = False
 
-    async def evaluate(self, round_index: int, *, is_own: bool) -> None:
-        """Emit the held-out loss, once for each round and model."""
-        if self._evaluated == (round_index, is_own):
+    async def evaluate(
+        self, round_index: int, *, is_own: bool, shared: Tensor | None = None
+    ) -> None:
+        """Emit the held-out loss of `shared` or else the replica, once for each round and model."""
+        if self._evaluated == (round_index, is_own, shared is None):
             return
-        self._evaluated = round_index, is_own
-        if found := await self._announced(self._held_out):
+        self._evaluated = round_index, is_own, shared is None
+        if found := await self._announced(lambda: self._held_out(shared)):
             is_sent = await self.report(round_index, found, is_own=is_own)
-            self._awaited = self._evaluated if is_sent else None
+            self._awaited = (round_index, is_own) if is_sent else None
 
     async def report(self, round_index: int, sums: Sums, *, is_own: bool) -> bool:
         """Send an evaluation at once, so that the last site to do so has the pooled result."""
@@ -164,10 +166,11 @@ class Evaluator:
             self._progress.count()
         return result
 
-    def _held_out(self) -> Sums | None:
+    def _held_out(self, shared: Tensor | None) -> Sums | None:
         engine, own = self._engine, self._replica
         if isinstance(engine, Engine):  # without data weights all sites have the same batches
-            vectors = engine.renewed(own.parameters, own.buffers, own.counters, own.worker)
+            parameters = own.parameters if shared is None else shared
+            vectors = engine.renewed(parameters, own.buffers, own.counters, own.worker)
             report = engine.evaluate(*vectors, own.worker)
             named = [item for item in report.metrics.items() if is_name(item[0])][:NAMES_MAX]
             return {name: (value, 1) for name, value in (*named, ("loss", report.loss))}

@@ -37,7 +37,7 @@ from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.user_learners import answer_syncers, pieces_of
 from gossamer.cluster.progress_lines import Position, print_progress
-from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.syncer_rounds import PASSED
@@ -113,6 +113,7 @@ class WorkerProcess(Process, Worker):
     _delivery: ModelDelivery | None = None  # of the models in its folder
     _is_drained = False  # by the coordinator, not by a signal
     _evaluator: Evaluator  # of the method's present run
+    _running_state: MethodState | None = None  # while the method runs
     _asks_to_end: str | None = None  # the reason, until the coordinator has it
     _boundary_step = 0  # steps completed at the last boundary
     _held_out: float | None = None  # the newest loss
@@ -583,9 +584,11 @@ class WorkerProcess(Process, Worker):
             step_offset=self._step_offset,
             guards_updates=is_guarded(self._method, self._replica),
         ):
+            self._running_state = state
             try:
                 await super()._run_method(state)
             finally:
+                self._running_state = None
                 if self._saver is not None:
                     await self._saver.close()
         await self._evaluator.finish()
@@ -893,6 +896,25 @@ class WorkerProcess(Process, Worker):
         """Return whether other workers have other weights at a boundary."""
         return not self._method.workers_agree and self.has_peers
 
+    def shared_model(self, is_at_boundary: bool) -> Tensor | None:
+        """Return the last agreed parameters, if they are to be evaluated in the replica's place.
+
+        With data weights a replica suits its site's data far better than the run's model does.
+        """
+        state, ctx = self._running_state, self._ctx
+        if state is None or ctx is None or self.data_weights is None or not self.has_peers:
+            return None
+        if is_at_boundary and not state.update_base:
+            return None
+        name = state.update_base or next(iter(state.equals_parameters), "")
+        return getattr(state, name) if name else ctx.base
+
+    def evaluates_own_model(self, is_at_boundary: bool) -> bool:
+        """Return whether other sites evaluate another model than this one does now."""
+        if self.shared_model(is_at_boundary) is None:
+            return self.has_own_replica or (self.has_peers and not is_at_boundary)
+        return self.has_own_replica and not self._method.num_syncers
+
     async def _measure(self, index: int, *, is_end: bool = False) -> None:
         """Measure the replica, if this process has trained it."""
         if not self._evaluates and self._newest_view().evaluated_every:
@@ -902,7 +924,9 @@ class WorkerProcess(Process, Worker):
         if self.has_own_replica:
             await self._evaluator.sketch(index)
         if not (is_end and self._ends_with_average):  # which is evaluated in its place
-            await self._evaluator.evaluate(index, is_own=self.has_own_replica)
+            is_own = self.evaluates_own_model(is_at_boundary=True)
+            shared = self.shared_model(is_at_boundary=True)
+            await self._evaluator.evaluate(index, is_own=is_own, shared=shared)
 
     @property
     def _ends_with_average(self) -> bool:
@@ -980,6 +1004,8 @@ class WorkerProcess(Process, Worker):
             here |= {peer.worker for peer in self._newest_view().peers if peer.phase == "finished"}
             needed = {worker for worker, share in enumerate(self.data_weights) if share}
             snapshot.document[ALL_SITES] = needed <= here.difference(left_out)
+            if state.update_base and self.has_peers:
+                snapshot.document[SHARED_MODEL] = f"state.{state.update_base}"
         return snapshot
 
     def _workers_here(self) -> int:

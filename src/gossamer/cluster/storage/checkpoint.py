@@ -86,6 +86,7 @@ CODEC_VERSION = 5  # of a state with the optional fields of a codec's difference
 ORDER_VERSION = 6  # of a worker's with its account of the data order
 VERSIONS = tuple(range(SCHEMA_VERSION, ORDER_VERSION + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
+SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
 REMAINDER_STEM = "learner-"
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
 FORKS_END_S = 15.0  # data loaders hold the lock for 5 s after their process was killed

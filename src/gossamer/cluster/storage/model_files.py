@@ -12,11 +12,11 @@ import json
 import zlib
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Literal
+from typing import Any, BinaryIO, Literal
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
 from gossamer.cluster.storage.best_record import BestRecord
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import SHARED_MODEL, WorkerCheckpoints
 from gossamer.membership.protocol import Counter, Index, Message, Short
 from gossamer.utils.checkpoint_folders import STATE, complete
 from gossamer.utils.run_files import BEST_RECORD, ROUND_PREFIX
@@ -72,8 +72,7 @@ class ModelFiles:
         file = self._files[name]
         self._ranges[name] = [(file, 0, file.seek(0, io.SEEK_END))]
         if name.startswith(ROUND_PREFIX) and name.endswith(WorkerCheckpoints.file):
-            self._verify(name)
-            self._ranges[name] = _model_ranges(file)
+            self._ranges[name] = _model_ranges(file, self._verified_label(name).get(SHARED_MODEL))
             for other in self._files.keys() - {name}:  # the reader has chosen
                 self._files[other].close()
         digest, size = hashlib.sha256(), 0
@@ -82,15 +81,17 @@ class ModelFiles:
             size += len(block)
         return json.dumps([size, digest.hexdigest()]).encode()
 
-    def _verify(self, name: str) -> None:
+    def _verified_label(self, name: str) -> dict[str, Any]:
         label, file = self._files[name.replace(WorkerCheckpoints.file, STATE)], self._files[name]
         label.seek(0)
         file.seek(0)
         checksum = 0
         while block := file.read(BLOCK_BYTES):
             checksum = zlib.crc32(block, checksum)
-        if checksum != json.load(label)["files"][WorkerCheckpoints.file]:
+        document: dict[str, Any] = json.load(label)
+        if checksum != document["files"][WorkerCheckpoints.file]:
             raise OSError(f"{name} is damaged: its checksum is wrong")
+        return document
 
     def _read(self, name: str, offset: int) -> bytes:
         block = b""
@@ -102,10 +103,12 @@ class ModelFiles:
         return block
 
 
-def _model_ranges(file: BinaryIO) -> list[tuple[BinaryIO, int, int]]:
+def _model_ranges(file: BinaryIO, shared: str | None) -> list[tuple[BinaryIO, int, int]]:
     """Return the ranges that make up a safetensors file with a checkpoint's model alone."""
     file.seek(0)
     stored = json.loads(file.read(int.from_bytes(file.read(8), "little")))
+    if shared:
+        stored["parameters"] = stored[shared]
     header, ranges, size = {}, [], 0
     for name, entry in stored.items():
         if name.partition(".")[0] in _OF_MODEL:

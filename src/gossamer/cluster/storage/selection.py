@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 from gossamer.cluster.storage.abandoned import newest_record, records_in, records_of_stores
 from gossamer.cluster.storage.best_record import best_in
-from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import SHARED_MODEL, WorkerCheckpoints
 from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.lineage import is_abandoned
@@ -205,10 +205,11 @@ def _select_round(
             f"can be {', '.join(map(str, others[-20:])) or 'none yet'}"
         )
     left_out = dict.fromkeys(workers - paths.keys(), f"its model of round {number} is not here")
-    for worker, share in enumerate(() if chosen[0].is_final else chosen[0].data_weights):
+    is_common = chosen[0].is_final or SHARED_MODEL in read_label(chosen[0].path.parent)
+    for worker, share in enumerate(() if is_common else chosen[0].data_weights):
         if share and worker not in paths:
             left_out[worker] = (
-                f"its model of round {number} is not here. With gossip or syncers the others' "
+                f"its model of round {number} is not here. With gossip the others' "
                 f"may be poor on its data; if you can, add its folder and export a common round"
             )
     weights = shares_among(chosen[0].data_weights or None, paths)
