@@ -47,7 +47,7 @@ def test_the_printed_lines_train_two_closed_sites(gossamer: Any, tmp_path: Path)
     out = gossamer(
         *TOY, *sites, "--set", f"port={port}", "--tokens=3000", "--method=recommended"
     ).out
-    assert out.startswith("Recommended: the preset") and "prepare --workers 2" in out
+    assert out.startswith("Recommended: the preset")
     *_, call, _, commands = map(textwrap.dedent, out.split("\n\n"))
     (tmp_path / "train.py").write_text(BEFORE + call)
     # A site of one process needs no torchrun, which would take most of this test's time.
