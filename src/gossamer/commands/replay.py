@@ -161,7 +161,7 @@ def _with_taped_settings(recipe: Recipe, then: dict[str, Any]) -> Recipe:
     taken = {key: taped for key, (taped, own) in values.items() if taped != own}
     if not taken:
         return recipe
-    check_names_no_code([f"{key}={value}" for key, value in taken.items()])
+    check_names_no_code(tuple(f"{key}={value}" for key, value in taken.items()))
     if "method.name" in taken:
         tables["method"] = {k: v for k, v in then["method"].items() if v is not None}
     for key, value in taken.items():

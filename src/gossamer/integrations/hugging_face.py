@@ -229,6 +229,11 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             control.should_training_stop |= self._run.over
         self._pause_for(control)
 
+    def on_evaluate(
+        self, args: Any, state: Any, control: Any, *, metrics: Mapping[str, Any], **others: Any
+    ) -> None:
+        """Do nothing, for subclasses that call it: metrics are reported before any callback."""
+
     def on_epoch_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Announce an evaluation or checkpoint between epochs, so that the others wait."""
         self._pause_for(control)

@@ -258,7 +258,7 @@ class ModelCollector:
             others.append(BEST)
         if is_final and run.lost_data:  # which names this round
             others.append(max(run.seats[worker].saving.whole_round for worker in workers))
-        for which in filter(None, others):
+        for which in [own for own in others if own]:
             try:
                 await self._mirror(self._folder / str(which), workers, which)
             except (CheckpointError, ConfigError, OSError) as error:

@@ -828,7 +828,7 @@ class Process(Participant):
     @property
     def data_weights(self) -> tuple[float, ...] | None:
         """Return the shares of the sites' own data, which are known once the run has begun."""
-        return self._newest_view().data_weights
+        return None if self._view is None else self._view.data_weights
 
     def _new_context(self) -> WorkerContext:
         job = self.job
