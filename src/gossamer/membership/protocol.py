@@ -121,7 +121,7 @@ class BestRound(Message):
     replica: bool = False  # the loss is that of the sites' own models, not of their average
 
 
-class Verdict(Message):
+class BestVerdict(Message):
     """The best of the rounds up to `judged`; see `cluster.coordinator.best_round`."""
 
     generation: Counter
@@ -130,7 +130,7 @@ class Verdict(Message):
     best: BestRound | None = None
 
     @staticmethod
-    def newest(verdicts: Iterable[Verdict | None]) -> Verdict | None:
+    def newest(verdicts: Iterable[BestVerdict | None]) -> BestVerdict | None:
         """Return the verdict that replaces the others."""
         return max(filter(None, verdicts), key=lambda v: (v.generation, v.judged), default=None)
 
@@ -145,7 +145,7 @@ class Saving(Message):
     is_large: bool = False
     stored_interval: Interval | None = None  # `CheckpointPlan.given` in its newest checkpoint
     stored_kept: Annotated[tuple[Counter, ...], Field(max_length=16)] = ()  # likewise
-    verdict: Verdict | None = None  # the newest that it knows
+    verdict: BestVerdict | None = None  # the newest that it knows
     whole_round: Counter = 0  # with own data: of its newest checkpoint that had all sites
     round_s: Annotated[float, Field(ge=0, lt=1e9)] = 0.0
     save_s: Annotated[float, Field(ge=0, lt=1e7)] = 0.0  # to copy and write one
@@ -166,7 +166,7 @@ class CheckpointPlan(Message):
     given: Interval | None = None  # the run's setting
     periods: Annotated[tuple[Period, ...], Field(min_length=1)] = (Period(),)
     kept: tuple[Counter, ...] = ()  # beside the newest ones and milestones
-    verdict: Verdict | None = None
+    verdict: BestVerdict | None = None
     round_s: Seconds = 0.0  # when the interval was chosen; 0: nothing is timed yet
 
     @property
@@ -732,7 +732,7 @@ class Accepted(Message):
     advice: tuple[Text, ...] = ()  # to a report: as in `Status`
     expiry: Text = ""  # names the expired certificates of processes that take part
     held_out: tuple[HeldOutLoss, ...] = ()  # to an `EventBatch`
-    verdict: Verdict | None = None  # to a process that leaves, and so gets no further view
+    verdict: BestVerdict | None = None  # to a process that leaves, and so gets no further view
 
 
 class ReassignRequest(FromProcess):

@@ -20,7 +20,7 @@ from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.errors import RunFailed
 from gossamer.measure.overshoot import overshoot_warning
 from gossamer.membership.lineage import ALL_SITES
-from gossamer.membership.protocol import BestRound, Verdict
+from gossamer.membership.protocol import BestRound, BestVerdict
 from harnesses.command_line import folder, gossamer
 from harnesses.joining import PATIENCE_S, coordinator
 
@@ -111,7 +111,7 @@ def test_a_large_model_holds_few_rounds_for_a_verdict(tmp_path: Path) -> None:
         keeper.hold(number, abs(number - 5.2), model_bytes=2**32)
     assert checkpoints.numbers() == (2, 5, 6, 10, 11, 12)
     best = BestRound(round=6, loss=1.0, workers=(0,))
-    keeper.take_verdict(Verdict(generation=0, judged=12, best=best))
+    keeper.take_verdict(BestVerdict(generation=0, judged=12, best=best))
     checkpoints.write(Snapshot(13, {"x": torch.ones(1)}, {}))
     assert checkpoints.numbers() == (2, 6, 11, 12, 13)
 

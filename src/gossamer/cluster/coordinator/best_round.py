@@ -1,6 +1,6 @@
 """Chooses the saved round with the lowest pooled held-out loss, which all sites then keep.
 
-A worker holds each evaluated checkpoint until a `Verdict` covers its round, so pruning cannot
+A worker holds each evaluated checkpoint until a `BestVerdict` covers its round, so pruning cannot
 outrun the choice. Workers store the verdict, and a run that begins again takes it from them.
 """
 
@@ -14,7 +14,7 @@ from gossamer.cluster.coordinator.history import History, Row
 from gossamer.cluster.coordinator.store import Store
 from gossamer.measure.overshoot import comparable_losses
 from gossamer.membership.lineage import is_abandoned
-from gossamer.membership.protocol import BestRound, Verdict
+from gossamer.membership.protocol import BestRound, BestVerdict
 from gossamer.membership.records import MemberRecord, workers_of
 from gossamer.membership.state_machine import Membership
 
@@ -52,24 +52,24 @@ def judge(run: Membership, store: Store, history: History, *, has_own_data: bool
                 round=judged, loss=row["eval_loss"], replica=row["replica"], workers=holders
             )
     verdict = verdict.model_copy(update={"best": best, "judged": judged})
-    if verdict != (run.checkpoints.verdict or Verdict(generation=run.generation)):
+    if verdict != (run.checkpoints.verdict or BestVerdict(generation=run.generation)):
         run.checkpoints = run.checkpoints.model_copy(update={"verdict": verdict})
         run.revision += 1
 
 
-def _present_verdict(run: Membership, workers: Sequence[MemberRecord]) -> Verdict | None:
+def _present_verdict(run: Membership, workers: Sequence[MemberRecord]) -> BestVerdict | None:
     """Return the newest verdict, without the rounds that are done again; None before the start."""
     if run.phase == "gathering" and run.checkpoints.verdict is None:
         return None
-    newest = Verdict.newest([run.checkpoints.verdict, *(own.saving.verdict for own in workers)])
+    newest = BestVerdict.newest([run.checkpoints.verdict, *(own.saving.verdict for own in workers)])
     if newest is None or newest.generation == run.generation:
-        return newest or Verdict(generation=run.generation)
+        return newest or BestVerdict(generation=run.generation)
     entries = (own.entry for own in workers if own.entry and own.entry.generation == run.generation)
     if not (rounds := [entry.round for entry in entries if entry.start in ("seed", "checkpoint")]):
         return None
     best = newest.best if newest.best and newest.best.round <= max(rounds) else None
     judged = min(newest.judged, *rounds) if best else 0  # milestones may be left to choose from
-    return Verdict(generation=run.generation, began=max(rounds), judged=judged, best=best)
+    return BestVerdict(generation=run.generation, began=max(rounds), judged=judged, best=best)
 
 
 def _passed(worker: MemberRecord, boundary: Row | None, generation: int) -> int:

@@ -36,6 +36,7 @@ from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     Accepted,
     Announcement,
+    BestVerdict,
     DataAnswer,
     DataClaim,
     Declaration,
@@ -79,7 +80,6 @@ from gossamer.membership.protocol import (
     StateCopy,
     Status,
     StatusRequest,
-    Verdict,
     View,
     WatchRequest,
     decode,
@@ -171,7 +171,7 @@ class Client:
         self.calls: Counter[str] = Counter()  # made so far, by kind
         self.me: JoinReply | None = None
         self.kept: Callable[[], tuple[Series, ...]] = tuple  # returns its process's checkpoints
-        self.on_verdict: Callable[[Verdict | None], None] = lambda _: None  # when it has left
+        self.on_verdict: Callable[[BestVerdict | None], None] = lambda _: None  # when it has left
         self.saving = Saving()
         self.own_data = OwnData()
         self._joined: JoinRequest | None = None

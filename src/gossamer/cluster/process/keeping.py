@@ -18,7 +18,7 @@ from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.user_state import has_objects
 from gossamer.membership.checkpoint_plan import OLDER_KEPT
 from gossamer.membership.lineage import Retention, last_generation, series_of
-from gossamer.membership.protocol import Rollback, Series, Verdict, View
+from gossamer.membership.protocol import BestVerdict, Rollback, Series, View
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import newest_whole
@@ -73,15 +73,15 @@ class Keeper:
         waiting = sorted((self.best.waiting | {number: loss}).items(), key=itemgetter(1))
         self._note_best(self.best.verdict, dict(waiting[:most]))
 
-    def take_verdict(self, verdict: Verdict | None) -> None:
+    def take_verdict(self, verdict: BestVerdict | None) -> None:
         """Keep a worker's best round, and release the others that a new verdict covers."""
-        verdict = Verdict.newest([verdict, self.best.verdict])
+        verdict = BestVerdict.newest([verdict, self.best.verdict])
         is_worker = isinstance(self._checkpoints, WorkerCheckpoints)
         if is_worker and verdict is not None and verdict != self.best.verdict:
             waiting = {n: loss for n, loss in self.best.waiting.items() if n > verdict.judged}
             self._note_best(verdict, waiting)
 
-    def _note_best(self, verdict: Verdict | None, waiting: dict[int, float]) -> None:
+    def _note_best(self, verdict: BestVerdict | None, waiting: dict[int, float]) -> None:
         self.best = BestRecord(run_id=self._checkpoints.run_id, verdict=verdict, waiting=waiting)
         self._retain(self._checkpoints.retention)
         self.best.write(self._checkpoints.root)

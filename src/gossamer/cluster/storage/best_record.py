@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import BestRound, Message, Verdict
+from gossamer.membership.protocol import BestRound, BestVerdict, Message
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import check_version, partial_of
 from gossamer.utils.run_files import BEST_RECORD, WORKER_GLOB
@@ -22,7 +22,7 @@ class BestRecord(Message):
 
     schema_version: int = SCHEMA_VERSION
     run_id: str | None
-    verdict: Verdict | None = None
+    verdict: BestVerdict | None = None
     waiting: dict[int, float] = {}  # pydantic copies it
 
     @property
@@ -59,7 +59,7 @@ class BestRecord(Message):
 def best_in(run: Path, run_id: str | None) -> BestRound:
     """Return the best round by the newest record in a run's folders. Raises `ConfigError`."""
     folders = (run, *run.glob(WORKER_GLOB))
-    verdict = Verdict.newest(BestRecord.read(folder, run_id).verdict for folder in folders)
+    verdict = BestVerdict.newest(BestRecord.read(folder, run_id).verdict for folder in folders)
     if verdict is None or verdict.best is None:
         raise ConfigError(NO_BEST)
     return verdict.best
