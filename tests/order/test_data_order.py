@@ -275,6 +275,24 @@ def test_a_fast_asynchronous_site_does_more():
     assert world.queues[0].step == pytest.approx((fast + slow) / 8, abs=2 * H)
 
 
+@pytest.mark.parametrize(("slowdown", "expected"), [(1, [0, 1, 2]), (100, [0, 2])])
+def test_an_asynchronous_site_gets_each_short_epoch_and_a_straggler_the_last(slowdown, expected):
+    world = World(Batching(examples=12, sizes=(1, 1, 1)), is_asynchronous=True)
+    for site, queue in world.queues.items():
+        settings = replace(queue.settings, inner_steps=30)
+        world.queues[site] = AsynchronousQueue(settings, partial(world.ask, site))
+        world.queues[site].prepare()
+    epochs = set()
+    for tick in range(1, 1000):
+        world.step(0)
+        world.step(1)
+        if tick % slowdown == 0 and not world.queues[2].is_over:
+            epochs.add(world.queues[2].peek(0).epoch)
+            world.step(2)
+    assert sorted(epochs) == expected
+    assert sorted(place for own in world.unsaved.values() for place in own) == list(range(36))
+
+
 def test_a_rollback_can_skip_the_data_of_the_abandoned_rounds():
     world = World(Batching(400, (4, 4)))
     for _ in range(5):

@@ -238,13 +238,23 @@ class AsynchronousQueue(StepQueue):
     def _fill(self, beyond: int) -> None:
         """Ask for places, until the loader has enough after the first `beyond` queued steps."""
         run = self.settings
+        # Programs act at the end of each epoch, so one site must not take all of a short one.
+        steps = min(self._grant_steps, max(1, run.division.batching.epoch_steps // 3))
         # Once nothing was left, only a lost site frees places: that is asked before the end.
         while len(self._queued) < beyond + (2 + run.prefetched if self._closed_epoch < 0 else 1):
-            grant = self._ask(Wish(run.last_step, run.size, self._grant_steps))
+            grant = self._ask(Wish(run.last_step, run.size, steps))
             self._closed_epoch = -1 if grant.places else self._epoch
             if not grant.places:
+                self._end_in_last_epoch()
                 return
             self._queued_to = due = max(self._queued_to, grant.due)
             self._epoch = max(self._epoch, run.division.epoch_at(grant.due - 1))
             parts = Ranges.of(grant.places).chunks(run.size)
             self._queued += [QueuedStep(part, self._epoch, due) for part in parts]
+
+    def _end_in_last_epoch(self) -> None:
+        """Count a straggler's last step to the run's last epoch, after which programs save."""
+        last = self.settings.division.epoch_at(self.settings.last_step - 1)
+        if self._epoch < last and len(self._queued) > self.num_drawn:
+            self._epoch = last
+            self._queued[-1] = replace(self._queued[-1], epoch=last)

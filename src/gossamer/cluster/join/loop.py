@@ -136,7 +136,8 @@ class Loops(ABC):
         """Start the run, yield its epochs from the present one on, and finish it.
 
         An epoch is one pass of all sites together over the prepared loader's dataset. Between
-        two epochs the other sites wait up to an hour for the program's own work.
+        two epochs the other sites wait up to an hour for the program's own work. With
+        Decoupled DiLoCo a straggler may skip an epoch that the others have done, but not the last.
 
         Args:
             accumulate: batches that the loop draws for each `step`.
