@@ -17,7 +17,8 @@ from gossamer.plan.decision import best_for
 from gossamer.plan.estimate import estimate
 from gossamer.plan.evidence import PUBLISHED, loss_increase
 from gossamer.plan.question import Question, build_question
-from gossamer.recipe.loading import build_recipe, variant
+from gossamer.plan.start import start_together
+from gossamer.recipe.loading import build_recipe, split_method, variant
 from gossamer.sim.simulate import simulate
 from harnesses.tiers import scheduled
 
@@ -58,6 +59,17 @@ def test_each_system_wins_somewhere(expected: str, sites: int, changes: dict[str
     asked = question(**{"sites": [{"gpus": "8xH100"}] * sites, **changes})
     best = best_for(["GlobalM1", "gasloc", "decoupled_diloco", "recommended"], asked)
     assert best is not None and best.method == expected
+
+
+def test_decoupled_diloco_is_started_as_the_preset_with_the_planned_steps() -> None:
+    asked = question(**LORA, inner_steps=6, codec="int8")
+    prepare = start_together(asked, estimate(asked, "decoupled_diloco")).commands[1].split()
+    started = build_method(*split_method(prepare[prepare.index("--method") + 1]))
+    assert started == build_method("recommended", {"inner_steps": 6})
+
+
+def test_a_number_of_local_steps_is_not_taken_for_gaslocs_setting() -> None:
+    assert estimate(question(**LORA), "dsgd").utilization > 0
 
 
 def test_given_values_are_kept() -> None:

@@ -200,6 +200,8 @@ def detail_lines(
         lines.append(f"Left out: {found.site}, as its link is the slowest: with it {with_it}.")
     lines.append(_listed("One site alone", [f"{a.site} {_costs(a)}" for a in decision.sites]))
     lines += [_changed(question, change) for change in decision.changes]
+    if question.is_partly_frozen:
+        return lines
     return [
         *lines,
         f"For a convex problem with more than about {question.num_sites**4:,} samples (sites^4), "

@@ -52,7 +52,10 @@ _FEW_STEPS = 2  # show what many take, where a method communicates in each
 _CODEC = ":codec="
 
 # Settings for sites of unequal speed, where a method has them.
-_SETTINGS: dict[str, dict[str, Any]] = {"gasloc": {"local_steps": "by_time"}}
+_SETTINGS: dict[str, dict[str, Any]] = {
+    "gasloc": {"local_steps": "by_time"},
+    "decoupled_diloco": {"merge": PRESETS[RECOMMENDED][1]["merge"]},
+}
 # Methods that never send anything: one worker's optimizers, to compare others with.
 _ALONE = {"mu2_sgd", "anytime_sgd", "storm"}
 # Methods whose default is one of their presets.
@@ -393,7 +396,7 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
     steps = method.inner_steps
     longer = 1.0
     if (
-        hasattr(method, "local_steps")
+        getattr(method, "local_steps", None) == "by_time"
         and question.batches == "by_speed"
         and not _is_unequal(network)
     ):
