@@ -94,8 +94,6 @@ planning = typer.Typer(rich_markup_mode="markdown")
 
 SIMULATING = "Simulate"
 PANELS: dict[str, tuple[Callable[..., None], ...]] = {  # of the help page
-    SIMULATING: (compare.demo, init.init, train.train, compare.compare),
-    "Look at runs": (report.report, watch.watch, export.export, model.sample, model.sensitivity),
     "Run between real processes": (
         launch.launch,
         prepare.prepare,
@@ -108,6 +106,8 @@ PANELS: dict[str, tuple[Callable[..., None], ...]] = {  # of the help page
         probe.probe,
         replay.replay,
     ),
+    SIMULATING: (compare.demo, init.init, train.train, compare.compare),
+    "Look at runs": (report.report, watch.watch, export.export, model.sample, model.sensitivity),
     "Look things up": (
         info.recipes,
         info.methods,

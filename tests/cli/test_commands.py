@@ -162,6 +162,13 @@ def test_every_command_explains_itself_with_examples(
     assert examples and {f"  {line}" for line in examples} <= set(outcome.out.splitlines())
 
 
+def test_the_help_begins_with_launch_and_ends_with_single_processes(gossamer: Gossamer) -> None:
+    main, _, advanced = gossamer("--help").out.partition("Advanced")
+    command = re.compile(r"^[│|] ([a-z]+)  ", flags=re.MULTILINE)
+    assert command.findall(main)[:3] == ["launch", "prepare", "start"]
+    assert command.findall(advanced) == ["certs", "coordinator", "worker", "syncer"]
+
+
 def test_the_versions_are_on_one_line(gossamer: Gossamer) -> None:
     outcome = gossamer("--version")
     assert outcome.code == 0

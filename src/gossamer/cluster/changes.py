@@ -113,7 +113,10 @@ def _obstacle(
     if key not in MAY_CHANGE:
         return f"only these may change: {', '.join(MAY_CHANGE)}"
     if key == "train.workers" and has_syncers:
-        return "a run with syncers can only be resumed with as many workers as it had"
+        return (
+            "a run with syncers can only be resumed with as many workers as it had: leave out "
+            "--workers. A prepared run grows by --add-site, and shrinks by `gossamer drain`"
+        )
     if key == "train.tokens" and None in (old["train"].get("tokens"), new["train"].get("tokens")):
         return "a run ends either by tokens or by rounds, as it began"
     if key == "method.inner_steps" and old["method"].get("name") not in ANY_INNER_STEPS:

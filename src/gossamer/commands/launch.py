@@ -122,8 +122,8 @@ def launch(
     `gossamer.join`, such as a torchrun job; it needs no address.
 
     A restarted worker copies the state of another one. Ctrl-C stops the run within seconds.
-    --resume continues it from the newest checkpoints, optionally with different rounds, workers,
-    inner steps, outer settings, codec or learning rate.
+    --resume continues it from the newest checkpoints, optionally with different rounds, inner
+    steps, outer settings, codec or learning rate; without a syncer also with different workers.
 
     Examples:
 
@@ -289,13 +289,7 @@ def _resumed(path: Path, recipe: Path | None, changes: list[str], on: On) -> Lau
     may_change = (*MAY_CHANGE, "method.fragments", *RESUMABLE_CHANGES)
     asked = changed_recipe(folder, recipe, [*changes, "run.world=cluster"], may_change=may_change)
     syncers = asked.method.num_syncers
-    workers = kept.train.workers
-    if syncers and asked.train.workers != workers:
-        raise ConfigError(
-            f"a run of {asked.method.name} can only be resumed with as many workers as it had, "
-            f"{workers}, not with {asked.train.workers}; leave out --workers"
-        )
-    workers = workers if syncers else asked.train.workers
+    workers = asked.train.workers
     old, new = ({"method": r.method.identity(), "train": r.train.identity()} for r in (kept, asked))
     check_changes(old, new, has_syncers=syncers > 0, is_finished=folder.is_finished)
     start = first_round(path, workers, asked.train.rounds, syncers)

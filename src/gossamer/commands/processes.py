@@ -286,8 +286,8 @@ def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
         raise RunFailed(f"{SPOILT}: {status.failure}")
     new = "`gossamer prepare`" if is_supervised() else "--store, or --begin-again"
     print_note(
-        f"the run has ended after {status.num_rounds} rounds; to train on, set more rounds or a "
-        f"longer loop, and start everything again; a new run needs another {new}"
+        f"the run has finished after {status.num_rounds} rounds; to train on, set more rounds or "
+        f"a longer loop, and start everything again; a new run needs another {new}"
     )
 
 

@@ -147,8 +147,8 @@ def start(
         print_note(outcome.message)
     elif site.file.worker is None:
         has_model = site.file.bucket or any(site.folder.glob(f"{DELIVERED}/*/{SUMMARY}"))
-        export = f"; write its model with: {gossamer_command('export', file)}"
-        print_note(f"the run has finished{export if has_model else '; its model is at the sites'}")
+        export = f"write the run's model with: {gossamer_command('export', file)}"
+        print_note(export if has_model else "the run's model is at the sites")
     else:
         export = _export_command(site.folder)
         print_note(f"{site.file.name} has finished; write its model with: {export}")

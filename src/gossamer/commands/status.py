@@ -106,10 +106,9 @@ def status(
 def _headlines(answer: dict[str, Any]) -> list[str]:
     headline = f"run {answer['run_id'][:8]} ({answer['phase']})"
     if answer["round"] >= 0:
-        members = ", ".join(str(worker) for worker in answer["members"])
-        headline += (
-            f": round {answer['round']} of {answer['num_rounds']}; active workers: {members}"
-        )
+        members = ", ".join(map(str, answer["members"]))
+        active = f"active: worker {members}" if members else "no worker is active"
+        headline += f": round {answer['round']} of {answer['num_rounds']}; {active}"
     if answer["spares"]:
         headline += f"; spare machines: {answer['spares']}"
     return [headline, *([f"waits: {answer['note']}"] if answer["note"] else [])]

@@ -153,11 +153,6 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
             f"the run in {str(folder)!r} has finished; nothing is left to do (for more rounds "
             f"add --rounds N)"
         )
-    if method.num_syncers and asked.workers != kept.workers:
-        raise ConfigError(
-            f"a run of {method.name} can only be resumed with as many workers as it had, "
-            f"{kept.workers}, not with {asked.workers}; leave out --workers"
-        )
     check_changes(old, new, has_syncers=method.num_syncers > 0, is_finished=is_finished)
     start = first_round(folder, asked.workers, asked.rounds or ENDLESS, method.num_syncers)
     if start is None:

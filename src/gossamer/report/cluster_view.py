@@ -115,7 +115,7 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
     headings: tuple[str, ...] = (
         "worker",
         "phase",
-        "in",
+        "member",
         "rounds",
         "loss",
         "utilisation",
@@ -123,7 +123,8 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
     )
     headings += ("blocked", "sent", "note")
     drop = [
-        headings.index(heading) for heading in ("blocked", "sent", "in", "utilisation", "goodput")
+        headings.index(heading)
+        for heading in ("blocked", "sent", "member", "utilisation", "goodput")
     ]
     table = plain_table(None, headings, (), texts=(0, 1, 9), drop=drop)
     members = status["members"]

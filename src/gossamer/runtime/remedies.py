@@ -53,7 +53,7 @@ def for_straggler(method: Method, speed: float) -> str:
         return "With quorum=1,waits=false nobody waits"
     return (
         f"Shorten its steps by giving it {speed:.2g} times its batch (train.batch_sizes), or use "
-        f"gasloc:local_steps=by_speed or decoupled_diloco"
+        f"the preset `recommended` or gasloc:local_steps=by_speed"
     )
 
 

@@ -367,7 +367,7 @@ def test_a_stopped_run_goes_on_from_what_each_has_and_nothing_merged_is_lost(
     config.write_text(config.read_text().replace("rounds = 1000", f"rounds = {rounds}"))
     resume = ["launch", "--resume", str(out)]
     assert cli.run([*resume, "--workers", "3"]) == cli.USER_MISTAKE
-    assert "resumed with as many workers as it had, 2, not with 3" in capsys.readouterr().err
+    assert "train.workers was 2 and is now 3, and a run with syncers" in capsys.readouterr().err
     merged = out / "syncer-000"
     merged.rename(tmp_path / "aside")  # it would start again from the learners' values
     assert first_round(out, 2, rounds, syncers=1) == (run_id, max(newest.values()))
