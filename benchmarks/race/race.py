@@ -30,7 +30,7 @@ from conditions import CONDITIONS, INNER_STEPS, METHODS, STEP_S, Entry, predicte
 from gossamer.report.statistics import SeedMean
 from gossamer.testing.namespaces import missing
 
-RATES = (0.002, 0.003, 0.0045, 0.007, 0.01)
+RATES = (0.0009, 0.0013, 0.002, 0.003, 0.0045)
 TUNING_SEED = 9
 Row = dict[str, Any]
 
@@ -136,7 +136,7 @@ def main() -> None:
     parser.add_argument("--results", type=Path, help="default: race.jsonl in the folder")
     parser.add_argument("--conditions", nargs="+", choices=conditions, default=conditions)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
-    parser.add_argument("--rounds", type=int, default=20)
+    parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--together", type=int, default=1, help="runs of a method at one time")
     options = parser.parse_args()
