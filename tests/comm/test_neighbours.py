@@ -220,7 +220,7 @@ def test_one_direction_that_fails_ends_the_wait_for_the_other(
 
     async def work(ctx: Context, round_: Round) -> bool:
         if ctx.worker == 1:
-            await ctx.train(50)
+            await ctx.train(1)
         received = await exchange(
             ctx, round_.tag("x"), PeerView(ctx, "x", torch.zeros(1000)), [1 - ctx.worker]
         )
@@ -229,7 +229,7 @@ def test_one_direction_that_fails_ends_the_wait_for_the_other(
         return bool(received)
 
     for seed in range(12):
-        outcome = run_workers(2, work, network=network, seed=seed)
+        outcome = run_workers(2, work, network=network, timing=Timing(step_time=5.0), seed=seed)
         assert outcome.results[0] == outcome.results[1]
     assert freed == seconds
 

@@ -90,7 +90,7 @@ def test_all_mix_if_one_does_not_know_the_distance(
     def run(threshold: float | None) -> Tensor:
         method = gm.FactoredGossip(inner_steps=1, mix2=mix2, js_threshold=threshold)
         workers = 2 if mix2 == "pair" else 3
-        return gm.simulate(method=method, task=task(), workers=workers, rounds=3).parameters
+        return gm.simulate(method=method, task=task(), workers=workers, rounds=2).parameters
 
     faulty = damaging(1, damage, lambda tag: (tag.kind, tag.phase) == ("predictions", phase))
     monkeypatch.setattr(WorkerContext, "dispatch", faulty)

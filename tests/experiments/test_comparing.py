@@ -285,6 +285,7 @@ def test_a_diverged_run_exits_with_3(gossamer: Gossamer, folder: Path, simulatio
     assert "the run has diverged: its eval loss rose from 3.000 to 4.000" in outcome.err
 
 
+@pytest.mark.usefixtures("undrawn_figures")
 def test_tuning_finds_the_same_when_it_is_stopped(
     gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:

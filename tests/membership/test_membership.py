@@ -296,11 +296,13 @@ def act(rig: Rig, event: str, worker: int) -> None:
 
 
 @pytest.mark.slow
-def test_all_short_sequences_of_events_on_two_workers() -> None:
+@pytest.mark.sampled
+@pytest.mark.parametrize("third", range(3))
+def test_all_short_sequences_of_events_on_two_workers(third: int) -> None:
     """From a run that has just begun, every sequence of four events."""
     alphabet = [*itertools.product(("enter", "step", "kill", "hang"), (0, 1)), ("wait", 0)]
     alphabet += [("cut", 1), ("checkpoint", 1), ("restart", 0), ("rebuild", 0)]
-    for sequence in itertools.product(alphabet, repeat=3):
+    for sequence in list(itertools.product(alphabet, repeat=3))[third::3]:
         rig = Rig(2)
         rig.enter(0)
         rig.enter(1)

@@ -180,15 +180,15 @@ def test_a_retired_worker_no_longer_lowers_goodput() -> None:
     assert report(0, 110.0) == 1
 
 
-@pytest.mark.parametrize("syncers", [1, *scheduled(0)])
-def test_a_thousand_replacements_leave_all_sizes_as_they_were(syncers: int) -> None:
+@pytest.mark.parametrize(("syncers", "count"), [(1, 300), *scheduled((1, 1100), (0, 1100))])
+def test_many_replacements_leave_all_sizes_as_they_were(syncers: int, count: int) -> None:
     rig, sizes = elastic(4, syncers), []
-    for number in range(1, 1101):
+    for number in range(1, count + 1):
         rig.kill(rig.plan.places[number % 4])
         rig.enter(None)
         train(rig, 3)
         rig.members.take_events()
-        if number in (100, 1100):
+        if number in (100, count):
             messages = encode(view_of(rig.members)), encode(status_of(rig.members, rig.now))
             texts = [
                 *map(bytes.decode, messages),
@@ -196,7 +196,7 @@ def test_a_thousand_replacements_leave_all_sizes_as_they_were(syncers: int) -> N
                 repr(rig.members.seats),
             ]
             sizes.append([len(re.sub(r"\w+", "0", text)) for text in texts])  # counters get longer
-    assert sum(seat.incarnation for seat in rig.members.seats) == 1104 + syncers
+    assert sum(seat.incarnation for seat in rig.members.seats) == count + 4 + syncers
     assert sizes[1] == pytest.approx(sizes[0], rel=0.02)
 
 

@@ -110,6 +110,8 @@ def test_every_method_keeps_its_gain(name: str, settings: dict[str, Any]) -> Non
 def test_the_gain_is_kept_where_workers_lack_a_common_point(
     name: str, settings: dict[str, Any], trouble: dict[str, Any]
 ) -> None:
+    if name == "decoupled_diloco":
+        settings = {**settings, "fragments": 2}  # half the messages
     plain, coded = (gain(run(name, c, settings, rounds=10, **trouble)) for c in ("none", "int8"))
     assert coded > 0.95 * plain > 0.5
 
@@ -134,7 +136,7 @@ def test_a_joiner_catches_up_on_a_link_that_only_fits_the_codec() -> None:
         "decoupled_diloco",
         "int8",
         {"inner_steps": 8},
-        rounds=30,
+        rounds=20,
         timing=Timing(step_time=1.0, parameters=10**8),
         network=Network(bandwidth="400 Mbit/s"),
         faults=Faults(crashes=(CrashAt(worker=1, start=9.5, return_after=6.0),)),

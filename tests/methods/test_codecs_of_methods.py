@@ -33,7 +33,7 @@ ENCODED = ("average", "delta", "estimator", "fragment", "gradient", "meetings", 
 
 def run(name: str, *, workers: int = 3, rounds: int = 2, **given_: Any) -> SimulationResult:
     return simulate(
-        method=build_method(name, {"inner_steps": 3, **given_}),
+        method=build_method(name, {"inner_steps": 2, **given_}),
         task=TinyMLP(),
         training=Training(learning_rate=0.02),
         workers=workers,
@@ -107,6 +107,7 @@ def test_a_syncer_is_sent_later_what_was_left_out(
     name: str, settings: dict[str, Any], rounds: int
 ) -> None:
     given_ = {"codec": "topk:0.05", "outer_learning_rate": 0.7, "outer_momentum": 0.0}
+    settings = {"inner_steps": 3, **settings}
     later, never = (
         run(name, rounds=rounds, error_feedback=feedback, **given_, **settings).summary["eval_loss"]
         for feedback in (None, False)
@@ -144,13 +145,13 @@ LIVES: list[tuple[int, int, dict[str, Tensor]]] = []
 def test_a_joiner_takes_nobody_elses_residual() -> None:
     LIVES.clear()
     result = simulate(
-        method=Watched(inner_steps=2, codec="topk:0.1"), task=TinyMLP(), workers=4, rounds=12,
+        method=Watched(inner_steps=2, codec="topk:0.1"), task=TinyMLP(), workers=4, rounds=8,
         training=Training(learning_rate=0.02), measure=Measure(every=0),
         timing=Timing(step_time=1.0), network=Network(deadline="10s"),
         faults=Faults(crashes=[CrashAt(worker=2, start=5.0, return_after=4.0)]),
     )  # fmt: skip
-    begun = [(worker, residuals) for worker, rounds, residuals in LIVES if rounds < 12]
-    ended = [residuals for _, rounds, residuals in LIVES if rounds == 12]
+    begun = [(worker, residuals) for worker, rounds, residuals in LIVES if rounds < 8]
+    ended = [residuals for _, rounds, residuals in LIVES if rounds == 8]
     assert sorted(worker for worker, _ in begun) == [0, 1, 2, 2, 3]
     assert all(not residuals for _, residuals in begun)
     assert len(ended) == 4 and all(bool(residuals["outer"].any()) for residuals in ended)

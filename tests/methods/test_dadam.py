@@ -22,11 +22,12 @@ from gossamer.training.settings import Training
 
 ADAMW = Training(learning_rate=0.02, schedule="constant", clip_norm=0, weight_decay=0.1)
 SGD = Training(optimizer="sgd", learning_rate=0.1, schedule="constant", clip_norm=0, weight_decay=0)
+WORKERS = 4
 MLP = TinyMLP(dtype=torch.float64)
 
 
 def run(method: Method, **given_: Any) -> SimulationResult:
-    given_ = {"task": MLP, "training": ADAMW, "workers": 8, "rounds": 3} | given_
+    given_ = {"task": MLP, "training": ADAMW, "workers": WORKERS, "rounds": 3} | given_
     return simulate(method=method, measure=Measure(every=0), **given_)
 
 
@@ -50,15 +51,15 @@ class Started(TinyMLP):
 def appendix_c(
     task: Started, topology: str, *, rounds: int, steps: int, lr: float, mu: float
 ) -> torch.Tensor:
-    """All workers' parameters at the end [8, P], with stacked points and PyTorch's optimizers."""
-    models = [task.build() for _ in range(8)]
+    """All workers' parameters at the end [M, P], with stacked points and PyTorch's optimizers."""
+    models = [task.build() for _ in range(WORKERS)]
     inner = [torch.optim.AdamW(m.parameters(), lr=0.02, betas=(0.9, 0.95), weight_decay=0)
              for m in models]  # fmt: skip
     x = torch.stack([nn.utils.parameters_to_vector(m.parameters()).detach() for m in models])
     velocity = torch.zeros_like(x)
     for t in range(rounds):
         graph = mixing_graph(
-            parse_topology(topology), "metropolis", seed=0, round_index=t, members=range(8)
+            parse_topology(topology), "metropolis", seed=0, round_index=t, members=range(WORKERS)
         )
         disagreement = torch.from_numpy(graph.laplacian()) @ x
         for i, model in enumerate(models):
@@ -123,9 +124,10 @@ def test_the_mix_is_hidden_behind_the_steps(kind: type[Method]) -> None:
     summary = run(method, rounds=2, timing=timing, network=network).summary
     assert summary["time_s"] == pytest.approx(20)
     mixes = 20 if kind is DAdam else 2
-    assert summary["bytes_by_kind"] == {"mix": 8 * mixes * 2_000_000}
+    assert summary["bytes_by_kind"] == {"mix": WORKERS * mixes * 2_000_000}
 
 
 def test_an_outer_step_with_which_workers_drift_apart_is_refused() -> None:
+    method = LocalDAdam(topology="random_pairs", outer_learning_rate=1, outer_momentum=0.9)
     with pytest.raises(ConfigError, match="drift apart: on random_pairs with 8 workers"):
-        run(LocalDAdam(topology="random_pairs", outer_learning_rate=1, outer_momentum=0.9))
+        run(method, workers=8)

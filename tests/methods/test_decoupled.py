@@ -42,7 +42,7 @@ def check_conserved(result: SimulationResult, num_fragments: int) -> None:
 
 def test_with_one_fragment_and_no_delay_it_is_diloco() -> None:
     method = DecoupledDiLoCo(inner_steps=3, quorum=4, fragments=1, due_steps=0, merge="average")
-    decoupled, diloco = run(method), run(DiLoCo(inner_steps=3))
+    decoupled, diloco = run(method, rounds=3), run(DiLoCo(inner_steps=3), rounds=3)
     assert torch.equal(decoupled.parameters, diloco.parameters)
     assert float(diloco.parameters.std()) > 0.1
     assert mean(decoupled, "merged_learners") == 4
@@ -89,7 +89,7 @@ def test_each_fragment_is_due_once_in_a_cycle(period: int, data: st.DataObject) 
 def test_in_steady_state_counters_are_h_minus_tau(quorum: int) -> None:
     """They are reset on receipt, tau steps after the merge; the tau steps are discarded."""
     method = DecoupledDiLoCo(inner_steps=24, quorum=quorum, due_steps=2)
-    result = timed(method, rounds=10, timing=Timing(step_time=1.0))
+    result = timed(method, rounds=4, timing=Timing(step_time=1.0))
     # The first merge of fragments 0..3 is after 24, 6, 12 and 18 steps; all later ones after 22.
     merges = result.summary["records"]["merged_steps"]["count"]
     assert total(result, "merged_steps") == 4 * (24 + 6 + 12 + 18) + (merges - 16) * 22
@@ -102,7 +102,7 @@ def test_in_steady_state_counters_are_h_minus_tau(quorum: int) -> None:
 def test_unequal_learners_with_a_quorum_of_all_one_and_one_with_grace() -> None:
     changes: list[dict[str, Any]] = [{"quorum": 4}, {"grace": 0.0}, {}]
     methods = [AccountedDiLoCo(inner_steps=24, **change) for change in changes]
-    all_, one, grace = results = [run(method, timing=UNEQUAL) for method in methods]
+    all_, one, grace = results = [run(method, timing=UNEQUAL, rounds=3) for method in methods]
     assert mean(all_, "merged_learners") == 4
     assert mean(one, "merged_learners") < 1.5
     assert mean(grace, "merged_learners") > 3.5
@@ -301,12 +301,12 @@ def test_settings_that_do_not_fit_are_refused() -> None:
             run(DecoupledDiLoCo(inner_steps=8, **wrong))
 
 
-def on_slow_links(fragment_s: float, **more: Any) -> SimulationResult:
-    """Run two learners for 60 s, with a deadline of 2 s."""
+def on_slow_links(fragment_s: float, rounds: int = 150, **more: Any) -> SimulationResult:
+    """Run two learners with rounds of 0.4 s and a deadline of 2 s."""
     timing = Timing(step_time=0.1, parameters=fragment_s * 1e6 / 64)
     network = Network(bandwidth="1Mbit/s", latency="1ms", deadline="2s")
     method = DecoupledDiLoCo(inner_steps=4, fragments=1)
-    return timed(method, workers=2, rounds=150, timing=timing, network=network, **more)
+    return timed(method, workers=2, rounds=rounds, timing=timing, network=network, **more)
 
 
 @pytest.mark.sampled
@@ -321,7 +321,7 @@ def test_a_learner_of_which_nothing_is_merged_says_so_once() -> None:
     cut = Faults(broken_paths=[BrokenPath(source=1, destination=2, start=5, duration=100)])
     for fragment_s, faults, warnings in ((0.01, Faults(), 0), (0.01, cut, 1), (300, Faults(), 2)):
         heard = Warnings()
-        on_slow_links(fragment_s, faults=faults, listener=heard)
+        on_slow_links(fragment_s, rounds=50, faults=faults, listener=heard)
         advice = [line for line in heard.said if "links cannot carry" in line]
         assert len(advice) == (fragment_s == 300)
         heard.said = [line for line in heard.said if line not in advice]

@@ -19,10 +19,11 @@ AVERAGING = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge": "averag
 @pytest.mark.parametrize(
     "case",
     [
-        LoadedLinks(tensors=24, latency_s=3, rounds=5),
-        LoadedLinks(workers=2, largest=30, inner_steps=100, limit="syncer"),
-        LoadedLinks(workers=4, rounds=12, limit="sites", is_rough=True),
+        LoadedLinks(workers=2, tensors=24, latency_s=3, rounds=5),
+        LoadedLinks(workers=2, largest=30, inner_steps=100, limit="syncer", rounds=5),
+        LoadedLinks(tensors=3, rounds=12, limit="sites", is_rough=True),
         *scheduled(
+            LoadedLinks(workers=4, rounds=12, limit="sites", is_rough=True),
             LoadedLinks(largest=3, limit="sites"),
             LoadedLinks(workers=8, latency_s=0.5, is_rough=True),
         ),

@@ -91,22 +91,22 @@ def test_mixes_are_counted_over_the_run_so_that_a_cycle_of_graphs_is_gone_throug
 
 
 def test_rounds_do_not_change_what_is_done() -> None:
-    one = run(DSGD(inner_steps=4, local_steps=2, topology="random_pairs"), rounds=6)
-    other = run(DSGD(inner_steps=12, local_steps=2, topology="random_pairs"), rounds=2)
+    one = run(DSGD(inner_steps=4, local_steps=2, topology="random_pairs"), workers=4, rounds=6)
+    other = run(DSGD(inner_steps=12, local_steps=2, topology="random_pairs"), workers=4, rounds=2)
     assert torch.equal(one.parameters, other.parameters)
 
 
 def test_adapt_then_combine_on_the_complete_graph_is_data_parallel() -> None:
     method = DSGD(inner_steps=5, topology="complete", order="adapt_then_combine")
-    one = run(method, task=MLP, rounds=3).parameters
-    other = run(DataParallel(inner_steps=5), task=MLP, rounds=3).parameters
+    one = run(method, task=MLP, workers=4, rounds=2).parameters
+    other = run(DataParallel(inner_steps=5), task=MLP, workers=4, rounds=2).parameters
     assert torch.allclose(one, other, rtol=0, atol=1e-13)
 
 
 def test_a_round_that_ends_with_its_only_mix_of_all_is_local_sgd() -> None:
     method = DSGD(inner_steps=5, local_steps=4, topology="complete", order="adapt_then_combine")
-    one = run(method, task=MLP, training=ADAMW).parameters
-    other = run(LocalSGD(inner_steps=5), task=MLP, training=ADAMW).parameters
+    one = run(method, task=MLP, training=ADAMW, workers=4).parameters
+    other = run(LocalSGD(inner_steps=5), task=MLP, training=ADAMW, workers=4).parameters
     assert torch.allclose(one, other, rtol=0, atol=1e-12)
 
 

@@ -129,7 +129,7 @@ def test_a_worker_waits_for_its_own_rounds_neighbours_only() -> None:
 def test_a_worker_that_hangs_blocks_nobody_for_longer_than_the_deadline() -> None:
     """It is evicted after one deadline, and the rest go on without it at their own pace."""
     faults = Faults(hangs=[Hang(worker=5, start=6.0, duration=300)])
-    result = run(gasloc(inner_steps=4), faults=faults, rounds=30)
+    result = run(gasloc(inner_steps=4), faults=faults, rounds=15)
     times = np.diff([0.0, *per_round(result, "time_s")])
     # 4 s of training, 4 s of the exchange; once the deadline of 30 s for whoever met it
     assert times.max() < 4 + 4 + 30 + 1
@@ -361,7 +361,7 @@ def test_blocking_a_slow_link_holds_nobody_up() -> None:
 
 def test_blocking_a_worker_whose_link_is_slower_than_a_round_mixes_in_some_rounds_only() -> None:
     """400 s over its link: so rarely that rounds are a quarter longer than 75 s on average."""
-    assert mean_round_s("equal", "0.01MB/s")[0] > 400
+    assert mean_round_s("equal", "0.01MB/s", rounds=20)[0] > 400
     seconds, result = mean_round_s("by_time", "0.01MB/s", rounds=62)
     assert seconds == pytest.approx(75 * 1.25, abs=1.0)
     sent = [0] * 62

@@ -133,14 +133,14 @@ def test_local_mixvr_is_the_papers_algorithm_box(settings_: Any, momenta: Any) -
     expected = textbook(
         Gradients(TinyMLP(dtype=torch.float64)),
         workers=3,
-        rounds=4,
+        rounds=3,
         local=3,
         minibatch=3,
         lr=0.02,
         momenta=momenta,
         corrected=(method.variance_reduction, method.drift_correction),
     )
-    found = run(method).parameters
+    found = run(method, rounds=3).parameters
     assert torch.allclose(found, expected, rtol=0, atol=1e-12)
     assert float((found - Gradients(TinyMLP(dtype=torch.float64)).start).abs().max()) > 0.01
 

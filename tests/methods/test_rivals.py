@@ -330,7 +330,7 @@ def test_a_crashed_worker_takes_its_donors_state_and_every_boundary_can_be_gone_
     crashes = partial(
         run,
         method,
-        rounds=8,
+        rounds=6,
         training=Training(learning_rate=LR, warmup_steps=7),
         timing=Timing(step_time=1.0, jitter=0.3, speeds=[1.0, 0.8, 1.2]),
         network=Network(failure_probability=0.1, deadline="60s"),

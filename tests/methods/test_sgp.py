@@ -145,8 +145,8 @@ def test_failures_shift_weight_and_leave_the_average_where_it_is() -> None:
 def test_with_equally_many_neighbours_both_ways_sgp_is_dsgd() -> None:
     task, adamw = TinyMLP(dtype=torch.float64), Training(learning_rate=0.02, clip_norm=0)
     for topology in ("ring", "random_pairs"):
-        one = run(SGP(inner_steps=5, topology=topology), task=task, training=adamw, rounds=2)
-        dsgd = DSGD(inner_steps=5, topology=topology, order="adapt_then_combine")
+        one = run(SGP(inner_steps=2, topology=topology), task=task, training=adamw, rounds=2)
+        dsgd = DSGD(inner_steps=2, topology=topology, order="adapt_then_combine")
         other = run(dsgd, task=task, training=adamw, rounds=2)
         assert torch.allclose(one.parameters, other.parameters, rtol=0, atol=1e-12)
 

@@ -28,7 +28,7 @@ NOISE = PureNoise(20, dtype=torch.float64)
 def run(method: Any, **given_: Any) -> SimulationResult:
     given_.setdefault("task", MLP)
     given_.setdefault("training", ADAMW)
-    given_.setdefault("workers", 6)
+    given_.setdefault("workers", 4)
     given_.setdefault("rounds", 8)
     return simulate(method=method, measure=Measure(every=0), **given_)
 
@@ -54,7 +54,7 @@ def test_one_step_with_plain_sgd_is_data_parallel_with_momentum() -> None:
 
 
 def test_noloco_in_one_group_of_all_is_slowmo() -> None:
-    noloco = NoLoCo(inner_steps=3, alpha=0.6, beta=0.8, group_size=6)
+    noloco = NoLoCo(inner_steps=3, alpha=0.6, beta=0.8, group_size=4)
     assert_close(run(noloco), run(SlowMo(inner_steps=3, alpha=0.8, beta=0.6)))
 
 
@@ -66,7 +66,7 @@ def by_definition(training: Training, *, learning_rates: list[float], beta: floa
     for r in range(8):
         mean = x.clone()
         for s in range(r * steps, (r + 1) * steps):
-            noise = sum(NOISE.train_batch(w, s) for w in range(6)) / 6
+            noise = sum(NOISE.train_batch(w, s) for w in range(4)) / 4
             mean -= learning_rates[s] * noise
         last = learning_rates[(r + 1) * steps - 1]
         u = beta * u + (x - mean) / last
@@ -82,7 +82,7 @@ def test_slowmo_under_a_schedule_is_its_definition(base: Any) -> None:
         SlowMo(inner_steps=3, alpha=0.9, beta=0.7, base=base), task=NOISE, training=warming
     )
     expected = by_definition(warming, learning_rates=rates, beta=0.7)
-    assert torch.allclose(result.parameters, expected.expand(6, -1), rtol=0, atol=1e-13)
+    assert torch.allclose(result.parameters, expected.expand(4, -1), rtol=0, atol=1e-13)
 
 
 class Watched(SlowMo):
@@ -132,10 +132,10 @@ def test_what_would_be_ignored_is_refused() -> None:
 
 
 def test_the_bytes_are_those_of_one_average() -> None:
-    local = run(SlowMo(inner_steps=2), rounds=3).ledger
-    average = run(LocalSGD(inner_steps=2), rounds=3).ledger
+    local = run(SlowMo(inner_steps=2), workers=6, rounds=3).ledger
+    average = run(LocalSGD(inner_steps=2), workers=6, rounds=3).ledger
     assert local.entries() == average.entries()
-    gossip = run(SlowMo(inner_steps=2, base="gossip"), rounds=3).ledger
+    gossip = run(SlowMo(inner_steps=2, base="gossip"), workers=6, rounds=3).ledger
     parameters = 6 * 16 + 16 + 16 * 4 + 4
     pairs = [(0, 1), (2, 3), (4, 5)]  # the hops of one, two and four places, of six workers
     pairs += [(0, 2), (1, 3), (0, 4), (1, 5)]

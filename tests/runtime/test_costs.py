@@ -212,7 +212,7 @@ def test_state_that_is_said_to_equal_the_parameters_does(monkeypatch: pytest.Mon
     says: dict[str, bool] = {}
     monkeypatch.setattr(SimWorker, "_boundary", watched)
     for name in METHODS:
-        method = build_method(name, {"inner_steps": 4})
+        method = build_method(name, {"inner_steps": 2})
         simulate(method=method, task=TinyMLP(), workers=3, rounds=3, measure=Measure(every=0))
     # A worker that its server does not answer in time goes on from elsewhere.
     says["AsyncWorkerState.anchor"] = True

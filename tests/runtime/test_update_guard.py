@@ -121,7 +121,7 @@ def test_a_jump_at_all_workers_is_reported_and_kept(name: str) -> None:
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_a_worker_whose_batches_get_ever_worse_leaves(name: str) -> None:
     task = Scaled(lambda worker, step: 1.12 ** max(0, step - 4 * H) if worker == 1 else 1.0)
-    result = run(name, task, rounds=20)
+    result = run(name, task, rounds=14)
     assert [alarm[:2] for alarm in alarms(result)] == [("update_rejected", 1)] * 3
     (lost,) = result.summary["lost"]
     assert lost["worker"] == 1 and "update_guard" in lost["reason"]

@@ -31,9 +31,11 @@ FIRST = M + 1  # place of the first newcomer, after the syncer
 FAST = Network(bandwidth="10Gbit/s", latency=0.0, deadline="20s")
 
 
-def run(faults: Faults, **given: Any) -> tuple[AccountedDiLoCo, SimulationResult]:
+def run(
+    faults: Faults, fragments: int = 4, **given: Any
+) -> tuple[AccountedDiLoCo, SimulationResult]:
     """Train, and hold the run to its accounts; a step takes a second."""
-    method = AccountedDiLoCo(inner_steps=H)
+    method = AccountedDiLoCo(inner_steps=H, fragments=fragments)
     given.setdefault("training", Training(learning_rate=0.02, rounds=12))
     given.setdefault("network", FAST)
     result = simulate(
@@ -90,8 +92,8 @@ def test_a_newcomer_replays_what_was_merged_while_its_state_was_on_the_way() -> 
 def test_a_run_ends_with_the_tokens_of_all_however_many_there_are() -> None:
     tokens = M * 48 * BATCH
     training = Training(learning_rate=0.02, rounds=12, tokens=tokens)
-    _, alone = run(Faults(), training=training)
-    _, helped = run(Faults(joins=(JoinAt(start=23.5, count=M),)), training=training)
+    _, alone = run(Faults(), fragments=2, training=training)
+    _, helped = run(Faults(joins=(JoinAt(start=23.5, count=M),)), fragments=2, training=training)
     assert alone.summary["time_s"] == pytest.approx(48, abs=2)
     assert helped.summary["time_s"] == pytest.approx(24 + 12, abs=3)
     for result in (alone, helped):  # who has not heard of the end does a step or two more
@@ -145,14 +147,14 @@ def test_replacements_do_not_grow_the_syncers_tables(monkeypatch: pytest.MonkeyP
     back = {"return_after": 0.5, "loses_disk": True}
     crashes = [CrashAt(worker=(1, 2, FIRST)[n % 3], start=10.3 + 4 * n, **back) for n in range(30)]
     faults = Faults(joins=[JoinAt(start=0.5)], crashes=crashes)
-    run(faults, training=Training(learning_rate=0.02, rounds=34))
+    run(faults, fragments=2, training=Training(learning_rate=0.02, rounds=34))
     assert max(sizes) == max(sizes[: len(sizes) // 3])
 
 
 def test_a_retired_learner_no_longer_lowers_goodput() -> None:
     faults = Faults(crashes=[CrashAt(worker=1, start=4.5)])
-    _, retired = run(faults, founding=FoundingSettings(retire_after=10))
-    assert run(faults)[1].summary["goodput"] < 0.85 < retired.summary["goodput"]
+    _, retired = run(faults, fragments=2, founding=FoundingSettings(retire_after=10))
+    assert run(faults, fragments=2)[1].summary["goodput"] < 0.85 < retired.summary["goodput"]
 
 
 def test_other_methods_keep_their_number_of_workers() -> None:

@@ -72,10 +72,10 @@ NETWORK = Network(
 TIMING = Timing(step_time=1.0, parameters=1e6, jitter=0.3, speeds=[1.0, 0.8, 1.3, 1.0, 0.9])
 
 
-def run(method: Method, **given_: Any) -> SimulationResult:
+def run(method: Method, rounds: int = 7, **given_: Any) -> SimulationResult:
     given_.setdefault("network", NETWORK)
     return simulate(
-        method=method, task=TinyMLP(), workers=5, rounds=7, seed=5, timing=TIMING,
+        method=method, task=TinyMLP(), workers=5, rounds=rounds, seed=5, timing=TIMING,
         training=Training(learning_rate=0.02, warmup_steps=5), measure=Measure(every=2), **given_,
     )  # fmt: skip
 
@@ -92,12 +92,13 @@ def undisturbed(method: Method) -> SimulationResult:
 @pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_a_run_that_is_stopped_at_every_boundary(method, tmp_path):
-    assert_same(stopped_again_and_again(partial(run, method), tmp_path), undisturbed(method))
+    short = partial(run, method, rounds=4)
+    assert_same(stopped_again_and_again(short, tmp_path), short())
 
 
 def test_a_run_through_a_relay_that_is_stopped_at_every_boundary(tmp_path):
     far = {"connections": 4, "outbound_only": [1, 2, 4], "relay": {"worker": 0}}
-    relayed = partial(run, METHODS[3], network=Network(**{**NETWORK.model_dump(), **far}))
+    relayed = partial(run, METHODS[3], rounds=4, network=Network(**{**NETWORK.model_dump(), **far}))
     assert_same(stopped_again_and_again(relayed, tmp_path), relayed())
 
 

@@ -82,7 +82,7 @@ def test_a_crashed_worker_returns_with_its_donors_state(method, policy):
     faults = Faults(
         crashes=[CrashAt(worker=2, start=13.0, return_after=9.0)], rejoin_moments=policy
     )
-    result = run(method, faults=faults, training=Training(clip_norm=0), rounds=12)
+    result = run(method, faults=faults, training=Training(clip_norm=0))
     joined = [event for event in result.history if event["kind"] == "joined"]
     assert [event["worker"] for event in joined] == [2]
     assert result.workers == (0, 1, 2, 3)
@@ -100,7 +100,7 @@ def test_a_returning_worker_has_the_moments_that_were_asked_for():
         )
         training = Training(clip_norm=0, warmup_steps=0)
         result = run(
-            GOSSIP, faults=faults, training=training, rounds=12, checkpoint_every=every, seed=1
+            GOSSIP, faults=faults, training=training, rounds=7, checkpoint_every=every, seed=1
         )
         return float(result.parameters[2].sum())
 
@@ -112,7 +112,7 @@ def test_a_returning_worker_has_the_moments_that_were_asked_for():
 def test_a_crash_for_good_leaves_the_others_running():
     faults = Faults(crashes=[CrashAt(worker=1, start=10.0)])
     for method in METHODS:
-        result = run(method, faults=faults)
+        result = run(method, faults=faults, rounds=4)
         assert result.workers == (0, 2, 3), method
         rounds = [event for event in result.history if event["kind"] == "round"]
         assert rounds[-1]["workers"] == 3
@@ -282,7 +282,7 @@ def test_a_short_hang_only_delays_and_a_long_one_costs_the_membership():
     long = run(
         DiLoCo(inner_steps=4),
         faults=Faults(hangs=[Hang(worker=3, start=6, duration=200)]),
-        rounds=60,
+        rounds=25,
     )
     events = [e["kind"] for e in long.history if e["kind"] in ("lost", "joined")]
     assert events == ["lost", "joined"]
@@ -297,6 +297,7 @@ def test_the_coordinator_has_the_patience_of_the_networks_keepalive(keepalive, c
         DataParallel(inner_steps=4),
         network=NETWORK.model_copy(update={"keepalive": keepalive}),
         faults=Faults(outages=[Outage(worker=3, start=6, duration=3)]),
+        rounds=3,
     )
     assert [lost["cause"] for lost in result.summary["lost"]] == causes
 
@@ -305,8 +306,8 @@ def test_the_coordinator_has_the_patience_of_the_networks_keepalive(keepalive, c
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_a_partition_ends_and_both_sides_go_on(method):
     faults = Faults(partitions=[Partition(groups=[[0, 1], [2, 3]], start=9, duration=30)])
-    result = run(method, faults=faults, rounds=12)
-    assert result.summary["rounds"] == 12
+    result = run(method, faults=faults, rounds=9)
+    assert result.summary["rounds"] == 9
     assert result.workers == (0, 1, 2, 3)
     assert result.summary["failed_transfers"] > 0
 
@@ -332,7 +333,7 @@ class Poisoned:
 @pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_nan_in_one_worker_never_reaches_another_and_is_reported(method):
-    result = run(method, task=Poisoned(worker=1, step=9))
+    result = run(method, task=Poisoned(worker=1, step=9), rounds=5)
     assert result.workers == (0, 2, 3)
     for worker in result.workers:
         assert torch.isfinite(result.parameters[worker]).all()

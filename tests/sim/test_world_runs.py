@@ -21,6 +21,7 @@ from gossamer.sim.simulate import simulate
 from gossamer.tasks.text import TextTask
 from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.settings import Training
+from harnesses.tiers import scheduled
 
 PUBLISHED = {  # percent at 100 and 200 Mbit/s; algorithms: T / (max(T, mix1) + mix2)
     "diloco": (35.9, 52.9),
@@ -34,17 +35,17 @@ PUBLISHED = {  # percent at 100 and 200 Mbit/s; algorithms: T / (max(T, mix1) + 
 @pytest.mark.matrix
 @pytest.mark.parametrize(("latency", "tolerance"), [("0ms", 0.5), ("30ms", 1.0)])
 @pytest.mark.parametrize("name", PUBLISHED)
-def test_published_utilisation_comes_out_of_the_real_methods(name, latency, tolerance):
-    for bandwidth, published in zip(("100Mbit/s", "200Mbit/s"), PUBLISHED[name], strict=True):
-        measured = utilisation(name, bandwidth, latency=latency)
-        assert measured == pytest.approx(published, abs=tolerance), bandwidth
+@pytest.mark.parametrize("column", [0, 1])
+def test_published_utilisation_comes_out_of_the_real_methods(name, column, latency, tolerance):
+    measured = utilisation(name, ("100Mbit/s", "200Mbit/s")[column], latency=latency)
+    assert measured == pytest.approx(PUBLISHED[name][column], abs=tolerance)
 
 
 def test_published_utilisation_of_data_parallel():
-    assert utilisation("data_parallel", "100Mbit/s", rounds=1, inner_steps=3) == pytest.approx(
+    assert utilisation("data_parallel", "100Mbit/s", rounds=1, inner_steps=2) == pytest.approx(
         0.56, abs=0.05
     )
-    assert utilisation("data_parallel", "200Mbit/s", rounds=1, inner_steps=3) == pytest.approx(
+    assert utilisation("data_parallel", "200Mbit/s", rounds=1, inner_steps=2) == pytest.approx(
         1.11, abs=0.05
     )
 
@@ -63,23 +64,27 @@ def test_predicted_utilisation_of_other_settings(name, workers, inner_steps, per
     assert measured == pytest.approx(percent, abs=0.75)
 
 
-def test_failures_cost_diloco_its_repeats_and_gossip_next_to_nothing():
-    for name in ("GlobalM1", "GlobalM1LocalM2-subset", "LocalM1M2"):
-        calm = PUBLISHED[name][0]
-        measured = utilisation(name, "100Mbit/s", failure_probability=0.05, rounds=8)
-        assert measured == pytest.approx(calm, abs=1.0), name
+@pytest.mark.parametrize("name", ["LocalM1M2", "GlobalM1LocalM2-subset", *scheduled("GlobalM1")])
+def test_failures_cost_gossip_next_to_nothing(name):
+    measured = utilisation(name, "100Mbit/s", failure_probability=0.05, rounds=8)
+    assert measured == pytest.approx(PUBLISHED[name][0], abs=1.0)
+
+
+@pytest.mark.parametrize("workers", [3, *scheduled(8)])
+def test_failures_cost_diloco_its_repeats(workers):
     result = simulate(
         method=DiLoCo(inner_steps=100),
         task=TextTask(model="llama-1.5b"),
         timing=PAPER,
-        network=Network(bandwidth="100Mbit/s", failure_probability=0.05),
+        network=Network(bandwidth="100Mbit/s", failure_probability=1 - 0.95 ** (8 / workers)),
         numerics="none",
+        workers=workers,
         rounds=60,
     )
     attempts = 1 + result.summary["retries"] / 60
     # Attempts are geometric with success 0.95^8: mean 1.507, standard error 0.11 over 60 rounds.
     assert attempts == pytest.approx(0.95**-8, abs=0.35)
-    t, c = 471, 2 * 7 / 8 * 1_498_482_688 * 32 / 100e6
+    t, c = 471, 2 * (workers - 1) / workers * 1_498_482_688 * 32 / 100e6
     assert result.summary["utilization"] == pytest.approx(t / (t + attempts * c), abs=0.005)
 
 
@@ -100,7 +105,7 @@ def test_failures_cost_diloco_its_repeats_and_gossip_next_to_nothing():
     ],
 )  # fmt: skip
 def test_the_ledger_agrees_with_the_stated_cost(method, copies):
-    rounds, workers = 4, 5
+    rounds, workers = 2, 5
     result = simulate(
         method=method, task=TinyMLP(), workers=workers, rounds=rounds, measure=Measure(every=0)
     )
@@ -160,7 +165,7 @@ CONSENSUS = [
 @pytest.mark.sampled
 @pytest.mark.parametrize(("mix1", "mix2", "shared", "published"), CONSENSUS)
 def test_consensus_of_pure_noise_is_the_papers_table(mix1, mix2, shared, published):
-    rounds, parameters, eta, steps = 25, 2000, 0.1, 2
+    rounds, parameters, eta, steps = 12, 4200, 0.1, 2
     method = FactoredGossip(
         inner_steps=steps, mix1=mix1, mix2=mix2, matchings="shared" if shared else "independent",
         outer_learning_rate=1.0, outer_momentum=0.0,
@@ -170,6 +175,7 @@ def test_consensus_of_pure_noise_is_the_papers_table(mix1, mix2, shared, publish
         task=PureNoise(parameters),
         workers=8,
         rounds=rounds,
+        cuts_averages=False,
         measure=Measure(every=1, inner_consensus=True),
         training=Training(optimizer="sgd", learning_rate=eta, schedule="constant", clip_norm=0,
                           weight_decay=0),

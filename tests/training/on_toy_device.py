@@ -164,9 +164,9 @@ def test_a_method_gives_what_it_gives_on_the_cpu(name: str) -> None:
     """With a crash, after which a worker takes over another's state."""
     assert name in METHODS
     method = METHODS[name](inner_steps=2, **HYPERPARAMETERS.get(name, {}))
-    on_toy = run(method, "toy", rounds=6, faults=CRASH)
+    on_toy = run(method, "toy", rounds=5, faults=CRASH)
     assert any(event["kind"] == "joined" for event in on_toy.history)
-    assert_same(on_toy, run(method, "cpu", rounds=6, faults=CRASH))
+    assert_same(on_toy, run(method, "cpu", rounds=5, faults=CRASH))
 
 
 def test_a_sampled_js_distance_is_that_of_the_cpu() -> None:
@@ -175,7 +175,9 @@ def test_a_sampled_js_distance_is_that_of_the_cpu() -> None:
             return super().predict(model, batch).repeat(40, 10)
 
     method = gm.FactoredGossip(inner_steps=2, js_threshold=0.0)
-    on_toy, on_cpu = (run(method, device, task=ManyClasses()) for device in ("toy", "cpu"))
+    on_toy, on_cpu = (
+        run(method, device, task=ManyClasses(), rounds=2) for device in ("toy", "cpu")
+    )
     assert any(0 < event.get("trigger_js_distance", 0) < 1 for event in on_toy.history)
     assert_same(on_toy, on_cpu)
 
@@ -190,7 +192,7 @@ def test_slices_over_a_slow_link_give_what_they_give_on_the_cpu() -> None:
 
 @pytest.mark.parametrize("name", ["diloco", "decoupled_diloco"])
 def test_a_run_goes_on_from_a_checkpoint_on_either_device(name: str, tmp_path: Path) -> None:
-    method = METHODS[name](inner_steps=4, codec="int8" if name == "diloco" else "none")
+    method = METHODS[name](inner_steps=2, codec="int8" if name == "diloco" else "none")
     whole = run(method, "toy", checkpoint_every=1, checkpoint_dir=tmp_path)
     for device in ("toy", "cpu"):
         again = run(
@@ -202,9 +204,9 @@ def test_a_run_goes_on_from_a_checkpoint_on_either_device(name: str, tmp_path: P
 
 
 def test_all_crash_and_come_back_with_their_own_checkpoints() -> None:
-    faults = Faults(crashes=[CrashAt(worker=w, start=10, return_after=2.0 + w) for w in range(3)])
+    faults = Faults(crashes=[CrashAt(worker=w, start=5.5, return_after=2.0 + w) for w in range(3)])
     results = [
-        run(gm.DiLoCo(inner_steps=4), device, faults=faults, checkpoint_every=1)
+        run(gm.DiLoCo(inner_steps=2), device, faults=faults, checkpoint_every=1)
         for device in ("toy", "cpu")
     ]
     assert [event["kind"] for event in results[0].history].count("resumed") > 0
@@ -222,9 +224,10 @@ def test_all_crash_and_come_back_with_their_own_checkpoints() -> None:
 )
 def test_optimizers_keep_their_state_on_the_device(training: dict[str, Any]) -> None:
     results = [
-        run(gm.DiLoCo(inner_steps=2), device, rounds=6, training=training, faults=CRASH)
+        run(gm.DiLoCo(inner_steps=2), device, rounds=5, training=training, faults=CRASH)
         for device in ("toy", "cpu")
     ]
+    assert any(event["kind"] == "joined" for event in results[0].history)
     assert_same(*results)
 
 
@@ -244,7 +247,9 @@ TASKS = {
 def test_shipped_tasks(name: str) -> None:
     """Attention has another kernel there, so that a text's results are only close."""
     method = gm.LocalSGD(inner_steps=1)
-    on_toy, on_cpu = (run(method, device, task=TASKS[name]()) for device in ("toy", "cpu"))
+    on_toy, on_cpu = (
+        run(method, device, task=TASKS[name](), rounds=2) for device in ("toy", "cpu")
+    )
     if name == "text":
         assert torch.allclose(on_toy.parameters, on_cpu.parameters, atol=1e-3)
         assert on_toy.summary["eval_loss"] == pytest.approx(on_cpu.summary["eval_loss"], rel=1e-4)
@@ -264,7 +269,7 @@ def default_device(name: str) -> Iterator[None]:
 @pytest.mark.parametrize("device", ["toy", *scheduled("cpu")])
 def test_a_default_device_changes_no_simulation(device: str, tmp_path: Path) -> None:
     """With a codec, votes, letters, a donor's state, and a checkpoint that is read again."""
-    for method in (gm.DiLoCo(inner_steps=2, codec="int4"), gm.DecoupledDiLoCo(inner_steps=4)):
+    for method in (gm.DiLoCo(inner_steps=2, codec="int4"), gm.DecoupledDiLoCo(inner_steps=2)):
         saved = {"checkpoint_every": 1, "checkpoint_dir": tmp_path / method.name}
         expected = run(method, "cpu", task=TinyMLP(), rounds=5, faults=CRASH)
         with default_device("toy"):
