@@ -32,7 +32,7 @@ def main(address: str | None = None) -> None:
             loss = nn.functional.mse_loss(model(inputs).squeeze(1), targets)
             loss.backward()
             optimizer.step()
-            run.step(loss)  # at the end of a round the workers synchronise
+            run.step(loss)  # exchanges updates while the loop trains
     checksum = sum(float(parameter.detach().sum()) for parameter in model.parameters())
     print(f"loss {run.summary['train_loss']:.4f}, checksum {checksum:.6f}")
 

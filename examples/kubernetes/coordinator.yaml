@@ -1,4 +1,4 @@
-# The coordinator, and the syncer if the method has a single one.
+# The coordinator, and the default method's syncer: over 8 bytes of memory per trained parameter.
 apiVersion: v1
 kind: Service
 metadata: {name: coordinator}

@@ -1,5 +1,5 @@
 #!/bin/bash
-# The coordinator, on the node that the sites' files name:
+# The coordinator and the default method's syncer, on the node that the sites' files name:
 #     sbatch --nodelist=NODE coordinator.sbatch coordinator.json
 #SBATCH --job-name=gossamer-coordinator
 #SBATCH --nodes=1 --ntasks=1 --cpus-per-task=4 --mem=32G
