@@ -39,7 +39,10 @@ def three_nodes(room: Sequence[int] = ROOM) -> Iterator[dict[str, str]]:
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_worker_niceness": "0",  # or tasks hardly run on a busy machine
             "RAY_TMPDIR": folder,
+            "HOME": folder,
         }
+        # Without this file Ray asks the clouds' metadata services where it runs.
+        (Path(folder) / "ray_bootstrap_config.yaml").write_text("{}")
         (Path(folder) / "ray").mkdir()  # Ray writes the address there, and does not make it
         variables.pop("CUDA_VISIBLE_DEVICES", None)  # which says that there are none
         command = [sys.executable, __file__, folder, *map(str, room)]
