@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from gossamer import cli
 from gossamer.cluster.export import export_averaged
 from gossamer.deployment import job_of
 from gossamer.report.run_folder import RunFolder
+from harnesses.warm_python import also_importing
 
 LLAMA = {
     "model_type": "llama", "vocab_size": 2048, "hidden_size": 16, "intermediate_size": 24,
@@ -73,7 +75,15 @@ def command(*arguments: str) -> int:
     return cli.run(list(arguments))
 
 
-@pytest.mark.usefixtures("warm_python")
+@pytest.fixture
+def python_with_llama(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with also_importing("transformers.models.llama.modeling_llama") as python:
+        monkeypatch.setattr("sys.executable", python)
+        yield
+
+
+@pytest.mark.processes
+@pytest.mark.usefixtures("python_with_llama")
 def test_a_model_of_hugging_face_survives_a_killed_worker_and_writes_in_transformers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -5,16 +5,14 @@ Importing what they need takes longer than their training.
 
 from __future__ import annotations
 
-import gc
 import os
 import re
 import runpy
 import sys
 import time
 from collections.abc import Callable
-from multiprocessing import get_context
-from multiprocessing.process import BaseProcess
 from pathlib import Path
+from subprocess import Popen
 from typing import Any
 
 import gossamer as gm
@@ -28,30 +26,16 @@ IMPORTED = (
     "transformers.models.llama.modeling_llama",
     "accelerate",
     "torchdata.stateful_dataloader",
-    "gossamer.cluster.join.run",
-    "gossamer.cluster.process.user_worker",
     "lightning_fabric",
-    "gossamer.cluster.process.worker",
-    "gossamer.integrations",
-    "torch._dynamo",  # which the first optimizer of each process would import
 )
 
 
-def fork(work: Callable[..., object], *arguments: object, log: Path) -> BaseProcess:
-    """Start a process that does `work`; what it says goes to `log`."""
-    context = get_context("forkserver")
-    context.set_forkserver_preload(list(IMPORTED))
-    process = context.Process(target=_work, args=(work, arguments, log))
-    process.start()
-    return process
-
-
-def _work(work: Callable[..., object], arguments: tuple[object, ...], log: Path) -> None:
-    gc.freeze()  # accelerate collects several times, and would look at all that is imported
+def fork(work: Callable[..., object], *arguments: object, log: Path) -> Popen[bytes]:
+    """Start a process that does `work` of this module; what it says goes to `log`."""
+    program = f"from pathlib import PosixPath; from {__name__} import *; {work.__name__}{arguments}"
+    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[1])}
     with log.open("a") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    work(*arguments)
+        return Popen([sys.executable, "-c", program], env=environment, stdout=file, stderr=file)
 
 
 def found_in(log: Path, pattern: str) -> str:

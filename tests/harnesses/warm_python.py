@@ -19,19 +19,22 @@ import atexit
 import contextlib
 import functools
 import gc
-import json
+import importlib
+import marshal
 import os
 import select
 import signal
 import socket
 import sys
+import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from subprocess import PIPE, Popen
 from typing import Any, NoReturn
 
-FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1)
 STREAMS = (0, 1, 2)
+COLD = sys.executable
 FOLDER = "GOSSAMER_TESTS_WARM_PYTHON"  # in the environment: where the stand-ins are
 
 
@@ -42,59 +45,22 @@ def program() -> str:
 
 def install(folder: Path) -> None:
     """Write the stand-ins for `python` and `gossamer`; `serve` answers them."""
-    words = f"exec '{sys.executable}' -I -S '{__file__}' '{folder}'"
+    words = f"exec '{COLD}' -I -S '{Path(__file__).with_name('warm_stand_in.py')}' '{folder}'"
     for name, more in (("python", ""), ("gossamer", " -m gossamer")):
         (folder / name).write_text(f'#!/bin/sh\n{words}{more} "$@"\n', encoding="utf-8")
         (folder / name).chmod(0o755)
 
 
-# ------------------------------------------------------------------------------- the stand-in
-
-
-def stand_in(folder: Path, arguments: list[str]) -> None:
-    """Have a program run by the server, pass signals on to it, and end as it does."""
-    streams = [number for number in STREAMS if _is_open(number)]
-    line = socket.socket(socket.AF_UNIX)
-    line.connect(str(folder / "server"))
-    request = {
-        "arguments": arguments,
-        "folder": str(Path.cwd()),
-        "environment": dict(os.environ),
-        "ignored": [n for n in FORWARDED if signal.getsignal(n) == signal.SIG_IGN],
-        "streams": streams,
-    }
-    signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED)  # until they can be passed on
-    socket.send_fds(line, [b"\n"], streams)
-    line.sendall(json.dumps(request).encode() + b"\n")
-    reader = line.makefile("rb")
-    pid = int(reader.readline())
-
-    def forward(number: int, frame: object) -> None:
-        with contextlib.suppress(ProcessLookupError):  # it has just ended
-            os.kill(pid, number)
-
-    for number in FORWARDED:
-        signal.signal(number, forward)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
-    for number in streams:  # so that their other ends see when the program closes them
-        os.close(number)
-    code = os.waitstatus_to_exitcode(int(reader.readline()))
-    if code < 0:
-        if -code != signal.SIGKILL:
-            signal.signal(-code, signal.SIG_DFL)
-        os.kill(os.getpid(), -code)
-    os._exit(code)
-
-
-def _is_open(number: int) -> bool:
-    try:
-        os.fstat(number)
-    except OSError:
-        return False
-    return True
-
-
-# --------------------------------------------------------------------------------- the server
+@contextlib.contextmanager
+def also_importing(*modules: str) -> Iterator[str]:
+    """Yield a stand-in for `python` that has imported further modules, such as transformers."""
+    with tempfile.TemporaryDirectory(prefix="warm-") as folder:
+        install(Path(folder))
+        command = [program(), __file__, folder, "--serve", *modules]
+        offline = {**os.environ, "HF_HUB_OFFLINE": "1"}  # which is read on import
+        with Popen(command, env=offline, stdin=PIPE, stdout=PIPE) as server:
+            assert server.stdout is not None and server.stdout.readline() == b"ready\n"
+            yield f"{folder}/python"
 
 
 def serve(folder: Path) -> dict[str, Any]:
@@ -128,7 +94,6 @@ def _import_all() -> None:
     if "gossamer.cli" in sys.modules:
         return
     gc.disable()  # what is imported stays
-    import importlib
     import pkgutil
 
     import torch
@@ -159,7 +124,7 @@ def _keep(line: socket.socket) -> dict[str, Any]:
     """Fork the program, kill it if its stand-in dies, and tell its exit. Returns in the program."""
     _, handles, _, _ = socket.recv_fds(line, 1, len(STREAMS))
     reader = line.makefile("rb")
-    request: dict[str, Any] = json.loads(reader.readline())
+    request: dict[str, Any] = marshal.load(reader)
     pid = os.fork()
     if pid == 0:
         reader.close()
@@ -199,9 +164,9 @@ def _take_over(request: dict[str, Any], handles: list[int]) -> None:
             stream.reconfigure(line_buffering=True, errors="backslashreplace")
         setattr(sys, name, stream)
         setattr(sys, f"__{name}__", stream)
-    for number in FORWARDED:
-        signal.signal(number, signal.SIG_IGN if number in request["ignored"] else signal.SIG_DFL)
-    if signal.SIGINT not in request["ignored"]:
+    for number, is_ignored in request["is_ignored"].items():
+        signal.signal(number, signal.SIG_IGN if is_ignored else signal.SIG_DFL)
+    if not request["is_ignored"][signal.SIGINT]:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     os.environ.clear()
     os.environ.update(request["environment"])
@@ -265,7 +230,10 @@ def end_as_python_does(program: Callable[[], None]) -> NoReturn:
 
 if __name__ == "__main__":
     place = Path(sys.argv[1])
-    if sys.argv[2:] != ["--serve"]:
-        stand_in(place, sys.argv[2:])
+    gc.disable()
+    for further in sys.argv[3:]:  # after "--serve"
+        importlib.import_module(further)
+    gc.freeze()
+    gc.enable()
     request = serve(place)
     end_as_python_does(functools.partial(run_program, place, request["arguments"]))

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from multiprocessing.process import BaseProcess
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from subprocess import Popen
 from threading import Event
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -17,13 +18,20 @@ from gossamer.cluster.export import read_vectors
 from gossamer.methods import build_method
 from gossamer.report.run_folder import RunFolder
 from harnesses.joining import PATIENCE_S, coordinator
-from harnesses.loops import fork, found_in, run_example, run_trainer, write_text
+from harnesses.loops import IMPORTED, fork, found_in, run_example, run_trainer, write_text
 from harnesses.polling import wait_until
+from harnesses.warm_python import also_importing
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _python_with_trainers() -> Iterator[None]:
+    with also_importing(*IMPORTED) as python, patch("sys.executable", python):
+        yield
 
 
 def start_and_kill(
     address: str, folder: Path, ways: Sequence[str], has_donor: Event
-) -> list[BaseProcess]:
+) -> list[Popen[bytes]]:
     """Start a worker in each way; kill the second after 2 rounds, and start it again."""
     logs = [folder / f"{place}.txt" for place in range(len(ways))]
     started = [
@@ -32,7 +40,7 @@ def start_and_kill(
     ]
     wait_until(lambda: len(list(folder.glob("out/*/round-000002"))) == len(ways))
     started[1].kill()
-    started[1].join()
+    started[1].wait()
     started[1] = fork(run_example, ways[1], address, folder, log=logs[1])
     assert has_donor.wait(PATIENCE_S)  # or the others might finish without it
     (folder / "go").touch()
@@ -58,11 +66,11 @@ def test_a_loop_trains_a_model_that_transformers_loads(
 
     with coordinator(tmp_path, method, workers=len(ways), rounds=8, listener=hear) as address:
         for process in start_and_kill(address, tmp_path, ways, has_donor):
-            process.join(PATIENCE_S)
+            process.wait(PATIENCE_S)
     logs = [tmp_path / f"{place}.txt" for place in range(len(ways))]
     assert len({found_in(log, r"^held-out loss (\d\.\d+)$") for log in logs}) == 1
     text = tmp_path / "text.txt"
-    fork(write_text, tmp_path / "out/worker-001/model", log=text).join(PATIENCE_S)
+    fork(write_text, tmp_path / "out/worker-001/model", log=text).wait(PATIENCE_S)
     assert found_in(text, r"^written: (.*)").startswith("[40, 41, ")
     assert cli.run(["report", str(tmp_path / "out")]) == 0
     table = capsys.readouterr().out
@@ -77,9 +85,9 @@ def test_a_trainer_keeps_its_place_while_it_evaluates(tmp_path: Path) -> None:
     log, method = tmp_path / "log.txt", gm.DiLoCo(inner_steps=4)
     with coordinator(tmp_path, method, workers=1, rounds=3) as address:
         process = fork(run_trainer, address, tmp_path, False, log=log)
-        process.join(PATIENCE_S)
+        process.wait(PATIENCE_S)
     told = log.read_text()
-    assert process.exitcode == 0, told
+    assert process.returncode == 0, told
     assert re.findall(r"^evaluates (.*)$", told, re.MULTILINE) == ["evaluation", "evaluation", ""]
     losses = [float(loss) for loss in re.findall(r"^loss (.*)$", told, re.MULTILINE)]
     rounds = RunFolder(tmp_path / "worker-000").events("round")
@@ -97,8 +105,8 @@ def test_trainers_end_gossip_with_the_mean_of_their_models(tmp_path: Path) -> No
             fork(run_trainer, address, tmp_path, False, False, method.name, log=log) for log in logs
         ]
         for process, log in zip(started, logs, strict=True):
-            process.join(PATIENCE_S)
-            assert process.exitcode == 0, log.read_text()
+            process.wait(PATIENCE_S)
+            assert process.returncode == 0, log.read_text()
     folders = sorted(tmp_path.glob("worker-*"))
     own = torch.stack([read_vectors(f / "round-000002/worker.safetensors")[0] for f in folders])
     assert (own - own.mean(0)).abs().max() > 1e-5
@@ -115,11 +123,11 @@ def test_a_trainer_that_fails_leaves_the_run(tmp_path: Path) -> None:
     log, later, method = tmp_path / "log.txt", tmp_path / "later.txt", gm.DiLoCo(inner_steps=4)
     with coordinator(tmp_path, method, workers=1, rounds=3) as address:
         process = fork(run_trainer, address, tmp_path, True, log=log)
-        process.join(PATIENCE_S)
-        assert process.exitcode == 1 and "ZeroDivisionError" in log.read_text()
+        process.wait(PATIENCE_S)
+        assert process.returncode == 1 and "ZeroDivisionError" in log.read_text()
         again = fork(run_trainer, address, tmp_path, False, log=later)
-        again.join(PATIENCE_S)
-        assert again.exitcode == 0, later.read_text()
+        again.wait(PATIENCE_S)
+        assert again.returncode == 0, later.read_text()
     assert found_in(later, r"^ended after (.*)$") == "12 of 12"
     first_batch = r"^reads (.*)$"
     assert found_in(log, first_batch) != found_in(later, first_batch)
@@ -131,5 +139,5 @@ def test_a_callback_that_comes_too_late_to_set_the_steps_is_refused(tmp_path: Pa
     method = gm.DiLoCo(inner_steps=4)
     with coordinator(tmp_path, method, workers=1, rounds=3) as address:  # for `run.worker`
         process = fork(run_trainer, address, tmp_path, False, True, log=log)
-        process.join(PATIENCE_S)
-    assert process.exitcode == 1 and "ConfigError: the Trainer has planned its" in log.read_text()
+        process.wait(PATIENCE_S)
+    assert process.returncode == 1 and "ConfigError: the Trainer has planned its" in log.read_text()
