@@ -124,7 +124,7 @@ main(["methods", "no-such-method"])
 """
 
 
-@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
 def test_ctrl_c_while_a_command_ends_changes_neither_its_code_nor_its_output() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", ENDS_SLOWLY],

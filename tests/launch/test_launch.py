@@ -663,16 +663,9 @@ def test_a_signal_saves_the_rounds_since_the_last_checkpoint(folder: Path) -> No
 @pytest.mark.usefixtures("warm_python")
 def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: Path) -> None:
     log = folder / "log"
-    arguments = [
-        "launch",
-        "r.toml",
-        "--out",
-        "run",
-        "--set",
-        "train.rounds=1000",
-        "--set",
-        "measure.every=0",
-    ]
+    # Paced: each round that passes during the restart is trained again by the replay.
+    changes = "train.rounds=1000", "measure.every=0", "run.play=true", "timing.step_time=60ms"
+    arguments = ["launch", "r.toml", "--out", "run", *(f"--set={change}" for change in changes)]
     with log.open("w") as file:
         launcher = subprocess.Popen(
             [sys.executable, "-m", "gossamer", *arguments], stderr=file, stdout=file

@@ -19,7 +19,7 @@ from harnesses.tiers import scheduled
 
 PLANS, AT_ONCE = 200, 10
 FIRSTS = range(0, PLANS, AT_ONCE)
-each_batch = pytest.mark.parametrize("seeds", [range(6), *scheduled(range(6, 20))], ids=str)
+each_batch = pytest.mark.parametrize("seeds", [range(4), *scheduled(range(20))], ids=str)
 
 
 @pytest.mark.parametrize("first", [FIRSTS[0], *scheduled(*FIRSTS[1:])])

@@ -116,6 +116,7 @@ def test_a_simulated_worker_whose_training_hangs_is_removed_although_it_receives
 def test_an_average_over_a_slow_link_is_completed_by_all_between_processes(cluster: Start) -> None:
     """Worker 0 receives 4 MB in each of the two phases, which takes it two deadlines."""
     options = {**RUN, "rounds": 1, "hidden": 136_000, "deadline_s": 3.0}
+    options["hyperparameters"] = {"inner_steps": 1}
     run = cluster(**options)
     for worker in range(3):
         run.start(worker, rate=None if worker else 700_000, uploads_freely=True)

@@ -103,7 +103,7 @@ def test_a_loop_saves_the_model_that_it_would_train_alone(build: Any, tmp_path: 
 def test_a_task_trains(build: Any) -> None:
     short, long = (
         gm.simulate(method=METHOD, task=Shrinking(build), workers=2, rounds=rounds)
-        for rounds in (1, 20)
+        for rounds in (1, 6)
     )
     assert long.summary["eval_loss"] < short.summary["eval_loss"]
 

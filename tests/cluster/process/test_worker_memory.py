@@ -23,12 +23,14 @@ PROGRAM = """
 import json, sys
 import numpy as np
 from pathlib import Path
+from unittest.mock import MagicMock
 
 def rss():
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
 
 done = None
-if sys.argv[1] == "yes":  # only then, as the import of PyTorch takes seconds
+if sys.argv[1] == "yes":
+    sys.modules["torch"] = MagicMock()  # its import takes seconds, and the function needs none
     from gossamer.utils.host_memory import return_freed_memory
     done = return_freed_memory()
 before = rss()
