@@ -51,6 +51,16 @@ def test_sites_wait_for_each_other_and_a_later_one_gets_the_stored_batches():
         desk.ask(1, steps=96)
 
 
+def test_a_waiting_site_gets_the_agreement_though_the_other_has_come_and_gone():
+    desk = Desk()
+    assert desk.ask(1, 6) is None
+    agreed = desk.ask(0)
+    desk.declarations.forget(0)  # joins a finished run, and ends at once
+    assert agreed.rounds == 10 and desk.ask(1, 6) == agreed
+    desk.declarations.forget(1)
+    assert desk.ask(1, 6) is None  # a new process needs a new agreement
+
+
 def test_a_site_that_differs_is_refused_until_the_other_has_ended():
     desk = Desk()
     desk.ask(0)

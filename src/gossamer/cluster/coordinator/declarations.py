@@ -41,6 +41,7 @@ class Declarations:
         self.absent: set[int] = set()
         self._now = now
         self._heard: dict[int, tuple[float, Declaration]] = {}
+        self._answers: dict[int, Agreement] = {}  # for the sites that have agreed, until they join
         self._since_s: float | None = None  # of the present wait
         self._note = ""
 
@@ -63,6 +64,7 @@ class Declarations:
     def forget(self, worker: int) -> None:
         """Drop a site's declaration, as it has joined, or a new process has its index."""
         self._heard.pop(worker, None)
+        self._answers.pop(worker, None)
 
     def answer(
         self, own: Declaration, membership: Membership, settings: CoordinatorSettings
@@ -70,6 +72,11 @@ class Declarations:
         """Return the agreement as far as the site has asked. Raises `EventRefused`."""
         if membership.is_stopping:
             raise EventRefused(STOPPING, "the run was stopped", permanent=True)
+        # The others may have joined, and even ended, before this site asks again.
+        if own.worker in self._answers and self.present.get(own.worker) == own:
+            self._heard[own.worker] = self._now(), own
+            return self._answers[own.worker]
+        self._answers.pop(own.worker, None)
         members = [r.worker for r in workers_of(membership.seats) if r.alive and not r.settling]
         if members and self.agreed is not None:
             self.absent = set()
@@ -90,13 +97,14 @@ class Declarations:
         if own.stage == Stage.DATASET and len(ready) > 1:
             is_one = all(other.dataset == own.dataset for other in ready.values())
             return agreement.model_copy(update={"has_one_dataset": is_one})
-        lengths = {other.length for other in ready.values()}
-        if own.stage < Stage.START or own.length is None or len(lengths) > 1:
+        if own.stage < Stage.START:
             return agreement
-        agreement = agreement.model_copy(update={"length": own.length})
-        return agreement.model_copy(
-            update={"rounds": self._rounds(agreement, membership, settings)}
-        )
+        if own.length is not None and all(other.length == own.length for other in ready.values()):
+            agreement = agreement.model_copy(update={"length": own.length})
+            rounds = self._rounds(agreement, membership, settings)
+            agreement = agreement.model_copy(update={"rounds": rounds})
+        self._answers = dict.fromkeys(ready, agreement)
+        return agreement
 
     def resumed_from(self, membership: Membership) -> Reached | None:
         """Return the boundary at which the run is going to continue; None for a new run."""
