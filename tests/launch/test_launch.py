@@ -520,9 +520,8 @@ def test_the_view_says_what_is_the_matter() -> None:
 
 def test_the_view_says_who_waits_for_whom() -> None:
     assert "waits for 1, 3" in rendered(status(waits_for=(1, 3)), {})
-    assert "waits for 1, which it cannot reach" in rendered(
-        status(waits_for=(1,), unreached=(1,)), {}
-    )
+    wrapped = rendered(status(waits_for=(1,), unreached=(1,)), {})
+    assert "waits for 1, which it cannot reach" in " ".join(wrapped.split())
 
 
 def test_the_view_counts_repeated_averages_and_failed_exchanges() -> None:
