@@ -136,7 +136,7 @@ def _start(
     commands = [
         f"# once; then copy each machine's file from {_FOLDER}/ to it",
         prepare.removesuffix(" &"),
-        f"# at {printable(hub.place)}",
+        f"# the coordinator, at {printable(hub.place)}",
         hub.start("coordinator.json", *syncer),
     ]
     for index, (site, _) in enumerate(sites):
