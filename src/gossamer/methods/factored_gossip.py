@@ -1,8 +1,8 @@
 """Factored Gossip DiLoCo: one average during training, and a smaller one that workers wait for.
 
 Best for    runs without a syncer, on links on which diloco waits long: most of the communication
-            overlaps with training. Take the preset `GlobalM1`.
-            `GlobalM1LocalM2-subset` is a good start; `GlobalM1` never waits.
+            overlaps with training. Its preset `GlobalM1` waits least, but learns less in a step,
+            which matters in short runs.
 
 Source:     C. Koneputugodage et al., "Factored Gossip DiLoCo: Reducing Blocking Communication in
             DiLoCo", ICML 2026, arXiv:2606.22768v1, main text and appendices A to C, as readers of
