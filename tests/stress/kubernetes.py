@@ -9,6 +9,7 @@ There is no kubelet: this script reports the pods' states, and runs their comman
                counting as a failure, and a refused one is not replaced.
     training   The pods' commands train in network namespaces, as two sites with a syncer each. A
                pod of the site of two nodes is evicted; the site returns, and all Jobs complete.
+    preset     The same with the default method, whose syncer is in the coordinator's pod.
 """
 
 from __future__ import annotations
@@ -41,6 +42,10 @@ from harnesses.scheduler_nodes import (
 )
 
 MANIFESTS = EXAMPLES / "kubernetes"
+METHODS = {
+    "training": "decoupled_diloco:inner_steps=4,outer=auto,syncers=2,syncers_divide=learners",
+    "preset": "recommended:inner_steps=4",
+}
 HOSTS = ("coordinator", "site-0-0.site-0", "site-0-1.site-0", "site-1-0.site-1")
 API_SERVER = """
 kube-apiserver --etcd-servers=http://127.0.0.1:2379 --cert-dir=. --token-auth-file=tokens
@@ -162,9 +167,8 @@ def run_pod(nodes: Nodes, pod: Pod) -> tuple[Pod, subprocess.Popen[bytes]]:
     return pod, background(host, *nodes.on(host), *words.split())
 
 
-def training(nodes: Nodes) -> None:
-    enter_namespace("training")
-    method = "decoupled_diloco:inner_steps=4,outer=auto,syncers=2,syncers_divide=learners"
+def training(nodes: Nodes, name: str, method: str) -> None:
+    enter_namespace(name)
     run = f"--method {method} --workers 2 --rounds 150 --coordinator coordinator:7700"
     call("gossamer", "prepare", *run.split(), "--out", "files")
     sizes = {"coordinator": 1, "site-1": 1, "site-0": 2}
@@ -206,7 +210,8 @@ def main() -> None:
     isolate("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
     with named_nodes(HOSTS) as nodes:
         start_kubernetes()
-        run_cases({"policies": policies, "training": partial(training, nodes)}, chosen)
+        runs = {name: partial(training, nodes, name, method) for name, method in METHODS.items()}
+        run_cases({"policies": policies, **runs}, chosen)
 
 
 if __name__ == "__main__":

@@ -231,7 +231,7 @@ def one_job() -> None:
 
 
 def array() -> None:
-    run = "--method factored_gossip:inner_steps=4,outer=auto --workers 2:3 --rounds 64"
+    run = "--method recommended:inner_steps=4 --workers 2:3 --rounds 64"
     call("gossamer", "prepare", *run.split(), "--coordinator", "node3:7700", "--out", "files")
     coordinator = Job("--nodelist=node3", "coordinator.sbatch", "files/coordinator.json")
     options = "--array=0-3 --nodes=1 --gpus-per-node=1 --cpus-per-task=4 --mem=8G"
@@ -241,8 +241,9 @@ def array() -> None:
     def places_of(task: Job) -> list[int]:
         return [int(place) for place in re.findall(r"this machine is site (\d)", task.log)]
 
-    wait_until(lambda: all(map(trains, range(3))), "three sites train")
-    require(sorted(map(places_of, tasks)) == [[], [0], [1], [2]], "each has its own place")
+    # Added sites are numbered after the syncer, which is 2.
+    wait_until(lambda: all(map(trains, (0, 1, 3))), "three sites train")
+    require(sorted(map(places_of, tasks)) == [[], [0], [1], [3]], "each has its own place")
     spare = min(tasks, key=places_of)
     require("waits as a spare" in spare.log, "the fourth task says that it is a spare")
     leaver = next(filter(places_of, reversed(tasks)))  # the last task has the array's own job id
@@ -256,7 +257,7 @@ def array() -> None:
     require(sum(int(task.field("Restarts")) for task in tasks) == 1, "no other task was requeued")
     finish(*tasks, coordinator)
     require_one_model()
-    require(text_of("model-2") == text_of("model-0"), "the added site has that model too")
+    require(text_of("model-3") == text_of("model-0"), "the added site has that model too")
 
 
 def main() -> None:

@@ -44,7 +44,7 @@ PACKAGES = {
 CASES = [
     ("0.4.0", "factored_gossip", 2, 1),
     ("0.4.0", "gasloc", 1, 1),
-    ("0.4.0", "decoupled_diloco", 2, 1),
+    ("0.4.0", "recommended", 2, 1),
     ("0.3.0", "factored_gossip", 2, 2),
     ("0.2.2", "diloco", 2, 1),
 ]
