@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.membership.protocol import ModelSize, RoundSums
+from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method
 from gossamer.runtime import remedies
 from gossamer.utils.units import format_duration, format_megabits
@@ -22,6 +23,8 @@ _PERIOD_SHARE = 0.1  # of the rounds so far: in a long run, chance would fill th
 _STRAGGLER = 1.3  # a round takes this many times as long as the others need
 _SLOW_LINK = 2.5  # the other links are this many times as fast
 _WASTED = 0.15  # of a learner's work, or of its merges
+_SHORT_STEP_S = 0.03  # a learner's messages and checks take several milliseconds in each step
+_SETTLED_S = 5.0  # of a process's rounds, after which its start no longer distorts their mean
 
 Rates = Mapping[tuple[int, int], float]  # bytes/s while under way, by source and destination
 
@@ -206,6 +209,21 @@ class BottleneckWatch:
     def _name(self, peer_id: int) -> str:
         is_syncer = peer_id in self._syncers
         return f"syncer {peer_id - self._num_workers}" if is_syncer else f"worker {peer_id}"
+
+
+def short_steps_note(method: Method, num_workers: int, sums: RoundSums) -> str | None:
+    """Return a line if a real learner loses much time to the fixed costs of its steps."""
+    time_s = sums.train_s + sums.blocked_s
+    if not (remedies.merges_fragments(method) and method.is_asynchronous(num_workers)):
+        return None
+    if time_s < _SETTLED_S or sums.blocked_s < _WASTED * time_s:
+        return None
+    if time_s >= _SHORT_STEP_S * sums.rounds * method.inner_steps:
+        return None
+    return (
+        "the steps are so short that the messages to the syncer slow the training down; with "
+        f"equal sites on fast links, a new run is faster with --method {WITHOUT_SYNCER}"
+    )
 
 
 def _slow_link(rates: Rates) -> tuple[int, float] | None:
