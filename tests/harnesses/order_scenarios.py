@@ -121,6 +121,11 @@ class Sites:
     def count_alive(self) -> int:
         return sum(own.alive for own in self.status().workers if own.role == "worker")
 
+    def pace_learners(self) -> None:
+        """Make a round longer than a merge, as a bound on repeats needs: unmerged rounds repeat."""
+        if self.has_syncer:
+            (self.folder / "paced").touch()
+
     def gate(self, step: int) -> None:
         (self.folder / "next").write_text(str(step))
         (self.folder / "next").replace(self.folder / "gate")
@@ -202,9 +207,11 @@ def _lose_both(sites: Sites) -> None:
     sites.train_to(86)
 
 
-def failures(folder: Path, method: str, ranks: int = 1) -> str:
+def failures(folder: Path, method: str, ranks: int = 1, *, is_paced: bool = True) -> str:
     """A kill, an empty disk, and a third site."""
     with Sites(folder, method, ranks=ranks) as sites:
+        if is_paced:
+            sites.pace_learners()
         _lose_both(sites)
         third = 2 + sites.has_syncer  # the syncer has an index too
         if sites.has_syncer:
@@ -215,7 +222,8 @@ def failures(folder: Path, method: str, ranks: int = 1) -> str:
             sites.begin(3)
         sites.end()
         assert sites.trained(third) and sites.weights(0) == sites.weights(1) == sites.weights(third)
-        return sites.check(repeats_max=2 * (2 * BATCH * H))  # a round for each kill
+        a_round_per_kill = 2 * (2 * BATCH * H)
+        return sites.check(repeats_max=a_round_per_kill if is_paced else EXAMPLES)
 
 
 def elastic(folder: Path, method: str) -> str:
@@ -374,6 +382,7 @@ def lost_unnoticed(folder: Path, method: str) -> str:
 def coordinator_away(folder: Path, method: str) -> str:
     """The coordinator is down over the end of an epoch, and a site is killed after its return."""
     with Sites(folder, method) as sites:
+        sites.pace_learners()
         sites.begin(2)
         sites.train_to(58)
         sites.coordinator.kill()

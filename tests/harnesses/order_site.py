@@ -73,7 +73,7 @@ def main(address: str, site: str, notes: str, data: str, twist: str = "") -> Non
             rate = optimizer.param_groups[0]["lr"]
             if twist == "checks":
                 assert math.isclose(rate, 0.01 * 0.995**run.steps_completed), run.steps_completed
-            time.sleep(0.1 * (twist == "slow"))
+            time.sleep(0.1 * (twist == "slow") + 0.2 * Path("paced").exists())
             if run.method.makes_own_steps:
                 run.step(partial(backward, batch))
                 scheduler.step()

@@ -23,6 +23,7 @@ from harnesses.order_scenarios import SYSTEMS
 GOSSIP, DECOUPLED = SYSTEMS[0], SYSTEMS[-1]
 CASES: list[tuple[str, Callable[[Path, str], str], tuple[str, ...]]] = [
     ("failures", partial(scenarios.failures, ranks=2), SYSTEMS),
+    ("short-steps", partial(scenarios.failures, ranks=2, is_paced=False), (DECOUPLED,)),
     ("resumed", partial(scenarios.resumed, ranks=2), SYSTEMS),
     ("elastic", scenarios.elastic, ("diloco", *SYSTEMS[:-1])),
     ("grown-outage", scenarios.elastic_resumed, ("diloco", *SYSTEMS[:-1])),
