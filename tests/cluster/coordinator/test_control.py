@@ -11,7 +11,7 @@ from typing import Any, get_args
 import grpc
 import grpc.aio
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from gossamer.cluster.coordinator.client import SERVICE, Client, JoinRefused
@@ -152,13 +152,14 @@ json_values = st.recursive(
 
 
 @given(st.sampled_from(sorted(JoinRequest.model_fields)), json_values)
+@example("own_data", {})
 def test_any_value_in_a_field_is_right_or_refused(field: str, value: Any) -> None:
     try:
         message = decode(changed(JOIN, **{field: value}), JoinRequest)
     except MalformedMessage:
         return
     assert not isinstance(message, Refusal)
-    kept = getattr(message, field)
+    kept = message.model_dump(exclude_unset=True)[field]
     assert kept == (tuple(value) if isinstance(value, list) else value)
     assert message.worker is None or type(message.worker) is int
     assert message.role in get_args(protocol.Role)
