@@ -11,7 +11,7 @@ from gossamer.measure.settings import Measure
 from gossamer.membership.protocol import RoundSums
 from gossamer.methods import build_method
 from gossamer.plan.model import planned_model
-from gossamer.runtime.bottlenecks import short_steps_note
+from gossamer.runtime.bottlenecks import BottleneckWatch
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener
@@ -151,11 +151,14 @@ def test_no_false_alarm(method: str, load: float, given: dict[str, Any]) -> None
 def test_only_learners_that_lose_time_to_short_steps_are_told_of_diloco() -> None:
     def note(name: str, rounds: int, train_s: float, blocked_s: float) -> str | None:
         sums = RoundSums(rounds=rounds, train_s=train_s, blocked_s=blocked_s)
-        return short_steps_note(build_method(name, {"inner_steps": 30}), 2, sums)
+        watch = BottleneckWatch(build_method(name, {"inner_steps": 30}), 2)
+        first = watch.short_steps_note(sums)
+        assert watch.short_steps_note(sums) is None
+        return first
 
     line = note("recommended", 40, 8.0, 2.0)
     assert line is not None and "--method diloco" in line
-    assert note("recommended", 90, 17.0, 5.0) == line  # so it is printed once
+    assert note("recommended", 90, 17.0, 5.0) == line  # another run is told too
     assert note("recommended", 4, 0.8, 0.2) is None
     assert note("recommended", 4, 8.0, 2.0) is None
     assert note("recommended", 40, 9.8, 0.2) is None

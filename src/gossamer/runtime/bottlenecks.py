@@ -89,6 +89,23 @@ class BottleneckWatch:
                 lines.append(line)
         return lines
 
+    def short_steps_note(self, sums: RoundSums) -> str | None:
+        """Return a line, once, if a learner loses much time to the fixed costs of its steps.
+
+        It is no finding of `look`, as only real processes have these costs.
+        """
+        method, time_s = self._method, sums.train_s + sums.blocked_s
+        if not (remedies.merges_fragments(method) and method.is_asynchronous(self._num_workers)):
+            return None
+        are_short = _SETTLED_S <= time_s < _SHORT_STEP_S * sums.rounds * method.inner_steps
+        if "steps" in self._said or not are_short or sums.blocked_s < _WASTED * time_s:
+            return None
+        self._said.add("steps")
+        return (
+            "the steps are so short that the messages to the syncer slow the training down; with "
+            f"equal sites on fast links, a new run is faster with --method {WITHOUT_SYNCER}"
+        )
+
     def _end_period(self, sums: Mapping[int, RoundSums]) -> dict[int, _Round]:
         """Return each worker's mean round since the last period; nothing if it is too early."""
         rounds = {}
@@ -209,21 +226,6 @@ class BottleneckWatch:
     def _name(self, peer_id: int) -> str:
         is_syncer = peer_id in self._syncers
         return f"syncer {peer_id - self._num_workers}" if is_syncer else f"worker {peer_id}"
-
-
-def short_steps_note(method: Method, num_workers: int, sums: RoundSums) -> str | None:
-    """Return a line if a real learner loses much time to the fixed costs of its steps."""
-    time_s = sums.train_s + sums.blocked_s
-    if not (remedies.merges_fragments(method) and method.is_asynchronous(num_workers)):
-        return None
-    if time_s < _SETTLED_S or sums.blocked_s < _WASTED * time_s:
-        return None
-    if time_s >= _SHORT_STEP_S * sums.rounds * method.inner_steps:
-        return None
-    return (
-        "the steps are so short that the messages to the syncer slow the training down; with "
-        f"equal sites on fast links, a new run is faster with --method {WITHOUT_SYNCER}"
-    )
 
 
 def _slow_link(rates: Rates) -> tuple[int, float] | None:

@@ -11,8 +11,8 @@ from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import Agreement, EarlyLosses, ModelSize, Report, RoundSums
 from gossamer.membership.records import MemberRecord, workers_of
 from gossamer.methods.base import Method
-from gossamer.notices import notify, notify_once
-from gossamer.runtime.bottlenecks import BottleneckWatch, Rates, short_steps_note
+from gossamer.notices import notify
+from gossamer.runtime.bottlenecks import BottleneckWatch, Rates
 from gossamer.runtime.data_balance import BalanceWatch
 
 PERIOD_LEAST_S = 2.0
@@ -29,7 +29,6 @@ class Adviser:
     """
 
     def __init__(self, method: Method | None, num_workers: int) -> None:
-        self._method, self._num_workers = method, num_workers
         self._watch: BottleneckWatch | None = None
         if method is not None:
             self._watch = BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
@@ -44,8 +43,8 @@ class Adviser:
         """Keep the measurements of a report, and compare its learning rates."""
         self._sums[report.worker] = report.sums
         self._size = report.size or self._size
-        if line := self._method and short_steps_note(self._method, self._num_workers, report.sums):
-            notify_once("short_steps", line, severity="info")
+        if self._watch is not None and (line := self._watch.short_steps_note(report.sums)):
+            notify("short_steps", line, severity="info")
         if generation != self._learning_rates.generation:
             self._learning_rates = RateComparison(generation)
         if line := self._learning_rates.warning(report.worker, report.learning_rates):
