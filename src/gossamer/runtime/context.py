@@ -69,6 +69,7 @@ from gossamer.training.devices import to_device, to_host
 from gossamer.training.layout import gather
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
+from gossamer.training.turn import Turn
 from gossamer.utils.seeding import torch_stream
 from gossamer.utils.tensors import is_finite
 
@@ -606,6 +607,24 @@ class WorkerContext(Outlet, Mail):
         elif self._parts is not None and not in_parts:
             await self._parts.check_finite()
         return report
+
+    async def take_turn(self, turn: Turn) -> None:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        replica, has_steps = self.replica, turn.limit > 0
+        if self._parts is not None:
+            for write in turn.writes:
+                await self._parts.refresh(write.slices, to_write=True)
+            for slices in turn.reads:
+                await self._parts.refresh(slices)
+        if turn.writes or turn.reads:
+            turn.on_copied(await self.compute(turn.exchange, replica.parameters))
+        rounds_passed, done = replica.rounds_passed, 0
+        while has_steps:
+            began_s = self.now()
+            report = await self.train(1, in_parts=True)
+            turn.on_steps(report, self.now() - began_s)
+            done += 1
+            has_steps = done < turn.limit and replica.rounds_passed == rounds_passed
 
     async def refresh_parameters(self, slices: Sequence[slice], *, to_write: bool = False) -> None:
         if self._parts is not None:

@@ -34,6 +34,7 @@ from gossamer.comm.context import Context, Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
 from gossamer.errors import ConfigError, PayloadCorrupt
+from gossamer.training.turn import Turn
 
 NOTHING = torch.zeros(1, dtype=torch.uint8, device="cpu")
 """The payload of letters that have only a note."""
@@ -138,6 +139,9 @@ class LetterContext(Context, Mail, Protocol):
         Then what the state says of letters still holds. Else this is the first process with its
         peer id, or another one has died, and what that one had sent or received may be lost.
         """
+
+    async def take_turn(self, turn: Turn) -> None:
+        """Train as `train(..., in_parts=True)` does; ask `is_suspect` of the turn's copies."""
 
     async def copy_parameters(self, slices: Sequence[slice], out: Tensor | None) -> Tensor:
         """Return a copy of slices of the parameters, between trainings; ask `is_suspect` of it."""
