@@ -92,12 +92,6 @@ def test_a_further_site_gets_a_file(gossamer: Any, work: str, site: int, stops: 
         assert read_site_file(Path(f"run/site-{index}.json")).worker == index
 
 
-def test_inner_steps_that_may_change_the_fragments_get_a_warning(gossamer: Any) -> None:
-    gossamer(*NEW)
-    assert "fragments" not in gossamer(*AGAIN, "--set", "method.inner_steps=60").err
-    assert "more than 10 tensors" in gossamer(*AGAIN, "--set", "method.inner_steps=10").err
-
-
 def test_a_range_of_workers_gets_one_file(gossamer: Any) -> None:
     line = (*NEW, "--method=decoupled_diloco:syncers=1", "--workers=2:4", "--bucket=s3://b/run")
     assert gossamer(*line, "--json").json["files"] == ["coordinator.json", "site.json"]

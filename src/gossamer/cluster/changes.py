@@ -11,7 +11,12 @@ from typing import Any
 from gossamer.errors import ConfigError
 from gossamer.methods import METHODS
 from gossamer.methods.auto_outer import OuterMethod
-from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
+from gossamer.migrations.defaults import (
+    DIFFERENCES,
+    FRAGMENTS,
+    compresses_weights,
+    former_fragments_in,
+)
 from gossamer.settings import Scope, Settings, keys_with
 from gossamer.training.settings import Training
 
@@ -63,6 +68,10 @@ def changes_between(old: Mapping[str, Any], new: Mapping[str, Any], prefix: str 
                 continue  # it comes with the codec
             default = not compresses_weights(new if key in old else old)
         before, after = old.get(key, default), new.get(key, default)
+        if key == FRAGMENTS:
+            before, after = former_fragments_in(old), former_fragments_in(new)
+            if None in (before, after):
+                continue  # the setting that decides instead has changed
         if isinstance(before, Mapping) and isinstance(after, Mapping):
             changes |= changes_between(before, after, f"{prefix}{key}.")
         elif before != after:
@@ -108,7 +117,7 @@ def _obstacle(
 ) -> str | None:
     """Return why a setting cannot change; None if it can."""
     if key == "method.fragments" and old["method"]["name"] == "decoupled_diloco":
-        # Its default depends on H. Workers check that it is the number that the run has.
+        # The paper's rule takes it from H. Workers check that it is the number that the run has.
         return None
     if key not in MAY_CHANGE:
         return f"only these may change: {', '.join(MAY_CHANGE)}"

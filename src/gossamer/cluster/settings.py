@@ -17,11 +17,10 @@ from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
 from gossamer.methods.auto_outer import is_auto, resolve_outer
 from gossamer.migrations.defaults import (
-    DIFFERENCES,
     as_released,
     former_defaults_in,
+    since_0_4_0,
     with_former_defaults,
-    without_differences,
 )
 from gossamer.migrations.tasks import task_as_released
 from gossamer.outer.rule import outer_values_in
@@ -279,17 +278,17 @@ class CoordinatorSettings(FoundingSettings):
     def with_former_defaults(self, fingerprint_: str) -> CoordinatorSettings:
         """Return the settings as in an earlier release, if that gives a process's fingerprint."""
         method = self.configuration.get("method")
-        if not isinstance(method, dict):
+        if not isinstance(method, dict) or fingerprint(self.configuration) == fingerprint_:
             return self
         former = {**self.configuration, "method": as_released(method)}
         if isinstance(former.get("task"), dict):
             former["task"] = task_as_released(former["task"])
-        if fingerprint(former) != fingerprint_ and DIFFERENCES in method:
-            former = {**self.configuration, "method": without_differences(method)}
-        if fingerprint(former) != fingerprint_:
-            return self
-        kept = with_former_defaults(self.method, former["method"])
-        return self.model_copy(update={"configuration": former, "method": kept})
+        later = ({**self.configuration, "method": each} for each in since_0_4_0(method))
+        for found in former, *later:
+            if fingerprint(found) == fingerprint_:
+                kept = with_former_defaults(self.method, found["method"])
+                return self.model_copy(update={"configuration": found, "method": kept})
+        return self
 
 
 def _with_checkpoints(stored: list[dict[str, Any]]) -> list[MemberRecord]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gossamer.cluster.changes import Changes, changes_between, check_changes
+from gossamer.cluster.changes import changes_between, check_changes
 from gossamer.cluster.net.addresses import check_dialable
 from gossamer.cluster.net.certs import (
     COORDINATOR,
@@ -36,9 +36,6 @@ from gossamer.launch.site_file import (
     read_site_file,
 )
 from gossamer.membership.spec import NEWCOMERS_MAX
-from gossamer.methods.base import Method
-from gossamer.methods.decoupled_diloco import PAPER_FRAGMENTS, DecoupledDiLoCo
-from gossamer.notices import notify
 from gossamer.recipe.loading import (
     Recipe,
     find_recipe,
@@ -215,22 +212,7 @@ def _differs(folder: Path, kept: PreparedSettings, recipe: Recipe, new: Mapping[
         raise ConfigError(
             f"{folder} holds another prepared run; give another --out for a new one. {error}"
         ) from None
-    changes = changes_between(old, new)
-    _warn_of_fragments(recipe.method, changes)
-    return bool(changes)
-
-
-def _warn_of_fragments(method: Method, changes: Changes) -> None:
-    """Warn if another H may cut the model anew; only the sites know the model's tensors."""
-    before, now = changes.get("method.inner_steps", (PAPER_FRAGMENTS, PAPER_FRAGMENTS))
-    follows_steps = isinstance(method, DecoupledDiLoCo) and method.fragments is None
-    if follows_steps and min(before, now) < PAPER_FRAGMENTS:
-        notify(
-            "fragments_change",
-            f"method.inner_steps = {now} gives other fragments than {before} if the model has more "
-            f"than {min(before, now)} tensors. If the run has begun, its sites then stop, until "
-            f"you prepare it with {before} again",
-        )
+    return bool(changes_between(old, new))
 
 
 def _check_supported(recipe: Recipe, settings: PreparedSettings, *, has_site_syncers: bool) -> None:

@@ -199,6 +199,10 @@ class Method(Settings):
             settings[DIFFERENCES] = True
         return settings
 
+    def standing_for(self, layout: ParameterLayout, num_values: float) -> Method:
+        """Return the method for a simulated model that stands for one of `num_values`."""
+        return self
+
     def encoding(self, state: MethodState) -> Encoding:
         """Return the encoding of payloads for a process that starts or resumes from `state`."""
         sends = self.sends or Sends()

@@ -23,7 +23,7 @@ Update      The default rule, without `due_steps` (`gossamer.comm.syncers.overla
             share_m / c_steps, a merge waits for all learners, and all learners end together.
 
 Symbols     paper    here                  unit / shape     default  where the default comes from
-            P        fragments             -                24       the paper; at most H, tensors
+            P        fragments             -                by size  the paper: 24
             H        inner_steps           steps            100      the paper: 24
             tau      due_steps             steps            measured the paper: 2
             K        quorum                learners         1        the paper, with grace
@@ -81,7 +81,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 import torch
 from pydantic import Field, model_validator
@@ -111,7 +111,15 @@ from gossamer.comm.syncers.token_budget import ROUND_UNITS, SharedRounds, budget
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
+from gossamer.migrations.defaults import has_fragments_by_size, with_fragments_marked
+from gossamer.mixing.fragments import (
+    PAPER_FRAGMENTS,
+    Fragment,
+    Scheme,
+    count_for_size,
+    fragments_of,
+    most_fragments,
+)
 from gossamer.mixing.merge import token_weight
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
@@ -120,7 +128,6 @@ from gossamer.settings import Scope
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica, TrainReport
 
-PAPER_FRAGMENTS = 24
 PAPER_DUE_STEPS = 2
 EMBEDDINGS = ("embedding*", "*.embedding*", "*embed_tokens*")  # of types that are not torch's
 
@@ -136,8 +143,15 @@ class DecoupledDiLoCo(OuterMethod):
     fragments: int | None = Field(
         None,
         ge=1,
-        description="P, number of model fragments that are merged separately; if unset: 24, "
-        "or fewer if a round has fewer steps or the model fewer tensors",
+        description="P, number of model fragments that are merged separately; if unset: by the "
+        "model's size; with the paper's rule or a `quorum`, 24, or `inner_steps` if that is less",
+    )
+    former_fragments: int | None = Field(
+        None,
+        ge=0,
+        le=PAPER_FRAGMENTS,
+        description="set by a resumed run that was begun before 0.6.0: the number of fragments "
+        "that it keeps in place of the one for the model's size; 0: none",
     )
     fragmentation: Scheme = Field(
         "balanced",
@@ -245,7 +259,8 @@ class DecoupledDiLoCo(OuterMethod):
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         count = len(self.cut(layout))
-        Schedule(count, self.inner_steps)
+        if self._due_steps(num_workers) is not None:
+            Schedule(count, self.inner_steps).check_one_at_a_time()
         most_syncers = (count, "the fragments")
         if self.syncers_divide == "learners":
             most_syncers = (min(num_workers, LEARNERS_MAX), "the workers")
@@ -257,25 +272,43 @@ class DecoupledDiLoCo(OuterMethod):
             if value > most:
                 raise ConfigError(f"method.{name}: at most {most}, {what}; got {value}")
 
+    def identity(self) -> dict[str, Any]:
+        return with_fragments_marked(super().identity())
+
+    def num_fragments(self, num_values: float) -> int:
+        """Return the number of fragments of a model of this size that has enough tensors."""
+        if not has_fragments_by_size(dict(self)):
+            return self.fragments or min(PAPER_FRAGMENTS, self.inner_steps)
+        syncers = self.syncers if self.syncers_divide == "fragments" else 1
+        return self.former_fragments or count_for_size(num_values, syncers)
+
+    def standing_for(self, layout: ParameterLayout, num_values: float) -> DecoupledDiLoCo:
+        return self.model_copy(update={"fragments": self._count(layout, num_values)})
+
+    def _count(self, layout: ParameterLayout, num_values: float) -> int:
+        most = most_fragments(layout, scheme=self.fragmentation)
+        return self.fragments or min(self.num_fragments(num_values), most)
+
     def cut(self, layout: ParameterLayout) -> tuple[Fragment, ...]:
         """Return the model's fragments."""
-        most = most_fragments(layout, scheme=self.fragmentation)
-        count = self.fragments or min(PAPER_FRAGMENTS, self.inner_steps, most)
-        return fragments_of(layout, count, scheme=self.fragmentation)
+        return fragments_of(layout, self._count(layout, layout.numel), scheme=self.fragmentation)
+
+    def _due_steps(self, num_workers: int) -> int | None:
+        """Return tau of the paper's rule; None with the default rule."""
+        needs_due_time = not self.is_asynchronous(num_workers) or self.grace != SAFETY
+        if self.due_steps is None and needs_due_time:
+            return min(PAPER_DUE_STEPS, self.inner_steps - 1)
+        return self.due_steps
 
     def _rule(self, ctx: Context) -> MergeRule:
-        in_step = not self.is_asynchronous(ctx.num_workers)
-        due_steps = self.due_steps
-        if due_steps is None and (in_step or self.grace != SAFETY):  # both need a time that is due
-            due_steps = min(PAPER_DUE_STEPS, self.inner_steps - 1)
         return MergeRule(
             schedule=Schedule(len(self.cut(ctx.replica.layout)), self.inner_steps),
-            due_steps=due_steps,
+            due_steps=self._due_steps(ctx.num_workers),
             # A merge without a slow learner would give that learner's share to the others.
             quorum=self.quorum if ctx.data_weights is None else ctx.num_workers,
             grace=self.grace,
             blend=self.blend,
-            in_step=in_step,
+            in_step=not self.is_asynchronous(ctx.num_workers),
             beside=self.syncers_divide == "learners",
         )
 

@@ -106,7 +106,7 @@ class StreamingDiLoCo(OuterMethod):
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         count = len(self.cut(layout))
-        Schedule(count, self.inner_steps)
+        Schedule(count, self.inner_steps).check_one_at_a_time()
         most = self.inner_steps // count
         if self.due_steps > most:
             raise ConfigError(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar, cast
 
 from gossamer.notices import notify_once
@@ -12,6 +12,9 @@ M = TypeVar("M")
 _OVERLAPS = "overlaps_slow_links"
 _FORMER = {"due_steps": 2, _OVERLAPS: False}  # of Decoupled DiLoCo and GASLoC to 0.3.0; None since
 DIFFERENCES = "codec_differences"  # false up to 0.4.0; see `Method.identity`
+FRAGMENTS = "former_fragments"  # see `with_fragments_marked`
+_FRAGMENTS_MAX = 24  # up to 0.5.0 there were so many, or one for each inner step
+_GRACE = 0.9  # any other chooses the paper's rule
 _GOSSIP = (
     "a2cid2", "ad_psgd", "dadam", "dsgd", "factored_gossip", "gasloc", "gasloc_accelerated",
     "gasloc_first", "local_dadam", "noloco", "sgp", "slowmo",
@@ -29,7 +32,38 @@ def former_defaults_in(stored: Mapping[str, Any] | None) -> dict[str, int]:
     if compresses_weights(stored):
         stored = {DIFFERENCES: False, **stored}
     former = _FORMER | {DIFFERENCES: False}
+    if count := former_fragments_in(stored):
+        stored, former = {**stored, FRAGMENTS: count}, former | {FRAGMENTS: count}
     return {name: value for name, value in former.items() if stored.get(name) == value}
+
+
+def has_fragments_by_size(method: Mapping[str, Any]) -> bool:
+    """Return whether settings are of Decoupled DiLoCo's default rule, without `fragments`."""
+    waits = method.get("waits")
+    may_wait = method.get("quorum") != 1 if waits is None else waits
+    is_unset = method.get("fragments") is None and method.get("due_steps") is None
+    return is_unset and "fragmentation" in method and method.get("grace") == _GRACE and not may_wait
+
+
+def former_fragments_in(stored: Mapping[str, Any]) -> int | None:
+    """Return the fragments that a stored run keeps; 0: by size; None: by other settings."""
+    if FRAGMENTS in stored or not has_fragments_by_size(stored):
+        return stored.get(FRAGMENTS)
+    return min(_FRAGMENTS_MAX, int(stored["inner_steps"]))
+
+
+def with_fragments_marked(method: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings to store: without `FRAGMENTS` where 0.5.0 gave them the same meaning."""
+    bare = {name: value for name, value in method.items() if name != FRAGMENTS}
+    count = method.get(FRAGMENTS) or 0
+    return bare if former_fragments_in(bare) in (None, count) else bare | {FRAGMENTS: count}
+
+
+def since_0_4_0(method: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield the settings that the same command may have in a run of 0.4.0 or later."""
+    for count in range(1, _FRAGMENTS_MAX + 1) if method.get(FRAGMENTS) == 0 else [None]:
+        former = with_fragments_marked({**method, FRAGMENTS: count}) if count else dict(method)
+        yield from (former, without_differences(former))
 
 
 def compresses_weights(method: Mapping[str, Any]) -> bool:
@@ -51,7 +85,7 @@ def as_released(method: Mapping[str, Any]) -> dict[str, Any]:
     """Return a method's settings as the same command gave them up to 0.3.0."""
     method = without_differences(method)
     unset = {name: value for name, value in _FORMER.items() if method.get(name, value) is None}
-    return {name: value for name, value in method.items() if name != _OVERLAPS} | unset
+    return {k: v for k, v in method.items() if k not in (_OVERLAPS, FRAGMENTS)} | unset
 
 
 def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:

@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from gossamer.migrations.defaults import FRAGMENTS, former_fragments_in
 from gossamer.notices import notify_once
 
 # Keys of [cluster]: the section and key that have taken over, and the former default.
@@ -46,6 +47,14 @@ def upgrade_recipe(tables: Mapping[str, Any]) -> dict[str, Any]:
             f'({", ".join(dict.fromkeys(read))}); write the unit, as in "100Mbit/s"',
         )
     return tables
+
+
+def upgrade_format_1(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables of a run's own `config.toml` up to 0.5.0, with the defaults of then."""
+    match tables.get("method"):
+        case {"inner_steps": int()} as method if count := former_fragments_in(method):
+            return {**tables, "method": {**method, FRAGMENTS: count}}
+    return dict(tables)
 
 
 def upgrade_keys(tables: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,6 +7,7 @@ a whole.
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -17,6 +18,10 @@ from gossamer.training.decoder import decoder_of
 from gossamer.training.layout import ParameterLayout, Slot, merge
 
 Scheme = Literal["balanced", "layer", "strided"]
+
+PAPER_FRAGMENTS = 24  # of Decoupled DiLoCo
+_SMALL_VALUES = 2**23  # the fixed cost of a merge is small beside the arithmetic on so many
+_LARGE_VALUES = 2**29  # 2 GiB, of which a merge holds several copies
 
 
 @dataclass(frozen=True)
@@ -81,6 +86,12 @@ def fragments_of(
         for position, layer in enumerate(layers):
             groups[position % count if scheme == "strided" else position * count // units] += layer
     return tuple(_fragment(index, group) for index, group in enumerate(groups))
+
+
+def count_for_size(num_values: float, syncers: int = 1) -> int:
+    """Return the number of fragments for a model's size, with equally many for each syncer."""
+    count = max(1, min(PAPER_FRAGMENTS, num_values / _SMALL_VALUES), num_values / _LARGE_VALUES)
+    return math.ceil(count / syncers) * syncers
 
 
 def most_fragments(layout: ParameterLayout, *, scheme: Scheme = "balanced") -> int:

@@ -374,7 +374,7 @@ def _learners_cost(question: Question, method: Method, network: Network) -> Roun
     """Return a round of learners that never wait: the links decide how often they are merged."""
     step_s = harmonic_mean(question.step_times())
     time_s = method.inner_steps * step_s
-    cycle = merge_cycle(question, network, time_s)
+    cycle = merge_cycle(question, method, network, time_s)
     rounds_per_merge = max(1.0, cycle.time_s / time_s)
     return RoundCost(
         time_s=time_s,

@@ -12,9 +12,9 @@ from gossamer.comm.syncers.overlap import OPEN_VALUES_MAX
 from gossamer.membership.checkpoint_plan import OLDER_KEPT, SMALL_MODEL_BYTES, rounds_between
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method
-from gossamer.methods.decoupled_diloco import PAPER_FRAGMENTS
 from gossamer.plan.question import Question
 from gossamer.plan.rank_costs import SYNCER_DISK_COPIES, StateBytes, syncer_cpu_s
+from gossamer.plan.syncer import num_fragments
 from gossamer.runtime.memory import plan_memory, syncer_state_bytes
 from gossamer.runtime.remedies import merges_fragments
 from gossamer.training.settings import Training
@@ -80,7 +80,7 @@ def site_state(question: Question, method: Method, sizes: Mapping[str, float]) -
         vectors = method.temporary_vectors(question.num_sites)
     elif merges_fragments(method):  # a learner keeps each answer until its update has come
         awaited = OPEN_VALUES_MAX / question.num_sites / question.num_trained
-        vectors = 2 * min(1.0, awaited + 1 / min(PAPER_FRAGMENTS, method.inner_steps))
+        vectors = 2 * min(1.0, awaited + 1 / num_fragments(question, method))
     return StateBytes(held, saved, reused=vectors * sizes["parameters"])
 
 
@@ -104,7 +104,7 @@ def syncer_needs(question: Question, method: Method, cycle_s: float) -> SyncerNe
     layout, sites = question.model().layout, question.num_sites
     held = syncer_state_bytes(layout, method, sites) * question.num_trained / layout.numel
     # A merge holds each learner's encoded answer, and two fragments in fp32.
-    fragments = min(PAPER_FRAGMENTS, method.inner_steps) if merges_fragments(method) else 1
+    fragments = num_fragments(question, method)
     merging = (sites * question.payload_bytes + 2 * 4 * question.num_trained) / fragments
     remote = sites - (question.syncer_site() is not None)
     return SyncerNeeds(

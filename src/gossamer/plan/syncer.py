@@ -11,7 +11,8 @@ from collections import Counter
 from dataclasses import dataclass
 from statistics import median_low
 
-from gossamer.methods.decoupled_diloco import PAPER_FRAGMENTS
+from gossamer.methods.base import Method
+from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
 from gossamer.plan.question import Question
 from gossamer.plan.rank_costs import syncer_cpu_s
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
@@ -34,7 +35,12 @@ class MergeCycle:
     kept: float
 
 
-def merge_cycle(question: Question, network: Network, round_s: float) -> MergeCycle:
+def num_fragments(question: Question, method: Method) -> int:
+    """Return the number of merges in a cycle."""
+    return method.num_fragments(question.num_trained) if isinstance(method, DecoupledDiLoCo) else 1
+
+
+def merge_cycle(question: Question, method: Method, network: Network, round_s: float) -> MergeCycle:
     """Return the cycle of a syncer that runs beside the coordinator, and shares its site's link."""
     sites = question.num_sites
     home = question.syncer_site()
@@ -45,7 +51,7 @@ def merge_cycle(question: Question, network: Network, round_s: float) -> MergeCy
     size = question.payload_bytes * RATE_PER_BYTE_PER_S
     times = {
         site: max(size * uses[link] / paths.capacity[link] for link in up.links + down.links)
-        + min(PAPER_FRAGMENTS, question.inner_steps) * (up.latency_ns + down.latency_ns) / 1e9
+        + num_fragments(question, method) * (up.latency_ns + down.latency_ns) / 1e9
         for site, (up, down) in ways.items()
     }
     awaited_s = median_low(times.values()) + _AWAITED_ROUNDS * round_s

@@ -26,7 +26,12 @@ from gossamer.methods import METHODS, PRESETS, Method, find_method
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import training_of
 from gossamer.migrations.defaults import with_former_defaults
-from gossamer.migrations.recipes import upgrade_keys, upgrade_method, upgrade_recipe
+from gossamer.migrations.recipes import (
+    upgrade_format_1,
+    upgrade_keys,
+    upgrade_method,
+    upgrade_recipe,
+)
 from gossamer.migrations.tasks import upgrade_stored_recipe
 from gossamer.notices import notify_once
 from gossamer.outer.rule import outer_values_in
@@ -49,6 +54,7 @@ from gossamer.utils.units import WITH_UNITS, units_needed
 S = TypeVar("S", bound=Settings)
 
 _STORED = "# Every setting of the run, as it was understood."  # begins a run's own recipe
+_STORED_2 = f"{_STORED} Format 2."  # since 0.6.0
 
 
 class RunSettings(Settings):
@@ -189,8 +195,11 @@ def load_recipe(path: Path, overrides: Sequence[str] = ()) -> Recipe:
     """
     path = find_recipe(path)
     tables = read_toml(path)
-    if path.is_file() and read_text(path).startswith(_STORED):  # a pipe cannot be read twice
+    text = read_text(path) if path.is_file() else ""  # a pipe cannot be read twice
+    if text.startswith(_STORED):
         tables = upgrade_stored_recipe(tables)
+        if not text.startswith(_STORED_2):
+            tables = upgrade_format_1(tables)
     tables = _for_chosen_method(upgrade_keys(tables), overrides)
     return build_recipe(_changed(tables, overrides), base=path.parent)
 
@@ -328,7 +337,7 @@ def recipe_tables(recipe: Recipe) -> dict[str, Any]:
 
 def dump_recipe(recipe: Recipe) -> str:
     """Return TOML with every setting, defaults included, which loads as an equal recipe."""
-    return f"{_STORED}\n\n" + tomli_w.dumps(recipe_tables(recipe))
+    return f"{_STORED_2}\n\n" + tomli_w.dumps(recipe_tables(recipe))
 
 
 # FILE.py:Class or package.module:Class, perhaps with settings after another colon.

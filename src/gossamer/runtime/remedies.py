@@ -140,7 +140,7 @@ def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float
 
     def steps(factor: float) -> str:
         # Fragments may have to be spread evenly over a round.
-        unit = getattr(method, "fragments", None) or 1
+        unit = 1 if merges_fragments(method) else getattr(method, "fragments", None) or 1
         return f"inner_steps={math.ceil(_rounded_up(method.inner_steps * factor) / unit) * unit}"
 
     def smaller(present: str, other: str) -> str:

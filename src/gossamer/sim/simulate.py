@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -147,6 +147,8 @@ def simulate(
     if checkpoint_dir is not None:  # a run with a folder
         check_export(engine)
     header = _header(settings, training, engine, numerics, batched=bool(batched))
+    if size := settings.timing.parameters:
+        settings = replace(settings, method=settings.method.standing_for(engine.layout, size))
     plan = _check_memory(settings, engine, free) if free is not None else None
     model = describe_task(engine) if real and (checkpoint_dir or resume) else {}
     simulation = Simulation(

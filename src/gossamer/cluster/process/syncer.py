@@ -148,6 +148,11 @@ class SyncerProcess(Process):
         self._share = self.job.method.syncer_share(layout, self.index)
         return None if self._share is None else blank_replica(layout, self._share.numel)
 
+    def _settle_job(self, offer: Offer) -> None:
+        super()._settle_job(offer)
+        if self._share is not None:  # a stored run may have other fragments than a new one
+            self._replica = self._take_share(self._replica.layout, None) or self._replica
+
     def stop(self) -> None:
         """End soon, after an event with the totals so far, which a resumed run adds up."""
         is_first = not self.stopped

@@ -174,9 +174,9 @@ class OverlappedPulls(Reports):
         if self._now - before > self._jitter():
             self._gap_ended = self._now  # the syncer was cut off, so the others were not silent
         for step in range(before + 1, self._now + 1)[-self._schedule.period :]:
-            p = self._schedule.due(step)
-            if p is not None and p not in self._due and self._shards.merges(self._fragments[p]):
-                self._due.append(p)
+            for p in self._schedule.all_due(step):
+                if p not in self._due and self._shards.merges(self._fragments[p]):
+                    self._due.append(p)
 
     def _pull_due(self) -> None:
         for p in [p for p in self._due if self._exchanges[p].pulled is None]:
