@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
+from typing import Any
 
 from safetensors.numpy import load_file
 
@@ -62,14 +65,31 @@ CODED_RUNS = {  # since 0.4.0
     "launch-gossip-int8": GOSSIP_INT8 + REAL,
     "launch-decoupled-int8": DECOUPLED_INT8 + REAL + PACED,
 }
-OWN_RUNS = {"dc24eb6f": FIRST_RUNS, "b94ab781": {}, "4d306f81": LATER_RUNS}
+DEFAULT = 'name = "recommended"'
+KEPT_OUTER = "\nouter_learning_rate = 1.0\nouter_momentum = 0.0"  # as "auto" chose for `ROUNDS`
+DEFAULT_RUNS = {  # since 0.5.0
+    "train-default": DEFAULT + SAVED,
+    "train-default-unequal": DEFAULT + UNEQUAL,
+    "train-gossip-int8": GOSSIP_INT8 + SAVED,
+    "train-gasloc-int8": CODED_RUNS["train-gasloc-int8"],
+    "launch-gossip-int8": 'name = "gasloc"\ncodec = "int8"' + REAL,  # worker checkpoint 5
+    "launch-default": DEFAULT + REAL + PACED,
+}
+# In 0.5.0 a model's size chose its learner. With these limits at 0 a tiny model gets the others.
+LIMITS = {
+    "launch-default-copied": ("trainer.py", "LARGE_MODEL_BYTES"),
+    "launch-default-large": ("base.py", "LONG_VECTOR"),
+}
+OWN_RUNS = {"dc24eb6f": FIRST_RUNS, "b94ab781": {}, "4d306f81": LATER_RUNS, "6e1ad2e7": CODED_RUNS}
 # No two such runs end alike.
-TIMED = ("launch-decoupled", "launch-decoupled-int8", "launch-gasloc-by-time")
+TIMED = ("launch-decoupled", "launch-decoupled-int8", "launch-gasloc-by-time", "launch-default")
 TEXTS = {  # a plain text gives token cache 2, and rows give 3
     "text.txt": "The quick brown fox jumps over the lazy dog. ",
     "text.jsonl": '{"prompt": "The fox", "completion": " jumps"}\n',
 }
-UNWANTED = shutil.ignore_patterns("certs", "*.log", "log.txt", "*.lock", "*.html", ".owner")
+UNWANTED = shutil.ignore_patterns(
+    "certs", "*.log", "log.txt", "*.lock", "*.html", ".owner", "*.folder"
+)
 RUN_ALL = """
 import sys
 from gossamer import cli
@@ -138,14 +158,13 @@ def free_address() -> str:
 
 
 def recipe(rounds: int, more: str) -> str:
-    task = CLASSIFIER if "js_threshold" in more else REGRESSION
+    task = CLASSIFIER if "js_threshold" in more or DEFAULT in more else REGRESSION
     return RECIPE.format(task=task, rounds=rounds, more=more)
 
 
 def store_later_formats(release: Release, target: Path) -> None:
     """Store syncer checkpoint 2, worker checkpoint 3 and revocation list 1."""
     shutil.copy(HERE / "released_learner.py", release.work)
-    shutil.copy(HERE / "released_task.py", release.work / "src")
     settings = f"--method decoupled_diloco:inner_steps=4,syncers=2 --workers 1 --rounds {ROUNDS}"
     program = ("--", "python", "released_learner.py")
     release.python("-m", "gossamer", "launch", *settings.split(), "--out", "learner", *program)
@@ -176,6 +195,40 @@ def store_rolled_back_runs(release: Release, target: Path) -> None:
         shutil.copytree(release.work / name, target / name, ignore=UNWANTED)
 
 
+def steps_in(printed: str) -> list[Any]:
+    """Return the number, the examples and the loss of each step of `released_prepared.py`."""
+    return [json.loads(step) for step in re.findall(r"^step: (.*)$", printed, re.MULTILINE)]
+
+
+def store_stopped_run(release: Release, target: Path) -> None:
+    """Store site file 2, worker checkpoint 6, syncer checkpoint 5, best round 1 and a bucket."""
+    shutil.copy(HERE / "released_prepared.py", release.work)
+    settings = "--workers 2 --bucket file://bucket --set measure.every=1"
+    release.python("-c", PREPARE_FOR_A_CENTURY, *settings.split(), "--coordinator", free_address())
+    start = ("-m", "gossamer", "start", "--out", "stopped")
+    coordinator = release.start(*start, "sites/coordinator.json")
+    program = ("--", "python", "released_prepared.py", 0.4)
+    sites = [release.start(*start, f"sites/site-{index}.json", *program) for index in range(2)]
+    while not any(release.work.glob("stopped/worker-*/round-000001")):
+        assert all(site.poll() is None for site in sites)
+        time.sleep(0.1)
+    release.python("-m", "gossamer", "stop", "sites/coordinator.json")
+    steps = [steps_in(site.communicate()[0]) for site in sites]
+    coordinator.communicate()
+    (target / "steps.json").write_text(json.dumps(steps) + "\n")
+    for name in ("sites", "stopped", "bucket"):
+        shutil.copytree(release.work / name, target / name, ignore=UNWANTED)
+
+
+def store_other_learners(release: Release, target: Path) -> None:
+    """Store `launch-default` as each of `LIMITS` falls; the release's code stays changed."""
+    for name, (module, limit) in LIMITS.items():
+        with (release.work / "src/gossamer/cluster/process" / module).open("a") as code:
+            code.write(f"{limit} = 0\n")
+        release.run_all({name: recipe(ROUNDS, DEFAULT_RUNS["launch-default"])})
+        shutil.copytree(release.work / name, target / name, ignore=UNWANTED)
+
+
 def store_tokens(release: Release, target: Path, name: str) -> None:
     """Store one of `TEXTS` and its token cache."""
     for folder in (release.work, target):
@@ -186,17 +239,18 @@ def store_tokens(release: Release, target: Path, name: str) -> None:
 
 def store(release: Release, target: Path) -> None:
     target.mkdir(parents=True)
+    shutil.copy(HERE / "released_task.py", release.work / "src")
     (target / "names.txt").write_text(release.python(HERE / "surface.py"))
     expected = {"join": release.join(MORE_ROUNDS, "whole-join")}
     release.join(ROUNDS, "join")
-    own = OWN_RUNS.get(target.name, CODED_RUNS)
+    own = OWN_RUNS.get(target.name, DEFAULT_RUNS)
     if own is LATER_RUNS:
         store_later_formats(release, target)
     wanted = RUNS | own
     runs = {name: recipe(ROUNDS, more) for name, more in wanted.items()}
     repeatable = [name for name in wanted if name not in TIMED]
     for name in repeatable:
-        more = wanted[name].replace(REAL, "")
+        more = wanted[name].replace(REAL, "").replace(DEFAULT, DEFAULT + KEPT_OUTER)
         runs[f"train-whole-{name}"] = recipe(MORE_ROUNDS, more)
     release.run_all(runs)
     for name in repeatable:
@@ -207,7 +261,10 @@ def store(release: Release, target: Path) -> None:
         shutil.copytree(release.work / name, target / name, ignore=UNWANTED)
     if own is CODED_RUNS:
         store_rolled_back_runs(release, target)
-    if any(release.work.glob("src/**/token_files.py")):
+    if own is DEFAULT_RUNS:
+        store_stopped_run(release, target)
+        store_other_learners(release, target)
+    elif any(release.work.glob("src/**/token_files.py")):
         store_tokens(release, target, "text.jsonl" if own is CODED_RUNS else "text.txt")
 
 

@@ -15,6 +15,7 @@ import pytest
 import torch
 from released_loop import train
 from safetensors.torch import load_file
+from store_release import steps_in
 
 from gossamer import cli
 from gossamer.cluster.coordinator.server import Coordinator
@@ -254,6 +255,63 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 
 
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize("kept", ["stopped", "bucket"])
+def test_the_default_method_goes_on_with_a_prepared_loader(kept: str, tmp_path: Path) -> None:
+    """From the machines' folders, and on empty machines from the bucket."""
+    for name in ("sites", kept):
+        copy("b150a6f6", name, tmp_path)
+    start = ["gossamer", "start", "--out", "stopped", "--coordinator", reserve_address()]
+    program = ["--", "python", str(STORED.parent / "released_prepared.py"), "0.02"]
+    with ExitStack() as stack:
+        processes = []
+        for name, words in ("site-0", program), ("site-1", program), ("coordinator", []):
+            log = stack.enter_context((tmp_path / f"{name}.log").open("w"))
+            command = [*start, f"sites/{name}.json", *words]
+            processes.append(subprocess.Popen(command, cwd=tmp_path, stdout=log))
+            stack.callback(stack.enter_context(processes[-1]).kill)
+        assert [process.wait(300) for process in processes] == [0, 0, 0]
+    before = json.loads((STORED / "b150a6f6/steps.json").read_text())
+    after = [steps_in((tmp_path / f"site-{index}.log").read_text()) for index in range(2)]
+    for (*_, (last, _, last_loss)), ((first, _, loss), *_) in zip(before, after, strict=True):
+        assert first == last + 1 and loss == pytest.approx(last_loss, rel=0.1)
+    old, new = (
+        {i for site in own for _, batch, _ in site for i in batch} for own in (before, after)
+    )
+    assert new == set(range(720)) - old
+    assert min(site[-1][2] for site in after) < last_loss / 2
+    syncers = (folder / "stopped/syncer-000" for folder in (STORED / "b150a6f6", tmp_path))
+    merges, now = (max(folder.glob("merge-*")).name for folder in syncers)
+    assert now > merges
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_a_launched_run_of_the_default_method_goes_on_and_replays_whole(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, out = copy("b150a6f6", "launch-default", tmp_path), tmp_path / "out"
+    monkeypatch.chdir(STORED.parent)  # where the workers find the task
+    merges = SyncerCheckpoints(run / "syncer-000").numbers()[-1]
+    assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 0
+    assert SyncerCheckpoints(run / "syncer-000").numbers()[-1] > merges
+    assert WorkerCheckpoints(run / "worker-000").about(5)["steps_completed"] == 20
+    cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the last bits
+    replayed, ended = (load_file(folder / "workers.safetensors") for folder in (out, run))
+    torch.testing.assert_close(replayed, ended)
+
+
+@pytest.mark.parametrize(
+    ("name", "files"),
+    [("stopped", "worker-*/round-000001/worker.safetensors"), ("train-default", "best.*")],
+)
+def test_the_best_round_is_exported(name: str, files: str, tmp_path: Path) -> None:
+    run, out = copy("b150a6f6", name, tmp_path), tmp_path / "out"
+    assert cli.run(["export", str(run), "--best", "--out", str(out)]) == 0
+    model = load_file(out / "model.safetensors")
+    best = torch.stack([load_file(file)["parameters"] for file in run.glob(files)]).mean(0)
+    torch.testing.assert_close(torch.cat([model["weight"].flatten(), model["bias"]]), best)
+
+
 def test_a_store_has_the_history_of_its_run(tmp_path: Path) -> None:
     history = stored_history(copy("6e1ad2e7", "join", tmp_path) / "coordinator.sqlite")
     assert history is not None
@@ -266,6 +324,7 @@ def test_a_revocation_list_is_read() -> None:
 
 
 TAPED = [("b94ab781", "launch-gossip"), *stored("4d306f81/launch-*"), *stored("6e1ad2e7/launch-*")]
+TAPED += stored("b150a6f6/launch-*")
 
 
 @pytest.mark.parametrize(("release", "name"), TAPED)
