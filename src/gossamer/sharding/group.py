@@ -57,11 +57,18 @@ _EXPECTED = (
 )  # of values and machines
 _ADVICE = "Start the whole site again, as `torchrun --max-restarts` does, and it rejoins"
 _FUNCTIONS: dict[str, Callable[..., Any]] = {}
+_USING_DEVICE: set[Callable[..., Any]] = set()  # membership tests only
 
 
 def on_ranks(function: F) -> F:
     """Allow a function to be called on all ranks. Its first argument is the rank's `ShardGroup`."""
     _FUNCTIONS[_name_of(function)] = function
+    return function
+
+
+def uses_device(function: F) -> F:
+    """Declare that an `on_ranks` function works on `ShardGroup.device`, whatever its arguments."""
+    _USING_DEVICE.add(function)
     return function
 
 
@@ -391,12 +398,12 @@ class ShardGroup:
         return result
 
     def _stream_for(self, function: Callable[..., Any], args: Sequence[Any]) -> Any:
-        """Return the stream if a command gets a shard on the device, or may make one there."""
+        """Return the stream if a command gets a shard on the device, or `uses_device`."""
         if self._stream is None:
             return None
-        makes_shard = LocalShard.__name__ in str(function.__annotations__.get("return", LocalShard))
+        makes_shard = function in _USING_DEVICE and self._device.type != "cpu"
         has_shard = any(isinstance(each, Tensor) and not each.is_cpu for each in tree_leaves(args))
-        return self._stream if has_shard or (makes_shard and self._device.type != "cpu") else None
+        return self._stream if has_shard or makes_shard else None
 
     def _decoded(self, line: str, plain: Sequence[Tensor] = ()) -> Any:
         def decode(fields: dict[str, Any]) -> Any:

@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
-from gossamer.sharding.group import Handle, OnFirstRank, ShardGroup, Stored, on_ranks
+from gossamer.sharding.group import Handle, OnFirstRank, ShardGroup, Stored, on_ranks, uses_device
 from gossamer.sharding.placement import LocalShard, Placement
 from gossamer.utils.host_memory import HUGE_PAGE_BYTES, returned_memory
 from gossamer.utils.tensors import raw_bytes
@@ -393,6 +393,7 @@ def _allocate_like(group: ShardGroup, like: LocalShard, dtype: torch.dtype) -> L
 
 
 @on_ranks
+@uses_device
 def _allocate(
     group: ShardGroup, placement: Placement, dtype: torch.dtype, value: float | None
 ) -> LocalShard:
@@ -412,6 +413,7 @@ def _own_bytes(group: ShardGroup, values: LocalShard) -> str:
 
 
 @on_ranks
+@uses_device
 def _concatenate(group: ShardGroup, shards: list[LocalShard]) -> LocalShard:
     parts = [shard.local.to(group.device) for shard in shards]
     dtype = reduce(torch.promote_types, {part.dtype for part in parts})

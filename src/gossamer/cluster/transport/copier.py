@@ -21,6 +21,7 @@ from torch import Tensor
 from gossamer.comm.context import Outgoing
 from gossamer.runtime.context import in_host_memory
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks, posted
+from gossamer.sharding.group import uses_device
 from gossamer.training.devices import SideStream, device_thread, to_device, to_host
 
 LONG_PAYLOAD = 1 << 16  # values; fewer are copied in less time than another thread takes to begin
@@ -148,5 +149,6 @@ def _to_host(group: ShardGroup, payload: LocalShard) -> LocalShard:
 
 
 @on_ranks
+@uses_device
 def _to_device(group: ShardGroup, payload: LocalShard) -> LocalShard:
     return LocalShard(payload.placement, to_device(payload.local, group.device))
