@@ -11,25 +11,38 @@ Once registered it stays, so tests that need it have a process of their own, whi
 
     python tests/toy_device.py FILE [PYTEST OPTIONS]
 
-Streams do their work at once, and only note how they are used. Pinned memory, autocast and
-compilation are not covered.
+Streams do their work at once. Within `sanitized()` their order is checked, there is pinned memory,
+and Gossamer takes its branches for CUDA. Autocast and compilation are not covered.
 """
 
 from __future__ import annotations
 
+import inspect
+import itertools
 import os
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from types import CodeType
 from typing import Any
+from unittest.mock import patch
 
 import torch
+from torch.cuda._sanitizer import FACTORY_FUNCTION_REGEX, zip_arguments
+from torch.utils._pytree import tree_leaves
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
+
+from harnesses.stream_sanitizer import Sanitizer
 
 aten = torch.ops.aten
 CPU = torch.device("cpu")
 _kept: list[object] = []  # registrations end with their library
+_sanitizer: Sanitizer | None = None
+_stream_numbers = itertools.count()
+_STAGED_BYTES = 1 << 16  # CUDA uploads so much of ordinary memory without a wait
+_WITH_CUDA_BRANCHES = ("gossamer.training.", "gossamer.utils.", "gossamer.cluster.")
+_TOY_NAMES = {"cuda": "toy", "is_cuda": "is_toy"}
 
 
 _thread = threading.local()  # `is_set`: this thread has made the device its current one
@@ -49,7 +62,8 @@ class Stream:
         is_done: somebody has waited for it since its last operation.
     """
 
-    def __init__(self, device: object = None) -> None:
+    def __init__(self, device: object = None, priority: int = 0) -> None:
+        self.number = next(_stream_numbers)
         self.users: set[str] = set()
         self.is_done = True
 
@@ -64,6 +78,49 @@ class Stream:
     def synchronize(self) -> None:
         self.users.add(threading.current_thread().name)
         self.is_done = True
+        self.record_event().synchronize()
+
+    def record_event(self, event: Event | None = None) -> Event:
+        event = event or Event()
+        event.record(self)
+        return event
+
+    def wait_event(self, event: Event) -> None:
+        event.wait(self)
+
+    def wait_stream(self, stream: Stream) -> None:
+        self.wait_event(stream.record_event())
+
+
+class Event:
+    """A point in a stream. Its first `query` fails, so that both of a caller's branches run."""
+
+    def __init__(self, enable_timing: bool = False, blocking: bool = False) -> None:
+        self._pending: int | None = None
+        self._was_queried = False
+
+    def record(self, stream: Stream | None = None) -> None:
+        if _sanitizer:
+            self._pending = _sanitizer.record((stream or _current_stream()).number)
+            self._was_queried = False
+
+    def wait(self, stream: Stream | None = None) -> None:
+        if _sanitizer and (event := self._pending) is not None:
+            _sanitizer.stream_follows((stream or _current_stream()).number, event)
+
+    def synchronize(self) -> None:
+        self._finish(waits=True)
+
+    def query(self) -> bool:
+        if self._was_queried:
+            self._finish(waits=False)
+        self._was_queried = True
+        return self._pending is None
+
+    def _finish(self, *, waits: bool) -> None:
+        if _sanitizer and (event := self._pending) is not None:
+            _sanitizer.host_follows(event, waits=waits)
+        self._pending = None
 
 
 default_stream = Stream()
@@ -78,6 +135,17 @@ class Module:
 
     free_bytes = 1 << 30  # set by tests
     Stream = Stream
+    Event = Event
+
+    def synchronize(self, device: object = None) -> None:
+        if _sanitizer:
+            _sanitizer.host_follows(None)
+
+    def get_device_name(self, device: object = None) -> str:
+        return "toy"
+
+    def set_stream(self, stream: Stream) -> None:
+        _thread.stream = stream
 
     def current_stream(self, device: object = None) -> Stream:
         return _current_stream()
@@ -139,9 +207,104 @@ def register() -> Module:
     return module
 
 
-def _copy_from(source: torch.Tensor, target: torch.Tensor, _: bool = False) -> torch.Tensor:
-    if isinstance(source, ToyTensor) != isinstance(target, ToyTensor):
+@contextmanager
+def sanitized() -> Iterator[Sanitizer]:
+    """Check the streams within the block. The modules of Gossamer must be imported by now."""
+    with ExitStack() as stack:
+        for name, module in list(sys.modules.items()):
+            for function in (
+                _functions(module, name) if name.startswith(_WITH_CUDA_BRANCHES) else ()
+            ):
+                stack.callback(setattr, function, "__code__", function.__code__)
+                function.__code__ = _for_toy(function.__code__)
+        pinning = {"pin_memory": lambda own: _pinned(own.clone()), "is_pinned": _is_pinned}
+        stack.enter_context(patch.multiple(torch.Tensor, **pinning))
+        for name in ("empty", "empty_like", "zeros"):
+            stack.enter_context(patch.object(torch, name, _pinning(getattr(torch, name))))
+        sanitizer = stack.enter_context(patch(f"{__name__}._sanitizer", Sanitizer()))
+        yield sanitizer
+        sanitizer.check_freed()
+
+
+def _functions(owner: object, module: str) -> Iterator[Any]:
+    """Yield the functions and methods that a module defines."""
+    for value in vars(owner).values():
+        own = value.fget if isinstance(value, property) else value
+        if getattr(own, "__module__", None) == module:
+            if inspect.isclass(own):
+                yield from _functions(own, module)
+            elif inspect.isfunction(own := inspect.unwrap(own)):
+                yield own
+
+
+def _for_toy(value: Any) -> Any:
+    """Return code, or a constant of it, that names this device in place of CUDA."""
+    if isinstance(value, CodeType):
+        return value.replace(co_consts=_for_toy(value.co_consts), co_names=_for_toy(value.co_names))
+    if isinstance(value, tuple):
+        return tuple(map(_for_toy, value))
+    return _TOY_NAMES.get(value, value) if isinstance(value, str) else value
+
+
+def _pinned(tensor: torch.Tensor) -> torch.Tensor:
+    tensor.untyped_storage().pinned_for_toy = True
+    return tensor
+
+
+def _is_pinned(tensor: torch.Tensor) -> bool:
+    return hasattr(tensor.untyped_storage(), "pinned_for_toy")
+
+
+def _pinning(factory: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
+    def make(*args: Any, pin_memory: bool = False, **options: Any) -> torch.Tensor:
+        tensor = factory(*args, **options)
+        return _pinned(tensor) if pin_memory else tensor
+
+    return make
+
+
+def _launch(name: str, read: Any, written: Any = (), *, waits: bool = False) -> None:
+    """Show the sanitizer a kernel, and whether the host waits for it."""
+    if _sanitizer:
+        tensors = (
+            [own.raw for own in tree_leaves(each) if isinstance(own, ToyTensor)]
+            for each in (read, written)
+        )
+        _sanitizer.launch(_current_stream().number, name, *tensors)
+        if waits:
+            _current_stream().synchronize()
+
+
+def _launch_operation(func: Any, args: Any, options: Any, result: Any) -> None:
+    name = func.overloadpacket.__name__
+    if func.is_view or "empty" in name or name in ("_unsafe_view", "unsafe_split"):
+        return
+    written = [
+        value
+        for declared, value in zip_arguments(func._schema, args, options)
+        if declared.alias_info and declared.alias_info.is_write
+    ]
+    if func.namespace == "c10d":  # as with NCCL, the caller's stream follows a collective
+        written.append(args[0])
+    read = () if FACTORY_FUNCTION_REGEX.match(name) else (args, options)
+    has_mask = name == "index" and any(i is not None and i.dtype is torch.bool for i in args[1])
+    sizes_result = torch.Tag.dynamic_output_shape in func.tags and (name != "index" or has_mask)
+    waits = sizes_result or torch.Tag.data_dependent_output in func.tags
+    _launch(name, read, (written, result), waits=waits)
+
+
+def _copy_from(
+    source: torch.Tensor, target: torch.Tensor, non_blocking: bool = False
+) -> torch.Tensor:
+    to_host, waits = not isinstance(target, ToyTensor), False
+    if isinstance(source, ToyTensor) == to_host:
         crossings.append(target.nbytes)
+        if _sanitizer and non_blocking and _is_pinned(target if to_host else source):
+            stream = _current_stream().number
+            _sanitizer.copy_later(stream, _raw(source), _raw(target), to_host=to_host)
+            return target
+        waits = to_host or not non_blocking or target.nbytes > _STAGED_BYTES
+    _launch("copy", source, target, waits=waits and target.numel() > 0)
     _raw(target).copy_(_raw(source))
     return target
 
@@ -166,6 +329,8 @@ class ToyTensor(torch.Tensor):
             dtype=raw.dtype, device=torch.device("toy", 0),
         )  # fmt: skip
         tensor.raw = raw
+        if _sanitizer:
+            _sanitizer.allocated(_current_stream().number, raw)
         return tensor
 
     __torch_function__ = torch._C._disabled_torch_function_impl
@@ -186,10 +351,12 @@ class ToyTensor(torch.Tensor):
         assert other.shape == self.shape
         self.raw, self.left = _raw(other), not isinstance(other, ToyTensor)
 
-    def record_stream(self, stream: object) -> None:
-        """Its memory is the CPU's, which no stream reuses."""
+    def record_stream(self, stream: Stream) -> None:
+        if _sanitizer:
+            _sanitizer.allocated(default_stream.number, self.raw).recorded.add(stream.number)
 
     def tolist(self) -> Any:
+        _launch("tolist", self)
         _current_stream().synchronize()
         crossings.append(self.nbytes)
         return self.raw.tolist()
@@ -213,8 +380,9 @@ def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
     if not func.is_view:
         _current_stream().queue()
     if func is aten.copy_.default:
-        return _copy_from(args[1], args[0])
+        return _copy_from(args[1], args[0], *args[2:], **options)
     if func is aten._local_scalar_dense.default:  # item()
+        _launch("item", args, waits=True)
         crossings.append(args[0].nbytes)
         return func(_raw(args[0]))
     if not getattr(_thread, "is_set", False):
@@ -254,9 +422,12 @@ def _run(func: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
         raise RuntimeError(f"{func}: all tensors expected on one device; got toy:0 and cpu")
     result = func(*values, **given)
     if device is None or _is_toy(device):
-        return wrapped(result)
-    if func is aten._to_copy.default:
-        crossings.append(result.nbytes)
+        result = wrapped(result)
+        if _sanitizer:
+            _launch_operation(func, args, options, result)
+    elif func is aten._to_copy.default:
+        non_blocking = options.get("non_blocking", False)  # PyTorch pins the result of such a copy
+        _copy_from(args[0], _pinned(result) if non_blocking else result, non_blocking)
     return result
 
 

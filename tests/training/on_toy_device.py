@@ -63,7 +63,16 @@ from harnesses.notices import noticed
 from harnesses.polling import wait_until
 from harnesses.thread_sites import LOOP_THREAD, ThreadSite, thread_sites, train_sites
 from harnesses.tiers import scheduled
-from toy_device import Module, Stream, ToyTensor, crossings, default_stream, unset_threads
+from toy_device import (
+    Event,
+    Module,
+    Stream,
+    ToyTensor,
+    crossings,
+    default_stream,
+    sanitized,
+    unset_threads,
+)
 
 TIMING = Timing(step_time=1.0, speeds=[1.0, 0.8, 1.3])
 
@@ -595,14 +604,66 @@ def test_a_long_payload_goes_to_the_device_and_back_in_pieces() -> None:
     assert torch.equal(back, values)
 
 
-def test_pieces_pass_through_pinned_memory_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loops for CUDA, with a copy in place of pinning."""
-    monkeypatch.setattr(Tensor, "pin_memory", Tensor.clone)
-    values, toy = torch.arange(10.0), torch.device("toy", 0)
-    there, back = torch.zeros(10, device=toy), torch.zeros(10)
-    devices._upload(zip(values.split(4), there.split(4), strict=True), toy)
-    devices._download(zip(there.split(4), back.split(4), strict=True), toy)
-    assert torch.equal(back, values)
+@pytest.mark.parametrize("waits", [True, False])
+def test_pieces_pass_through_pinned_memory(waits: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loops for CUDA; without their waits the host reads pieces that have not arrived."""
+    monkeypatch.setattr(devices, "_PIECE_VALUES", 30_000)
+    if not waits:
+        monkeypatch.setattr(Event, "synchronize", lambda _: None)
+    values = torch.arange(70_000.0)
+    with sanitized() as sanitizer:
+        back = devices.to_host(devices.to_device(values, torch.device("toy", 0)))
+    assert torch.equal(back, values) == waits
+    assert not sanitizer.races
+
+
+# What follows a write on the default stream; whether another stream may then read; the waits.
+ORDERS: dict[str, tuple[Callable[[Tensor, Stream], object], bool, int]] = {
+    "nothing": (lambda *_: None, False, 0),
+    "wait_stream": (lambda _, other: other.wait_stream(default_stream), True, 0),
+    "wrong way": (lambda _, other: default_stream.wait_stream(other), False, 0),
+    "early event": (lambda own, other: (other.wait_stream(default_stream), own.neg_()), False, 0),
+    "event": (lambda *_: default_stream.record_event().synchronize(), True, 1),
+    "failed query": (lambda *_: default_stream.record_event().query(), False, 0),
+    "polling": (lambda *_: list(iter(default_stream.record_event().query, True)), True, 0),
+    "device": (lambda *_: torch.toy.synchronize(), True, 1),
+    "item": (lambda own, _: own[0].item(), True, 1),
+    "tolist": (lambda own, _: own.tolist(), True, 1),
+    "equal": (lambda own, _: torch.equal(own, own), True, 1),
+    "mask": (lambda own, _: own[own > 0], True, 1),
+    "download": (lambda own, _: own.cpu(), True, 1),
+    "upload": (lambda own, _: own.copy_(torch.ones(2)), True, 1),
+    "non-blocking": (lambda own, _: own.to("cpu", non_blocking=True), False, 0),
+    "not pinned": (lambda own, _: torch.empty(2).copy_(own, non_blocking=True), True, 1),
+    "batch": (lambda own, _: moved(torch.ones(70_000), own.device), False, 0),
+}
+
+
+@pytest.mark.parametrize("name", list(ORDERS))
+def test_the_sanitizer_orders_streams_as_cuda_does(name: str) -> None:
+    between, is_ordered, waits = ORDERS[name]
+    vector, other = torch.zeros(4, device="toy"), Stream()
+    with sanitized() as sanitizer:
+        between(vector[:2].add_(1), other)
+        with torch.toy.stream(other):
+            vector[2:].sum()
+            assert not sanitizer.races
+            vector[1:].sum()
+    assert (not sanitizer.races, len(sanitizer.waits)) == (is_ordered, waits)
+
+
+@pytest.mark.parametrize("is_careful", [True, False])
+def test_the_sanitizer_finds_memory_that_is_reused_too_early(is_careful: bool) -> None:
+    with sanitized() as sanitizer:
+        pinned, there = torch.zeros(2, pin_memory=True), torch.empty(2, device="toy")
+        with on_stream(other := Stream()):
+            there.copy_(pinned, non_blocking=True)
+            if is_careful:
+                there.record_stream(other)
+            else:
+                pinned += 1
+            del there
+    assert len(sanitizer.races) == (0 if is_careful else 2)
 
 
 def test_a_checksum_is_computed_on_the_device() -> None:
