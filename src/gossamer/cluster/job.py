@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from functools import cached_property, wraps
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
 
@@ -21,6 +22,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.task import Prepares, Task
+from gossamer.training.turn import Turn
 from gossamer.utils.run_files import FINAL
 
 _RELEASED_ARGUMENTS = (
@@ -90,6 +92,39 @@ class PartsEngine(Protocol):
         Args:
             to_write: they are copied back before the next step.
         """
+
+
+class Losses(NamedTuple):
+    """The sum of some steps' losses, and how long the device still needed for those steps."""
+
+    total: float = 0.0
+    num_steps: int = 0
+    waited_s: float = 0.0
+
+
+class Queued(NamedTuple):
+    """A turn's copies, which can be read after `finish`; that returns the losses before them."""
+
+    copies: list[Tensor]
+    finish: Callable[[], Losses]
+    takes_time: bool
+
+
+@runtime_checkable
+class TurnTaker(Protocol):
+    """A `PartsEngine` that trains in a thread of its own, and reads its losses late."""
+
+    def start_turn(
+        self, turn: Turn, on_step: Callable[[], None], tell: Callable[[Queued | TrainReport], None]
+    ) -> Future[TrainReport | None]:
+        """Hand a turn over, and return its future last report. Reports have no loss.
+
+        Args:
+            tell: takes the copies and the earlier reports, in the training's thread.
+        """
+
+    def take_losses(self) -> Losses:
+        """Return the losses that `refresh` has read. Raises `ConfigError` as `train` does."""
 
 
 @runtime_checkable

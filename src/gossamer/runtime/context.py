@@ -60,7 +60,7 @@ from gossamer.notices import Notify
 from gossamer.runtime.advice import AGREED_PARTNERS, MethodAdvice
 from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.guard.updates import UpdateGuard
-from gossamer.runtime.interfaces import Endpoint, PartsTrainer, Recorder, Trainer
+from gossamer.runtime.interfaces import Endpoint, PartsTrainer, Recorder, Trainer, TurnTrainer
 from gossamer.runtime.letterbox import LetterKey
 from gossamer.runtime.mailbox import LOOKS, Average, Key
 from gossamer.runtime.patience import Patience
@@ -195,6 +195,7 @@ class WorkerContext(Outlet, Mail):
         self._settings = training
         self._trainer = trainer
         self._parts = trainer if isinstance(trainer, PartsTrainer) else None
+        self._turns = trainer if isinstance(trainer, TurnTrainer) and trainer.takes_turns else None
         self._endpoint = endpoint
         self._in_thread = in_thread
         self._copies = not endpoint_copies
@@ -610,6 +611,22 @@ class WorkerContext(Outlet, Mail):
 
     async def take_turn(self, turn: Turn) -> None:
         """See `gossamer.comm.syncers.letters.LetterContext`."""
+        if self._turns is None:
+            await self._take_turn_by_steps(turn)
+            return
+
+        def on_steps(report: TrainReport, seconds: float) -> None:
+            self._count_steps(report)
+            turn.on_steps(report, seconds)
+
+        has_steps = turn.limit > 0
+        self._is_in_parts |= has_steps
+        if has_steps and self._guard is not None:
+            await self._guard.before_training(None, in_parts=True)
+        work = self._turns.take_turn(turn, on_steps, self._count_losses)
+        await (self._training("train", work) if has_steps else work)
+
+    async def _take_turn_by_steps(self, turn: Turn) -> None:
         replica, has_steps = self.replica, turn.limit > 0
         if self._parts is not None:
             for write in turn.writes:
@@ -684,9 +701,17 @@ class WorkerContext(Outlet, Mail):
             )
 
     def _count(self, report: TrainReport) -> None:
+        self._count_steps(report)
+        self._count_losses(report.loss * report.num_steps, report.num_steps)
+
+    def _count_losses(self, total: float, num_steps: int) -> None:
         if self._guard is not None:
-            self._guard.note_steps(report)
-        self._loss_sum += report.loss * report.num_steps
+            self._guard.note_losses(total, num_steps)
+        self._loss_sum += total
+
+    def _count_steps(self, report: TrainReport) -> None:
+        if self._guard is not None:
+            self._guard.note_steps(report.num_steps)
         self._loss_steps += report.num_steps
         self._loss_samples += report.num_samples
         self.progress.samples += report.num_samples

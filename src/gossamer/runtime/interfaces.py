@@ -20,6 +20,7 @@ from gossamer.comm.tags import Tag
 from gossamer.runtime.mailbox import Average
 from gossamer.runtime.transport import Transport
 from gossamer.training.replica import TrainReport
+from gossamer.training.turn import Turn
 
 
 class Endpoint(Transport, Mail, Protocol):
@@ -74,6 +75,26 @@ class PartsTrainer(Protocol):
 
     async def check_finite(self, slices: Sequence[slice] | None = None) -> None:
         """Raise `NonFiniteError` if a user's loop has left a parameter that is not finite."""
+
+
+@runtime_checkable
+class TurnTrainer(Protocol):
+    """A `PartsTrainer` that takes a whole turn in one hand-off, if `takes_turns`."""
+
+    takes_turns: bool
+
+    async def take_turn(
+        self,
+        turn: Turn,
+        on_steps: Callable[[TrainReport, float], None],
+        on_losses: Callable[[float, int], None],
+    ) -> None:
+        """Take a turn, and give its reports to `on_steps`. They have no loss.
+
+        Args:
+            on_losses: takes a sum of losses and its steps, before a later turn's copies or within
+                the next `refresh`.
+        """
 
 
 R = TypeVar("R")

@@ -28,14 +28,16 @@ class Turn:
     count from the turn's start. Both callbacks run in its event loop, before the turn ends.
 
     Args:
-        reads: the slices of each copy; they cover whole tensors, as those of `writes` do.
+        reads: the slices of each copy; they cover whole tensors, as those of `writes` do, which
+            must not overlap.
         on_copied: takes the copies for its own, as soon as they can be read.
         limit: the steps after which the turn ends; with 0 from the start it has none. If it is
             lowered, a site's ranks may need further steps to agree. A turn also ends when
             `Replica.rounds_passed` grows.
         tell_at: the steps after which `on_steps` is called at the latest.
         on_steps: takes the report of the steps since its last call, and their seconds. Training
-            need not wait for it. The reports' samples add up only at the turn's end.
+            need not wait for it. The reports' samples add up only at the turn's end, and their
+            losses may be NaN: the context reads them later.
     """
 
     writes: Sequence[Write] = ()

@@ -48,6 +48,25 @@ def finish_queued(device: torch.device) -> None:
         module.current_stream(device).synchronize()
 
 
+def mark_queued(device: torch.device) -> Any:
+    """Return an event that comes after the work in this thread's stream, or None."""
+    module = _module_of(device)
+    return None if module is None else module.current_stream(device).record_event()
+
+
+def queue_after(event: Any, device: torch.device) -> None:
+    """Let this thread's stream wait for an event of `mark_queued`; the thread itself goes on."""
+    if event is not None:
+        _module_of(device).current_stream(device).wait_event(event)
+
+
+def queue_copy(tensor: Tensor, device: torch.device) -> Tensor:
+    """Return a tensor on a device, without waiting; on the host it is valid after `mark_queued`."""
+    if tensor.is_cpu and device.type == "cuda":
+        return tensor.pin_memory().to(device, non_blocking=True)
+    return tensor.to(device, non_blocking=tensor.is_cuda)
+
+
 def used_here(tensor: Tensor) -> Tensor:
     """Return another stream's tensor, whose memory is not reused until this thread's is done."""
     if (module := _module_of(tensor.device)) is not None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from gossamer.cluster.join.handoff import Request
 from gossamer.cluster.join.optimizer import Form
 
 
@@ -20,22 +21,12 @@ class SiteCommand:
         share_of_run: see `Replica`.
         schedule, moments: the schedulers' state and the forms of the optimizers', to be loaded.
         entry: see `Position.follow`.
+        limit: of a `Turn` at its start; None if the request is none.
+        writes, reads: the slots of the turn's; for each write also whether it replaces them.
         summary, error: see `EndOfPart`.
     """
 
-    what: Literal[
-        "wait",
-        "train",
-        "refresh",
-        "moments",
-        "predict",
-        "probe",
-        "evaluate",
-        "state",
-        "save",
-        "load",
-        "over",
-    ]
+    what: Request | Literal["wait", "over"]
     method_is_new: bool = False
     kept: dict[str, list[int]] | None = None
     # "refresh"
@@ -54,6 +45,10 @@ class SiteCommand:
     # "train"
     num_steps: int = 0
     in_parts: bool = False
+    # "train" and "exchange"
+    limit: int | None = None
+    writes: Sequence[tuple[Sequence[int], bool]] = ()
+    reads: Sequence[Sequence[int]] = ()
     # "over"
     summary: dict[str, Any] | None = None
     error: dict[str, Any] | None = None

@@ -62,6 +62,11 @@ Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
 Schedulers = KeepsSchedule | Sequence[KeepsSchedule] | None
 
 OVER_READS_MAX = 1000  # reads of `Run.over` without a step between them: the loader is empty
+OVERWRITTEN = (
+    "the optimizer has overwritten the average of the workers: it keeps its own copy of the "
+    "weights (master weights), and writes that to the model. Pass `master_weights=`, a function "
+    "that returns these copies by parameter name, so that they are updated too"
+)
 
 
 class UserEngine:
@@ -246,17 +251,12 @@ class UserEngine:
     def _ask(self, asked: Asked) -> Any:
         """Return the answer of the user's thread, which may use another stream of the device."""
         self.site.finish_arithmetic(self.values.device)
-        return self._turns.ask(asked)
+        return self._turns.submit(asked).result()
 
     def _train(self, asked: Asked) -> TrainReport:
         num_steps, loss, num_samples, is_overwritten = self._ask(asked)
         if is_overwritten:
-            raise ConfigError(
-                "the optimizer has overwritten the average of the workers: it keeps its own copy "
-                "of the weights (master weights), and writes that to the model. Pass "
-                "`master_weights=`, a function that returns these copies by parameter name, so "
-                "that they are updated too"
-            )
+            raise ConfigError(OVERWRITTEN)
         return TrainReport(num_steps, loss, num_samples)
 
     def check_finite(self, parts: Sequence[Tensor]) -> None:
@@ -481,12 +481,9 @@ class UserEngine:
         """Wait until more steps are asked for. Returns False if the run is over."""
         while True:
             command = SiteCommand(**self.site.broadcast(lambda: vars(self._next_command())))
-            if command.method_is_new:
-                self._behind = set()
-                self._written = set(self._all_slots)
-            if self._kept is not None and command.kept:
-                with self.copying():
-                    self._kept.give(command.kept, self.replica.kept)
+            if command.what == "wait":
+                continue
+            self._prepare_for(command)
             if command.what == "over":
                 self.outcome = EndOfPart(command.summary, raisable(command.error))
                 if self.site.is_leader:
@@ -506,11 +503,19 @@ class UserEngine:
                 if self._turn_goes_on:
                     return True
                 self._end_turn()  # the method asks for more steps than a short last round has
-            elif command.what == "refresh":
+            elif command.what in ("refresh", "exchange"):
                 self._serve(command)
             else:
                 with self.values.in_use(by_user=True):
                     self._serve(command)
+
+    def _prepare_for(self, command: SiteCommand) -> None:
+        if command.method_is_new:
+            self._behind = set()
+            self._written = set(self._all_slots)
+        if self._kept is not None and command.kept:
+            with self.copying():
+                self._kept.give(command.kept, self.replica.kept)
 
     def _serve(self, command: SiteCommand) -> None:
         """Answer a request that takes no steps."""
@@ -570,8 +575,10 @@ class UserEngine:
         )
         command = replace(command, rounds_completed=self.count_rounds())
         self._method_is_new = False
-        if isinstance(asked, Asked) and asked.what != "train":
-            return replace(command, slots=asked.slots, to_write=asked.to_write)
+        if isinstance(asked, Asked):
+            command = self._command_for(asked, command)
+            if asked.what != "train":
+                return command
         is_new = self.optimizer is not None and replica.schedule is not self._own_schedule
         command = replace(
             command,
@@ -590,13 +597,19 @@ class UserEngine:
         self._on_step = asked.on_step
         return replace(command, num_steps=asked.num_steps, in_parts=asked.in_parts)
 
-    def _load_state(self, command: SiteCommand) -> None:
-        """Copy the state that the network thread has left to model, optimizer and schedule."""
+    def _command_for(self, asked: Asked, command: SiteCommand) -> SiteCommand:
+        return replace(command, slots=asked.slots, to_write=asked.to_write)
+
+    def _give_written(self, command: SiteCommand) -> None:
         if command.steps_completed:  # a trained state replaces whatever the ranks began with
             self._written |= self._copies.release()
         self.values.give(self._written)
         self._copies.note_written(self._written)
         self._written = set()
+
+    def _load_state(self, command: SiteCommand) -> None:
+        """Copy the state that the network thread has left to model, optimizer and schedule."""
+        self._give_written(command)
         self.replica.steps_completed = command.steps_completed
         if self.position is not None:
             self.position.follow(command.entry, command.steps_completed)
@@ -619,6 +632,22 @@ class UserEngine:
 
     def _begin_turn(self, command: SiteCommand) -> None:
         self._load_state(command)
+        if (frozen := self.values.frozen()) and self._frozen.exchanged(self.values.sample(frozen)):
+            self._warn_of_moves(frozen[0])
+        if self._overwrites.awaits_average:
+            self._overwrites.agreed(self._sample())
+        self._begin_steps(command)
+
+    def _warn_of_moves(self, frozen: int) -> None:
+        notify_of_site(
+            self.site,
+            "frozen_parameter_moves",
+            f"parameter {self.layout.names[frozen]!r} is frozen, and the method still moves it: by "
+            f"the values of other workers, or by a momentum or a codec of its own. Freeze it on "
+            f"all workers at the same step, with diloco or local_sgd, or before `gm.join`",
+        )
+
+    def _begin_steps(self, command: SiteCommand) -> None:
         self._turn_goes_on = True
         may_undo = command.share_of_run is not None and command.num_steps == 1
         if self.position is not None:
@@ -630,17 +659,6 @@ class UserEngine:
         if may_undo:
             self.rates.expect_repeat()
         self._in_parts = command.in_parts
-        if (frozen := self.values.frozen()) and self._frozen.exchanged(self.values.sample(frozen)):
-            notify_of_site(
-                self.site,
-                "frozen_parameter_moves",
-                f"parameter {self.layout.names[frozen[0]]!r} is frozen, and the method still moves "
-                f"it: by the values of other workers, or by a momentum or a codec of its own. "
-                f"Freeze it on all workers at the same step, with diloco or local_sgd, or before "
-                f"`gm.join`",
-            )
-        if self._overwrites.awaits_average:
-            self._overwrites.agreed(self._sample())
         self._num_steps, self._num_done = command.num_steps, 0
         self._is_stopped = self._is_overwritten = False
         self._loss_sum = 0.0
@@ -657,12 +675,7 @@ class UserEngine:
         loss, num_samples, num_overwritten = self.site.sum(
             [float(self._loss_sum), self._num_samples, self._is_overwritten]
         )
-        self.loop_s = time.monotonic() - self._turn_began_s  # reading the loss awaits the device
-        num_samples = math.ceil(num_samples / self.ranks_per_batch)
-        if self.length and (warning := self._tokens.add(self.length, self._num_done, num_samples)):
-            notify_of_site(self.site, "token_budget", warning)
-        if self.steps_here == self._num_done:  # the first turn; later ones when they are copied
-            self._copies.check_weights()
+        num_samples = self._count_turn(num_samples)  # reading the loss has awaited the device
         self._behind = set(self._all_slots)
         with self.copying():
             self.values.take_buffers()
@@ -676,6 +689,16 @@ class UserEngine:
         mean = loss / max(1, self._num_done) / self.site.size
         report = (self._num_done, mean, num_samples, num_overwritten > 0)
         self._answer(Stopped() if self._is_stopped else report)
+
+    def _count_turn(self, samples_of_ranks: float) -> int:
+        """Note the time of the turn's steps, check the first ones, and return their samples."""
+        self.loop_s = time.monotonic() - self._turn_began_s
+        num_samples = math.ceil(samples_of_ranks / self.ranks_per_batch)
+        if self.length and (warning := self._tokens.add(self.length, self._num_done, num_samples)):
+            notify_of_site(self.site, "token_budget", warning)
+        if self.steps_here == self._num_done:  # the first turn; later ones when they are copied
+            self._copies.check_weights()
+        return num_samples
 
     def _refresh(self, slots: Sequence[int] | None, *, to_write: bool) -> None:
         """Copy parameters to the flat vector; with None all of them, and the schedule's state."""

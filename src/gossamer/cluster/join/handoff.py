@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -12,6 +13,19 @@ from typing import Any, Literal
 from gossamer.errors import GossamerError, Interrupted
 from gossamer.notices import notify
 from gossamer.runtime.participant import Stopped
+
+Request = Literal[
+    "train",
+    "exchange",
+    "refresh",
+    "moments",
+    "predict",
+    "probe",
+    "evaluate",
+    "state",
+    "save",
+    "load",
+]
 
 
 class _Drained(Interrupted, SystemExit):
@@ -57,15 +71,15 @@ class Asked:
         num_steps: steps to train.
         on_step: called after each of them; raises `Stopped` to end the training early.
         in_parts: see `Context.train`.
+        is_turn: it is a `Turn`; one without steps is an "exchange".
         slots, to_write: the parameters to refresh, None for all; see `Context.refresh_parameters`.
     """
 
-    what: Literal[
-        "train", "refresh", "moments", "predict", "probe", "evaluate", "state", "save", "load"
-    ]
+    what: Request
     num_steps: int = 0
     on_step: Callable[[], None] = lambda: None
     in_parts: bool = False
+    is_turn: bool = False
     slots: Sequence[int] | None = None
     to_write: bool = False
     _answer: Future[Any] = field(default_factory=Future)
@@ -80,30 +94,28 @@ class Handoff:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._asked: Asked | None = None  # not answered yet
-        self._is_taken = False
+        self._asked = deque[Asked]()  # not answered yet
+        self._is_taken = False  # the first of them
         self.outcome: EndOfPart | None = None
 
     # --------------------------------------------------------------------------- the network thread
 
-    def ask(self, asked: Asked) -> Any:
-        """Return the answer of the user's thread. Raises `Stopped` if the run has ended."""
+    def submit(self, asked: Asked) -> Future[Any]:
+        """Return the future answer of the user's thread. Raises `Stopped` if the run has ended."""
         with self._changed:
             if self.outcome is not None:
                 raise Stopped
-            self._asked = asked
-            self._is_taken = False
+            self._asked.append(asked)
             self._changed.notify_all()
-        return asked._answer.result()
+        return asked._answer
 
     def end(self, outcome: EndOfPart) -> None:
         """End the handoff: the pending request and all later ones raise `Stopped`."""
         with self._changed:
             if self.outcome is None:
                 self.outcome = outcome
-            if self._asked is not None:
-                self._asked._answer.set_exception(Stopped())
-                self._asked = None
+            while self._asked:
+                self._asked.pop()._answer.set_exception(Stopped())
             self._changed.notify_all()
 
     # --------------------------------------------------------------------------- the user's thread
@@ -112,22 +124,21 @@ class Handoff:
         """Wait for a request or the end, and return it; None if neither comes in time."""
 
         def has_news() -> bool:
-            return self.outcome is not None or (self._asked is not None and not self._is_taken)
+            return self.outcome is not None or (bool(self._asked) and not self._is_taken)
 
         with self._changed:
             self._changed.wait_for(has_news, timeout_s)
             if not has_news():
                 return None
             self._is_taken = True
-            return self.outcome or self._asked
+            return self.outcome or self._asked[0]
 
     def answer(self, value: Any) -> None:
         """Answer the last request; an exception is raised in the thread that asked."""
         with self._changed:
-            asked = self._asked
-            self._asked = None
-            if asked is None:  # the run has ended meanwhile
+            if not self._asked:  # the run has ended meanwhile
                 return
+            asked, self._is_taken = self._asked.popleft(), False
             if isinstance(value, BaseException):
                 asked._answer.set_exception(value)
             else:

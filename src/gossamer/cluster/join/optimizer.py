@@ -88,10 +88,15 @@ class UserOptimizer:
             for points in self._points:
                 points.observe()
 
-    def mark_points(self) -> None:
-        """Remember the weights before the method gets them; see `WeightPoints`."""
+    def mark_points(self, *, looks: bool = True) -> None:
+        """Remember the weights before the method gets them; see `WeightPoints`.
+
+        Args:
+            looks: for further points, which waits for the device.
+        """
         for points in self._points:
-            points.observe()
+            if looks:
+                points.observe()
             found = {"kinds": sorted(points.kinds)}
             points.kinds = set(self._site.broadcast(found.copy)["kinds"])
             points.mark()

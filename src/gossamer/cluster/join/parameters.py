@@ -46,6 +46,7 @@ from gossamer.utils.tensors import as_one_call
 MasterWeights = Callable[[], Mapping[str, Tensor]]
 Slots = Collection[int] | None
 """Some parameters, by their indices in `ParameterLayout.slots`; None: all."""
+_Link = tuple[Any, str, object]  # the modules or parameters of a module, a name, and its value
 
 SAMPLED = 256  # values of each parameter that checks compare
 
@@ -71,6 +72,7 @@ class UserParameters:
 
     Attributes:
         flat: this process's shares of the parameters, one behind the other.
+        pieces: its view for each slot.
         whole: the flat vector of the site; see `Site.combine`.
         device, device_note: where the flat vectors are, and why; see `choose_state_device`.
         withheld: slots that `give` leaves alone; see `CopyCheck`.
@@ -94,6 +96,7 @@ class UserParameters:
         _check_buffers(self._buffers)
         sharing = _sharing_memory(self.model, self.layout.names, self._buffers.names)
         self._owns: dict[int, Tensor] = {}  # by slot, as they were last looked up
+        self._paths: list[_Link] = []  # from the model to them; see `tensors`
         self._is_users, self._are_owns_current = True, False  # see `in_use`
         self.shapes = tuple(slot.shape for slot in self.layout.slots)
         self._shares = [share_of(site, shape) for shape in self.shapes]
@@ -106,6 +109,7 @@ class UserParameters:
         )
         self.flat = new_like(torch.empty((), dtype=dtype, device=self.device).expand(numel))
         inherited(self.flat)  # the model may become a view of it
+        self.pieces = self.flat.tensor_split(self._offsets[1:-1])
         self.whole = site.combine(self.flat, self.shapes, sets_device=True)
         small = self.device if site.size == 1 else "cpu"  # as the method sees `whole`
         self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
@@ -134,10 +138,11 @@ class UserParameters:
 
     def _locate(self, own: Tensor, index: int, flat: Tensor | None = None) -> TensorRange:
         """Return a slot's range in `flat`, a vector like this process's own and by default that."""
-        values = (self.flat if flat is None else flat)[slice(*self._offsets[index : index + 2])]
+        start, stop = self._offsets[index : index + 2]
+        values = self.pieces[index] if flat is None else flat[start:stop]
         return TensorRange(own, self._shares[index], values, self.shapes[index])
 
-    def _is_view(self, own: Tensor, index: int) -> bool:
+    def is_view(self, own: Tensor, index: int) -> bool:
         """Return whether a parameter is its slot's memory; cheap, as it may be asked each step."""
         flat = self.flat
         return (
@@ -160,7 +165,7 @@ class UserParameters:
         if not self._are_owns_current:
             self._look_up()
         for index in range(len(self.shapes)) if slots is None else sorted(slots):
-            if views or not self._is_view(self._owns[index], index):
+            if views or not self.is_view(self._owns[index], index):
                 yield self._locate(self._owns[index], index)
 
     @contextmanager
@@ -171,6 +176,16 @@ class UserParameters:
             yield
         finally:
             self._is_users, self._are_owns_current = before, False
+
+    def tensors(self) -> Mapping[int, Tensor]:
+        """Return the parameters by slot; it walks over the modules only if one was replaced."""
+        moved = [
+            name for held, name, own in self._paths if name not in held or held[name] is not own
+        ]
+        if moved or not self._paths:
+            self._look_up()
+            self._paths = _paths_to({id(own) for own in self._owns.values()}, self.model, {})
+        return self._owns
 
     def _look_up(self) -> None:
         named = named_parameters(self.model)
@@ -186,12 +201,19 @@ class UserParameters:
         self._are_owns_current = not self._is_users
 
     def _masters(self, slots: Slots = None) -> Iterator[TensorRange]:
-        """Yield each of the optimizer's own copies of these parameters.
+        """Yield each of the optimizer's own copies of these parameters."""
+        for index, copy in self.master_tensors().items() if slots is None or slots else ():
+            if slots is None or index in slots:
+                yield self._locate(copy, index)
+
+    def master_tensors(self) -> dict[int, Tensor]:
+        """Return the optimizer's own copies of the parameters, by slot.
 
         Raises `ConfigError` for a copy of no trained parameter, or one that holds no floats.
         """
-        if self._master_weights is None or (slots is not None and not slots):
-            return
+        if self._master_weights is None:
+            return {}
+        found = {}
         known = {slot.name: (index, slot) for index, slot in enumerate(self.layout.slots)}
         for given, copy in self._master_weights().items():
             name = plain_name(given)
@@ -202,9 +224,8 @@ class UserParameters:
                     f"floating-point copy of a trained parameter; the names are those of "
                     f"`model.named_parameters()`"
                 )
-            index, _ = known[name]
-            if slots is None or index in slots:
-                yield self._locate(copy, index)
+            found[known[name][0]] = copy
+        return found
 
     def is_shared(self) -> bool:
         """Return whether all of the model's parameters are views of the flat vector."""
@@ -301,7 +322,7 @@ class UserParameters:
         with ExitStack() as restore:
             restore.callback(torch.clear_autocast_cache)
             for index, own in enumerate(owns):
-                if self._is_view(own, index):
+                if self.is_view(own, index):
                     restore.callback(setattr, own, "data", own.data)
                     own.data = torch.empty_like(own.data)
                 else:
@@ -319,6 +340,7 @@ class UserParameters:
         on_cpu = [own for own in owns if own.is_cpu and self.flat.is_cpu]  # others share no memory
         if any(first <= own.data_ptr() < first + self.flat.nbytes for own in on_cpu):
             self.flat = self.flat.clone()
+            self.pieces = self.flat.tensor_split(self._offsets[1:-1])
 
     def take(self) -> None:
         """Copy what training has changed since `give` to the flat vectors."""
@@ -338,7 +360,7 @@ class UserParameters:
             if is_same_memory(now, flat):
                 continue
             if now.dtype.itemsize < flat.dtype.itemsize:
-                _add_change_(flat, now.to(flat.device))
+                add_change_(flat, now.to(flat.device))
             else:
                 flat.copy_(now)
         for copy, part, flat, shape in self._masters(slots):
@@ -355,6 +377,24 @@ class UserParameters:
         self._buffers.store(self.model, self.floats, self.integers)
 
 
+def _paths_to(wanted: Collection[int], module: nn.Module, seen: dict[int, bool]) -> list[_Link]:
+    """Return the links that lead from a module to the parameters with these `id`s.
+
+    Args:
+        seen: by `id`, whether a module that was visited leads to any.
+    """
+    seen[id(module)] = False
+    held = module._parameters
+    links: list[_Link] = [(held, name, own) for name, own in held.items() if id(own) in wanted]
+    for name, part in module._modules.items():
+        if part is not None and id(part) not in seen:
+            links += _paths_to(wanted, part, seen)
+        if seen.get(id(part)):
+            links.append((module._modules, name, part))
+    seen[id(module)] = bool(links)
+    return links
+
+
 def _put_back(own: Tensor, saved: Tensor) -> None:
     local_part(own).copy_(saved)
 
@@ -366,7 +406,7 @@ def sampled(own: Tensor) -> Tensor:
 
 
 @as_one_call
-def _add_change_(flat: Tensor, now: Tensor) -> None:
+def add_change_(flat: Tensor, now: Tensor) -> None:
     """Add to `flat` how far `now` is from `flat` in the fewer bits of `now`."""
     for exact, trained in blocks_of(flat, now):
         given = converted(converted(exact, now.dtype), flat.dtype)

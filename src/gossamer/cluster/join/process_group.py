@@ -22,10 +22,12 @@ from gossamer.cluster.join.site import (
     Shapes,
     Site,
     described,
+    joined,
     local_part,
     placed,
     raisable,
     share_of,
+    write_joined,
 )
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.membership.protocol import LONGEST_BUSY_S
@@ -40,7 +42,8 @@ if TYPE_CHECKING:
 
 SIGN_EVERY_S = 10.0
 CONNECTED_S = 30.0  # within which processes that have all called `gm.join` find each other
-_CHANNELS_TAG, _HEARTBEATS_TAG = 1, 2  # `dist.send` has 0
+_CHANNELS_TAG, _HEARTBEATS_TAG, _FLAGS_TAG = 1, 2, 3  # `dist.send` has 0
+_LEFT = "work left to the leader"  # in `ShardGroup.kept`
 
 
 def site_of(group: dist.ProcessGroup | None) -> Site:
@@ -88,6 +91,13 @@ def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
     return Placement.joined(Placement.by_rows(shape, num_ranks) for shape in shapes)
 
 
+@lru_cache(maxsize=256)
+def _share_sizes(shapes: Shapes, num_ranks: int) -> list[list[int]]:
+    """Return the values that each rank has of each tensor."""
+    rows = ([rows_of_rank(shape, rank, num_ranks) for shape in shapes] for rank in range(num_ranks))
+    return [[part.stop - part.start for part in own] for own in rows]
+
+
 def _ranks_by_rows(mesh: DeviceMesh, placements: tuple[object, ...]) -> list[int] | None:
     """Return the ranks that a `DTensor`'s rows are cut over; None if it is cut in another way."""
     from torch.distributed.tensor import Shard
@@ -95,6 +105,12 @@ def _ranks_by_rows(mesh: DeviceMesh, placements: tuple[object, ...]) -> list[int
     cuts = [cut for cut, size in zip(placements, mesh.shape, strict=True) if size > 1]
     is_by_rows = len(cuts) == 1 and type(cuts[0]) is Shard and cuts[0].is_shard(0)
     return mesh.mesh.flatten().tolist() if is_by_rows else None
+
+
+@sharding.on_ranks
+def _do_left_work(group: sharding.ShardGroup) -> float:
+    work: Callable[[], float] = group.kept.pop(_LEFT)
+    return work()
 
 
 class GroupSite(ReleasedSiteNames):
@@ -126,6 +142,7 @@ class GroupSite(ReleasedSiteNames):
             self._control: dist.ProcessGroup | None = self._new_group()
             self._for_shards = self._new_group()
             self._channels = connect_channels(self._control, _CHANNELS_TAG) if self.size > 1 else {}
+            self._flags = connect_channels(self._control, _FLAGS_TAG) if self.size > 1 else {}
             if self.size > 1:
                 self.heartbeat_channels = connect_channels(self._control, _HEARTBEATS_TAG)
         self._shards: sharding.ShardGroup | None = None  # from the first `combine` on
@@ -170,26 +187,44 @@ class GroupSite(ReleasedSiteNames):
         ).full_tensor()
         return whole.data.reshape(-1)[part].clone()  # a view would keep all of it
 
-    @torch.no_grad()
     def write(
         self, own: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
     ) -> None:
-        target = local_part(own)
-        if self._holds_share(own, shape):
-            target.copy_(values.view(target.shape))
+        self.write_all([own], [shape or own.shape], values.reshape(-1))
+
+    def read_all(self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
+        each = zip(owns, shapes, strict=True)
+        return joined([self.read(own, share_of(self, shape), shape) for own, shape in each])
+
+    @torch.no_grad()
+    def write_all(
+        self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
+    ) -> None:
+        targets = [local_part(own) for own in owns]
+        if all(map(self._holds_share, owns, shapes)):
+            write_joined(targets, values)
             return
-        # Shares are of one length, but for the last ones.
-        longest = rows_of_rank(shape or own.shape, 0, self.size).stop
-        padded = target.new_empty(self.size, longest)
-        share = target.new_zeros(longest)
+        sizes = _share_sizes(tuple(map(tuple, shapes)), self.size)
+        padded = targets[0].new_empty(self.size, sum(sizes[0]))  # no share is longer than the first
+        share = targets[0].new_zeros(sum(sizes[0]))
         share[: values.numel()].copy_(values)
-        if longest:
+        if share.numel():
             with self._peers_alive():
                 dist.all_gather(
                     list(padded.view(torch.uint8)), share.view(torch.uint8), self._group_for(share)
                 )
-        whole = padded.view(-1)[: own.numel()].view(own.shape)
-        target.copy_(local_part(placed(whole, own)))
+        whole = padded.view(-1)  # of one tensor, only the last shares are shorter
+        if len(owns) > 1:
+            rows = [
+                padded[rank, : sum(own)].split_with_sizes(own) for rank, own in enumerate(sizes)
+            ]
+            whole = torch.cat([part for parts in zip(*rows, strict=True) for part in parts])
+        if not any(hasattr(own, "to_local") for own in owns):
+            write_joined(targets, whole)
+            return
+        for own, target in zip(owns, targets, strict=True):
+            target.copy_(local_part(placed(whole[: own.numel()].view(own.shape), own)))
+            whole = whole[own.numel() :]
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         from torch.distributed.tensor import DTensor
@@ -233,7 +268,7 @@ class GroupSite(ReleasedSiteNames):
 
         references = self.broadcast(place)["references"]
         shares = [used_here(group.shard(each).local) for each in references]
-        self.barrier()
+        self.sum([0.0])
         return shares
 
     def finish_arithmetic(self, device: torch.device) -> None:
@@ -309,6 +344,21 @@ class GroupSite(ReleasedSiteNames):
             raise failure
         return value
 
+    def announce(self, flag: bool) -> None:
+        with self._peers_alive():
+            for channel in self._flags.values():
+                channel.send(bytes(flag))
+
+    def announced(self) -> bool:
+        with self._peers_alive():
+            return bool(self._flags[0].receive())
+
+    def leave_to_leader(self, work: Callable[[], float]) -> Callable[[], float]:
+        group = self._shard_group(torch.device("cpu"))
+        group.kept[_LEFT] = work
+        self.sum([0.0])
+        return lambda: sum(group.call(_do_left_work))
+
     def sum(self, values: Sequence[float]) -> list[float]:
         own = [float(value) for value in values]
         if self.is_leader:
@@ -332,8 +382,9 @@ class GroupSite(ReleasedSiteNames):
             return [json.loads(channel.receive()) for channel in self._channels.values()]
 
     def close(self) -> None:
-        for channel in (*self._channels.values(), *self.heartbeat_channels.values()):
-            channel.close()
+        for channels in (self._channels, self.heartbeat_channels, self._flags):
+            for channel in channels.values():
+                channel.close()
         # A program without `run.finish` may have destroyed all groups before its end.
         destroys = self._control is not None and self._is_everybody and dist.is_initialized()
         if destroys:  # first, as that ends the waits of the others, and the first may yet save

@@ -64,6 +64,7 @@ from gossamer.cluster.join.schedules import (
 )
 from gossamer.cluster.join.site import Site
 from gossamer.cluster.join.state_device import checked_state_on
+from gossamer.cluster.join.turns import TurnEngine
 from gossamer.cluster.join.user_state import Stateful, UserState
 from gossamer.cluster.join.watchdog import RankWatchdog
 from gossamer.cluster.net.channels import ProcessLink
@@ -284,7 +285,7 @@ def _engine_for(
     """Return the function that makes a method's engine of a model, optimizer and scheduler."""
     if method.makes_own_steps:
         return partial(ClosureEngine.for_method, method, **options)
-    return partial(UserEngine.of, master_weights=master_weights, **options)
+    return partial(TurnEngine.of, master_weights=master_weights, **options)
 
 
 def _own_runs() -> list[Run]:

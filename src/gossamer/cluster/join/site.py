@@ -71,6 +71,14 @@ class Site(Protocol):
     ) -> None:
         """Write each process's share to a tensor that the site holds; see `read`."""
 
+    def read_all(self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
+        """Return what `read` does for tensors of one type and device, joined; perhaps a view."""
+
+    def write_all(
+        self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
+    ) -> None:
+        """Write joined shares to their tensors; see `read_all`."""
+
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         """Return a new tensor of the site, sharded like the parameter `like`.
 
@@ -109,6 +117,15 @@ class Site(Protocol):
         An error that `work` raises there is raised on all processes.
         """
 
+    def announce(self, flag: bool) -> None:
+        """Send a flag from rank 0 without waiting; other calls may come before `announced`."""
+
+    def announced(self) -> bool:
+        """Return rank 0's next flag, on another process."""
+
+    def leave_to_leader(self, work: Callable[[], float]) -> Callable[[], float]:
+        """Return a function for any thread of rank 0: it runs each process's `work`, and sums."""
+
     def sum(self, values: Sequence[float]) -> list[float]:
         """Return the sums over all processes."""
 
@@ -144,6 +161,14 @@ class LoneProcess(ReleasedSiteNames):
         if not is_same_memory(target, values.view(target.shape)):
             target.copy_(values.view(target.shape))
 
+    def read_all(self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
+        return joined([local_part(own) for own in owns])
+
+    def write_all(
+        self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
+    ) -> None:
+        write_joined([local_part(own) for own in owns], values)
+
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         return placed(values.view(shape), like)
 
@@ -170,6 +195,15 @@ class LoneProcess(ReleasedSiteNames):
 
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         return work()
+
+    def announce(self, flag: bool) -> None:
+        return
+
+    def announced(self) -> bool:
+        return False
+
+    def leave_to_leader(self, work: Callable[[], float]) -> Callable[[], float]:
+        return work
 
     def sum(self, values: Sequence[float]) -> list[float]:
         return list(values)
@@ -202,6 +236,31 @@ def local_part(own: Tensor) -> Tensor:
     """
     local: Tensor = own.to_local() if hasattr(own, "to_local") else own
     return local.data
+
+
+def joined(tensors: Sequence[Tensor]) -> Tensor:
+    """Return the elements of tensors in one vector; of a single one perhaps a view."""
+    if _are_wrappers(tensors):
+        plain = [torch.empty(own.numel(), dtype=own.dtype, device=own.device) for own in tensors]
+        tensors = [out.copy_(own.reshape(-1)) for out, own in zip(plain, tensors, strict=True)]
+    vector: Tensor = torch._C._nn.flatten_dense_tensors(list(tensors))
+    return vector
+
+
+def write_joined(tensors: Sequence[Tensor], values: Tensor) -> None:
+    """Copy a vector like `joined(tensors)` to the tensors."""
+    filled = [own for own in tensors if own.numel()]
+    pieces = torch._C._nn.unflatten_dense_tensors(values, filled)
+    if len(filled) > 1 and not _are_wrappers(filled):
+        torch._foreach_copy_(filled, pieces)
+        return
+    for own, piece in zip(filled, pieces, strict=True):
+        own.copy_(piece)
+
+
+def _are_wrappers(tensors: Sequence[Tensor]) -> bool:
+    """Return whether any is of a class that wraps other tensors, and may allow only copies."""
+    return any(hasattr(kind, "__tensor_flatten__") for kind in set(map(type, tensors)))
 
 
 def named_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

@@ -128,6 +128,7 @@ class Position:
         }
         is_regular = ends_at_multiples(round_index, claim.step, course.inner_steps)
         self._origin = (0, 0) if is_regular else (round_index, claim.step)
+        self._entry["origin"] = self._origin
         replica.rounds_passed = self._rounds_passed(claim.step, last_step)
 
     def _check_size(self, worker: int, batching: Batching) -> None:
@@ -251,6 +252,8 @@ class Position:
         """Take over what the network thread has done since the last turn."""
         course = self.course
         if entry is not None:
+            entry = dict(entry)
+            self._origin = tuple(entry.pop("origin"))
             settings = QueueSettings(
                 **entry | {"division": division_from_json(entry["division"])},
                 size=course.size,

@@ -16,8 +16,8 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from gossamer.cluster.job import GradientEngine, PartsEngine, StepEngine
+from gossamer.cluster.job import GradientEngine, PartsEngine, Queued, StepEngine, TurnTaker
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
 from gossamer.events import ProcessTotals
@@ -36,8 +36,10 @@ from gossamer.training.devices import SideStream
 from gossamer.training.engine import Engine, check_points
 from gossamer.training.layout import copy_of
 from gossamer.training.replica import Replica, TrainReport
+from gossamer.training.turn import Turn
 from gossamer.utils.heartbeat import beat, listening
 from gossamer.utils.host_memory import return_unused_memory
+from gossamer.utils.streams import used_here
 
 R = TypeVar("R")
 
@@ -262,6 +264,9 @@ class ThreadTrainer:
         self.idle = threading.Event()  # cleared while the thread works for it
         self.idle.set()
         self._parts = engine if isinstance(engine, PartsEngine) else None
+        self._turns = engine if isinstance(engine, TurnTaker) else None
+        self.takes_turns = self._turns is not None
+        self._on_losses: Callable[[float, int], None] | None = None  # from the first turn on
         self._is_in_parts = False  # the last training was
         if self._parts is not None:
             self._parts.begin_method()
@@ -312,16 +317,20 @@ class ThreadTrainer:
 
     async def _timed(self, work: Callable[[], R]) -> R:
         """Run numerics in the training thread, and count their time as training."""
+        with self._training():
+            return await self._in_thread(work)
+
+    @contextmanager
+    def _training(self) -> Iterator[None]:
         started = self._progress.trains_since_ns = time.monotonic_ns()
         try:
-            result = await self._in_thread(work)
+            yield
         finally:
             taken_ns = time.monotonic_ns() - started
             self._progress.train_ns += taken_ns
             self._progress.trains_since_ns = None
         if self._parts is not None:  # Gossamer's own work around a user's steps is no goodput
             self._progress.aside_s += max(0.0, taken_ns / 1e9 - self._parts.loop_s)
-        return result
 
     async def _timed_steps(self, work: Callable[[], TrainReport]) -> TrainReport:
         """Run inner steps as `_timed` does, and add their useful time to their report."""
@@ -367,10 +376,67 @@ class ThreadTrainer:
             lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
         )
 
+    async def take_turn(
+        self,
+        turn: Turn,
+        on_steps: Callable[[TrainReport, float], None],
+        on_losses: Callable[[float, int], None],
+    ) -> None:
+        assert self._turns is not None
+        loop, progress = asyncio.get_running_loop(), self._progress
+        news = asyncio.Queue[Queued | TrainReport | None]()
+        aside_s = progress.aside_s
+        self._is_in_parts, self._on_losses = True, on_losses
+
+        def tell(item: Queued | TrainReport | None) -> None:
+            with suppress(RuntimeError):  # the loop has ended, which the step reports
+                loop.call_soon_threadsafe(news.put_nowait, item)
+
+        def end(_: Future[Any]) -> None:
+            self.idle.set()
+            tell(None)
+
+        def count(report: TrainReport) -> None:
+            nonlocal aside_s
+            seconds, before_s, aside_s = report.useful_s or 0.0, aside_s, progress.aside_s
+            on_steps(replace(report, useful_s=max(0.0, seconds - aside_s + before_s)), seconds)
+
+        with self._training() if turn.limit else nullcontext():
+            done = self._turns.start_turn(turn, self._pacer(), tell)
+            self.idle.clear()
+            done.add_done_callback(end)
+            try:
+                while (item := await news.get()) is not None:
+                    if isinstance(item, Queued):
+                        await self._take_copies(turn, item, on_losses)
+                    else:
+                        count(item)
+                    del item  # the copies are the method's
+            finally:
+                if not done.done():  # later work on the replica has to wait for the step's end
+                    turn.limit = 0
+                    self._thread.submit(wait, [done])
+            if (report := done.result()) is not None:
+                count(report)
+
+    async def _take_copies(
+        self, turn: Turn, queued: Queued, on_losses: Callable[[float, int], None]
+    ) -> None:
+        if queued.takes_time:
+            losses = await asyncio.get_running_loop().run_in_executor(self._thread, queued.finish)
+        else:
+            losses = queued.finish()
+        on_losses(losses.total, losses.num_steps)
+        turn.on_copied([used_here(copy) for copy in queued.copies])
+
     async def refresh(self, slices: Sequence[slice] | None, *, to_write: bool = False) -> None:
         if not self._is_in_parts or self._parts is None:
             return
         await self._in_thread(partial(self._parts.refresh, slices, to_write=to_write))
+        if self._turns is not None and self._on_losses is not None:
+            losses = self._turns.take_losses()
+            self._progress.train_ns += round(1e9 * losses.waited_s)
+            self._on_losses(losses.total, losses.num_steps)
         if slices is None and self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:
             await self._in_thread(return_unused_memory)
 

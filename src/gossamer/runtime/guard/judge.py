@@ -35,7 +35,7 @@ from gossamer.runtime.guard.history import UpdateHistory
 from gossamer.runtime.guard.peers import NormBoard, PeerNorms
 from gossamer.runtime.guard.trial import RISEN, Trial
 from gossamer.runtime.progress import Progress
-from gossamer.training.replica import Replica, TrainReport
+from gossamer.training.replica import Replica
 
 RATIO = 10.0
 REJECTIONS_MAX, WITHIN_ROUNDS = 3, 5  # with which a worker leaves
@@ -64,13 +64,14 @@ class _Round:
     ruin: str | None = None  # how an accepted jump has ruined the weights
     steps: int = 0
     loss_sum: float = 0.0
+    loss_steps: int = 0  # the newest steps' losses may still be on their device
     longest: float = 0.0  # of all norms
     trial_norm_max: float | None = None  # measured only if the loss has risen
 
     @property
     def loss(self) -> float:
         """Return the mean loss so far; NaN if none is reported."""
-        return self.loss_sum / self.steps if self.steps else math.nan
+        return self.loss_sum / self.loss_steps if self.loss_steps else math.nan
 
 
 class Judge:
@@ -119,10 +120,14 @@ class Judge:
 
     # -------------------------------------------------------------------------------------- updates
 
-    def note_steps(self, report: TrainReport) -> None:
-        """Add the loss of steps, before their update is checked."""
-        self._round.steps += report.num_steps
-        self._round.loss_sum += report.loss * report.num_steps
+    def note_steps(self, num_steps: int) -> None:
+        """Count steps, before their update is checked."""
+        self._round.steps += num_steps
+
+    def note_losses(self, total: float, num_steps: int) -> None:
+        """Add the losses of steps, before their update is checked."""
+        self._round.loss_steps += num_steps
+        self._round.loss_sum += total
 
     async def rejects(self, norm: float, weights_norm: Callable[[], Awaitable[float]]) -> bool:
         """Return whether an update is to be dropped. Raises `UpdatesRejected` after too many.

@@ -28,7 +28,6 @@ from gossamer.runtime.interfaces import PartsTrainer, Recorder
 from gossamer.runtime.progress import Progress
 from gossamer.sharding import elementwise
 from gossamer.training.layout import blocks_of, gather, has_blocks, new_like, pieces_in, temporary
-from gossamer.training.replica import TrainReport
 from gossamer.utils.tensors import is_finite
 
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
@@ -82,10 +81,15 @@ class UpdateGuard:
         self._keeps_updates = False  # the method asks for them, so it has the scratch vector anyway
         self._kept_from: Tensor | None = None  # the base of the update that lies there
 
-    def note_steps(self, report: TrainReport) -> None:
+    def note_steps(self, num_steps: int) -> None:
         """Note steps that the method has taken."""
         if self._judge is not None:
-            self._judge.note_steps(report)
+            self._judge.note_steps(num_steps)
+
+    def note_losses(self, total: float, num_steps: int) -> None:
+        """Note the sum of some steps' losses."""
+        if self._judge is not None:
+            self._judge.note_losses(total, num_steps)
 
     def before_gradients(self) -> None:
         """Keep the buffers, which a forward pass may change."""
