@@ -69,10 +69,10 @@ class StepFigures:
         self._losses.append(loss.detach())
         return loss
 
-    def take_tokens(self) -> int | None:
+    def take_tokens(self) -> Tensor | int | None:
         """Return the tokens of the step; None if the model was given no `input_ids`."""
         tokens, self._tokens = self._tokens, []
-        return sum(map(int, tokens)) if tokens else None
+        return sum(tokens[1:], tokens[0]) if tokens else None
 
     def take_loss(self) -> Tensor | None:
         """Return the loss of the step: the Trainer has scaled its batches' so that they add up."""

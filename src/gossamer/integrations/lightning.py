@@ -64,7 +64,7 @@ class LightningCallback:
         self._counts_batches = False  # as steps, whether or not an optimizer has stepped
         self._global_step = 0  # the Trainer's, at the last inner step
         self._losses: list[Tensor] = []  # of the batches since then
-        self._num_samples = 0
+        self._num_samples: Tensor | int = 0
         self._num_validated = 0  # examples of the validation under way
         self._own_values: dict[str, Any] = {}
 
@@ -192,7 +192,7 @@ class LightningCallback:
         """Count the step, unless gradients accumulate; at a round's end, wait for the others."""
         self._part.end_pause()
         tokens = tokens_of(batch)  # some methods weight workers by the count
-        self._num_samples += (_batch_size(batch) or 1) if tokens is None else int(tokens)
+        self._num_samples += (_batch_size(batch) or 1) if tokens is None else tokens
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else outputs
         if isinstance(loss, Tensor):  # Lightning has divided it
             self._losses.append(loss.detach().float().mean() * trainer.accumulate_grad_batches)

@@ -49,7 +49,7 @@ class LoopFollower:
             is_last = is_last if after is None else after.epoch != self._part.epoch
             self._loop.batch_progress.is_last_batch = is_last
 
-    def count_step(self, loss: Tensor | None, num_samples: int, *batch: Any) -> None:
+    def count_step(self, loss: Tensor | None, num_samples: Tensor | int, *batch: Any) -> None:
         """Count a step; `batch` has the arguments of `on_train_batch_end` after the Trainer."""
         part, progress = self._part, self._loop.batch_progress
         self._due = part.count_step(loss, num_samples)

@@ -196,7 +196,7 @@ class TrainerRun:
             self._epoch_end = queue.settings.division.end_of(self.epoch)
             self.run._begin_pass(self.epoch)
 
-    def count_step(self, loss: Tensor | None, num_samples: int | None) -> range:
+    def count_step(self, loss: Tensor | None, num_samples: Tensor | int | None) -> range:
         """Count an optimizer step, and return the Trainer's steps that it has completed.
 
         There are none for some steps while this site does another's work, and several after a skip.

@@ -25,6 +25,7 @@ from gossamer.utils.tensors import raw_bytes
 _CRC_BYTES_MAX = 1 << 20
 
 Kind = Literal["frozen parameter", "buffer", "non-persistent buffer", "extra state"]
+_Unread = dict[torch.device, list[tuple[list[int], Tensor]]]  # checksums, after their lists
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +63,7 @@ class StateWatch:
         self._all_may_be_caches = all_may_be_caches
         self._model = model
         self._exchanged = frozenset(exchanged)
-        self._seen = {each.name: _fingerprint(each.value) for each in self.values()}
+        self._seen = {each.name: now for each, now in self._look()}
         self._num_changes = Counter[str]()
 
     def values(self) -> Iterator[Watched]:
@@ -80,6 +81,16 @@ class StateWatch:
                 name = plain_name(f"{path}._extra_state".lstrip("."))
                 yield Watched(name, "extra state", module.get_extra_state())
 
+    def _look(self) -> list[tuple[Watched, _Fingerprint]]:
+        """Return each value with its fingerprint, after one wait for each device."""
+        unread: _Unread = {}
+        found = [(each, _fingerprint(each.value, unread)) for each in self.values()]
+        for pairs in unread.values():
+            numbers = torch.stack([total for _, total in pairs]).tolist()
+            for (checksums, _), number in zip(pairs, numbers, strict=True):
+                checksums.append(number)
+        return found
+
     def changes(self) -> list[Watched]:
         """Return the values that are new or have changed since the last look.
 
@@ -87,8 +98,8 @@ class StateWatch:
         counts when it changes for the second time, and keeps its shape.
         """
         found = []
-        for each in self.values():
-            before, now = self._seen.get(each.name), _fingerprint(each.value)
+        for each, now in self._look():
+            before = self._seen.get(each.name)
             self._seen[each.name] = now
             if before is not None and (before == now or before.storage != now.storage):
                 continue
@@ -114,27 +125,43 @@ def warnings_of_averages(model: nn.Module) -> list[str]:
     ]
 
 
-def _fingerprint(value: object) -> _Fingerprint:
+def _fingerprint(value: object, unread: _Unread) -> _Fingerprint:
     if not isinstance(value, Tensor):
-        return _Fingerprint(None, None, _checksums(value))
+        return _Fingerprint(None, None, _checksums(value, unread))
     if nn.parameter.is_lazy(value):
         return _Fingerprint(None, None, None)
     shape = None if value.is_nested else tuple(value.shape)
     storage = (type(value), value.dtype, value.device, getattr(value, "placements", None))
-    return _Fingerprint(storage, shape, _checksums(value))
+    return _Fingerprint(storage, shape, _checksums(value, unread))
 
 
-def _checksums(value: object) -> object:
+def _checksums(value: object, unread: _Unread) -> object:
     """Return a result that differs where tensors or plain values in `value` do."""
     if isinstance(value, Tensor):
-        return [_checksum(part) for part in dense_parts(value)]
+        checksums: list[int] = []
+        for part in dense_parts(value):
+            if part.is_cpu or part.is_meta or not part.numel():
+                checksums.append(_checksum(part))
+            else:
+                unread.setdefault(part.device, []).append((checksums, _sum_of_words(part)))
+        return checksums
     if isinstance(value, Mapping):
-        return {key: _checksums(item) for key, item in value.items()}
+        return {key: _checksums(item, unread) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_checksums(item) for item in value]
+        return [_checksums(item, unread) for item in value]
     if isinstance(value, bytes | bytearray):
         return zlib.crc32(value)
     return repr(value) if isinstance(value, int | float | str | None) else type(value)
+
+
+def _sum_of_words(dense: Tensor) -> Tensor:
+    """Return a checksum on a tensor's device; a small one's also depends on the order."""
+    raw = raw_bytes(dense)
+    if len(raw) <= _CRC_BYTES_MAX:
+        return raw.cumsum(0).sum()
+    if len(raw) % 8 or raw.storage_offset() % 8:
+        raw = torch.cat([raw, raw.new_zeros(-len(raw) % 8)])
+    return raw.view(torch.int64).sum()
 
 
 def _checksum(dense: Tensor) -> int:

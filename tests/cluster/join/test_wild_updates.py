@@ -21,7 +21,6 @@ from gossamer.methods import METHODS, Method
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
 from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.progress import Progress
-from gossamer.training.replica import TrainReport
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled
 
@@ -114,5 +113,6 @@ def test_an_update_may_grow_with_the_steps_done_for_absent_sites(
     method, spec = gm.DiLoCo(inner_steps=H), Mock(num_rounds=ROUNDS)
     judge = Judge(method, spec, replica, 3, progress=Progress(), board=Mock(), emit=Mock())
     replica.steps_completed, replica.learning_rate, replica.rate_sum = H, 0.1, 0.1 * loop_steps
-    judge.note_steps(TrainReport(loop_steps, 1.0, loop_steps))
+    judge.note_steps(loop_steps)
+    judge.note_losses(1.0 * loop_steps, loop_steps)
     assert asyncio.run(judge.suspects(16.0, AsyncMock(return_value=100.0))) == is_suspect

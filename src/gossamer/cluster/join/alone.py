@@ -115,7 +115,10 @@ class AloneRun(Loops):
             self._loader.close()
 
     def step(
-        self, loss: Tensor | float | Closure | None = None, *, num_samples: int | None = None
+        self,
+        loss: Tensor | float | Closure | None = None,
+        *,
+        num_samples: Tensor | int | None = None,
     ) -> bool:
         """See `Run.step`; for a closure the program's optimizer makes the step."""
         queue = self._started()

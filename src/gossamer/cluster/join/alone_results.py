@@ -57,7 +57,7 @@ class AloneResults:
             self.home = self._own_home(self.home)
         self._began_s = self._round_began_s = time.monotonic()
 
-    def add_step(self, loss: Tensor | float | None, num_samples: int) -> None:
+    def add_step(self, loss: Tensor | float | None, num_samples: Tensor | int) -> None:
         """Count a step. A loss stays on its device, as reading it would wait for that."""
         self._own_samples += int(num_samples)
         if loss is not None:

@@ -215,7 +215,7 @@ class ClosureEngine(UserEngine):
         for hook in self._hooks:
             hook.remove()
 
-    def step_with(self, closure: Closure, num_samples: int) -> bool:
+    def step_with(self, closure: Closure, num_samples: Tensor | int) -> bool:
         """Add the gradients of one batch, and continue as `step` does."""
         points = self._own_points
         if self.outcome is not None or self._num_steps == 0 or not points:  # no turn is under way

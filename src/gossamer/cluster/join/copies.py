@@ -10,7 +10,7 @@ Ranks also begin with different weights if a program sets no seed. So in a new r
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from threading import get_ident
 
 import torch
@@ -24,6 +24,7 @@ from gossamer.errors import ConfigError
 from gossamer.sharding.crc import crc32
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import unusual_kind
+from gossamer.utils.streams import queue_copy
 from gossamer.utils.tensors import raw_bytes
 
 Samples = dict[int, Tensor]
@@ -48,6 +49,7 @@ class CopyCheck:
         self._slots: set[int] = set()  # that have copies
         self._before: Samples = {}  # as the method has left them
         self._gradients: Samples = {}
+        self._ahead: Samples = {}  # see `sample_ahead`
         self._hook: RemovableHandle | None = None
         self._has_passed = False
 
@@ -96,7 +98,12 @@ class CopyCheck:
 
     def note_written(self, slots: Slots) -> None:
         """Record parameters that the model has just been given."""
-        self._before |= self._sample(slots)
+        # A check waits for the device before it reads them.
+        self._before |= self._sample(slots, lambda own: queue_copy(own, torch.device("cpu")))
+
+    def sample_ahead(self, to_host: Callable[[Tensor], Tensor]) -> None:
+        """Take the samples for the next `check_weights`; later checks count changes from them."""
+        self._ahead = self._sample(None, to_host)
 
     def note_gradients(self, stepped: Collection[int] | None = None) -> None:
         """Record the gradients of the parameters with these `id`s; None: of all."""
@@ -121,7 +128,9 @@ class CopyCheck:
 
     def check_weights(self, slots: Slots = None) -> None:
         """Raise `ConfigError` if these parameters have drifted apart since they were written."""
-        self._check(self._sample(slots), self._before)
+        ahead, self._ahead = self._ahead, {}
+        self._check(ahead or self._sample(slots), self._before)
+        self._before |= ahead
 
     def _check(self, now: Samples, before: Samples) -> None:
         if now and not self._are_equal(now):
@@ -141,9 +150,9 @@ class CopyCheck:
                 )
         self._has_passed = True
 
-    def _sample(self, slots: Slots) -> Samples:
+    def _sample(self, slots: Slots, to_host: Callable[[Tensor], Tensor] = Tensor.cpu) -> Samples:
         chosen = self._slots if slots is None else self._slots.intersection(slots)
-        return _samples_of(self._values.copies(chosen))
+        return _samples_of(self._values.copies(chosen), to_host)
 
     def _differing(self, samples: Samples) -> set[int]:
         if not samples or self._are_equal(samples):
@@ -167,9 +176,11 @@ class CopyCheck:
         return {slot: float(gap.norm()) for slot, gap in zip(samples, pieces, strict=True)}
 
 
-def _samples_of(tensors: Mapping[int, Tensor]) -> Samples:
+def _samples_of(
+    tensors: Mapping[int, Tensor], to_host: Callable[[Tensor], Tensor] = Tensor.cpu
+) -> Samples:
     if not tensors:
         return {}
     few = [sampled(own).float() for own in tensors.values()]
-    joined = torch.cat([each.to(few[0].device) for each in few]).cpu()  # one wait for the device
+    joined = to_host(torch.cat([each.to(few[0].device) for each in few]))  # one wait at most
     return dict(zip(tensors, torch.split(joined, [len(each) for each in few]), strict=True))

@@ -38,6 +38,7 @@ from gossamer.cluster.join.optimizer import (
 )
 from gossamer.cluster.join.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.run_length import RunLength, TokenCheck
+from gossamer.cluster.join.sample_counts import SampleCounts
 from gossamer.cluster.join.site import ALONE, Site, described, notify_of_site, raisable
 from gossamer.cluster.join.step_check import StepCheck
 from gossamer.cluster.join.tensor_parallel import ranks_per_batch
@@ -120,7 +121,7 @@ class UserEngine:
         self._predict = predict
         self.optimizer = optimizer
         self.rates = LoopRates(optimizer, schedule, site)
-        self._tokens = TokenCheck()
+        self._tokens, self._samples = TokenCheck(), SampleCounts()
         self.values = self._values_type(model, master_weights, site, state_on)
         self._has_copies = master_weights is not None  # the optimizer may have only these
         self.layout = self.values.layout
@@ -408,7 +409,7 @@ class UserEngine:
         assert generators is not None
         generators.begin_stream(replica.worker, replica.skipped_steps, part)
 
-    def step(self, loss: Tensor | float, num_samples: int) -> bool:
+    def step(self, loss: Tensor | float, num_samples: Tensor | int) -> bool:
         """Count an inner step, and return whether the run continues; wait between rounds."""
         self._num_over_reads = 0
         if self.outcome is not None:  # undo further steps, to keep the run's result
@@ -424,7 +425,7 @@ class UserEngine:
         replica = self.replica
         self.steps_here += 1
         self.user_state.stepped()
-        num_samples = int(num_samples)  # of a tensor, such as a sum of a mask
+        num_samples = self._samples.count(num_samples)
         replica.samples_completed += num_samples
         if self.optimizer is not None:
             # A scheduler has set the next step's rate by now.
@@ -671,6 +672,7 @@ class UserEngine:
         if self._turn_goes_on and not self._is_overwritten:
             self._turns.answer(Stopped())
             return
+        self._correct_samples(self._num_samples)
         # First, because the model's own process group may time out if one process is much later.
         loss, num_samples, num_overwritten = self.site.sum(
             [float(self._loss_sum), self._num_samples, self._is_overwritten]
@@ -689,6 +691,12 @@ class UserEngine:
         mean = loss / max(1, self._num_done) / self.site.size
         report = (self._num_done, mean, num_samples, num_overwritten > 0)
         self._answer(Stopped() if self._is_stopped else report)
+
+    def _correct_samples(self, spare: int) -> None:
+        """Wait for the numbers of samples that are still on the device."""
+        correction = self._samples.correction(spare, waits=True)
+        self._num_samples += correction
+        self.replica.samples_completed += correction
 
     def _count_turn(self, samples_of_ranks: float) -> int:
         """Note the time of the turn's steps, check the first ones, and return their samples."""

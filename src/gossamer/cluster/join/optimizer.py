@@ -75,6 +75,7 @@ class UserOptimizer:
         self._num_steps = 0
         self._num_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
         self._is_unsendable = False  # the state cannot be sent
+        self._has_compared = False  # the ranks' states, which waits for the device
 
     @property
     def learning_rate(self) -> float:
@@ -156,7 +157,8 @@ class UserOptimizer:
             for optimizer, name, value in values
             if (kind := _unsendable_kind(value)) is not None
         ]
-        if self._site.size > 1 and _differs(self._site, _summary(values)):
+        compares, self._has_compared = not self._has_compared, self._num_steps > 0
+        if compares and self._site.size > 1 and _differs(self._site, _summary(values)):
             faults.append(
                 f"{type(self.optimizers[0]).__name__} has another state on each process of this "
                 f"site, though not by `fully_shard`, so that it"
@@ -175,6 +177,7 @@ class UserOptimizer:
         The result is empty if `check` has warned that they cannot be sent.
         """
         if self._site.size > 1:  # its processes must have the same tensors to combine
+            self._has_compared = False
             self.check()
         if self._is_unsendable:
             return {}

@@ -41,6 +41,7 @@ from gossamer.training.layout import (
 from gossamer.training.tensor_kinds import exported_tensors, overlapping
 from gossamer.utils.forks import inherited, private
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.streams import queue_copy
 from gossamer.utils.tensors import as_one_call
 
 MasterWeights = Callable[[], Mapping[str, Tensor]]
@@ -309,7 +310,10 @@ class UserParameters:
         self._buffers = self._buffers.moved_with(self.model)
         for vector in (self.floats, self.integers):
             self._site.copy_first(vector)
-        self._buffers.load(self.model, self.floats, self.integers)
+        # In one piece, as each copy from the host would wait for the device.
+        device = next(iter(self._buffers.floats.values()), self.floats).device
+        vectors = (self.floats, self.integers)
+        self._buffers.load(self.model, *(queue_copy(v, device) if v.is_cpu else v for v in vectors))
 
     @contextmanager
     def replaced_by(self, whole: Tensor) -> Iterator[None]:
@@ -375,6 +379,17 @@ class UserParameters:
         """Copy the model's buffers to their flat vectors."""
         self._buffers = self._buffers.moved_with(self.model)
         self._buffers.store(self.model, self.floats, self.integers)
+
+    def queue_buffers(self, device: torch.device) -> Callable[[], object]:
+        """Begin `take_buffers`; call the result when the model's device has done its work."""
+        if device.type != "cuda" or not self.floats.is_cpu:
+            return self.take_buffers
+        vectors = [self.floats, self.integers]
+        joined = [torch.empty_like(vector, device=device) for vector in vectors]
+        self._buffers = self._buffers.moved_with(self.model)
+        self._buffers.store(self.model, *joined)
+        copies = [queue_copy(vector, self.floats.device) for vector in joined]
+        return lambda: torch._foreach_copy_(vectors, copies)
 
 
 def _paths_to(wanted: Collection[int], module: nn.Module, seen: dict[int, bool]) -> list[_Link]:

@@ -328,8 +328,10 @@ def _check_closure(method: Method, *, is_given: bool) -> None:
         )
 
 
-def _known_samples(method: Method, num_samples: int | None) -> int:
+def _known_samples(method: Method, num_samples: Tensor | int | None) -> Tensor | int:
     """Return a step's samples, 0 if unknown. Raises `ConfigError` if merges need them."""
+    if isinstance(num_samples, Tensor) and num_samples.is_cuda:  # `SampleCounts` checks it later
+        return num_samples
     if method.weighs_by_samples and (num_samples is None or num_samples < 0):
         raise ConfigError(
             f"run.step: {method.name} counts what each worker has trained on; pass "
@@ -616,7 +618,10 @@ class Run(Registration):
         return f"{int(100 * self.progress)}% of the run's {self.tokens:g} tokens"
 
     def step(
-        self, loss: Tensor | float | Closure | None = None, *, num_samples: int | None = None
+        self,
+        loss: Tensor | float | Closure | None = None,
+        *,
+        num_samples: Tensor | int | None = None,
     ) -> bool:
         """Count an inner step; at the end of a round, exchange results with the other workers.
 
@@ -627,6 +632,7 @@ class Run(Registration):
                 gradient, with the same buffers and the same state of PyTorch's random generators.
             num_samples: tokens or samples that the step was trained on, for the totals.
                 `decoupled_diloco` weights its merges by them, or else by the numbers of steps.
+                A tensor on a GPU is read a few steps later; until then an earlier one counts.
 
         Each rank of a site passes its own values; losses are averaged, and samples are summed.
         Tensor-parallel ranks each pass their common batch, which counts once.

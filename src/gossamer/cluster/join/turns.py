@@ -55,6 +55,8 @@ class TurnEngine(UserEngine):
     _unread: tuple[Tensor | float, int] = 0.0, 0  # the sum of ended turns' losses, and their steps
     _losses = Losses()  # that `_catch_up` has read
     _has_overwritten = False
+    _has_taken_turns = False
+    _await_answer: Callable[[], float] | None = None  # see `_leave_wait`
 
     # --------------------------------------------------------------------------- the network thread
 
@@ -74,6 +76,13 @@ class TurnEngine(UserEngine):
             raise ConfigError(OVERWRITTEN)
         losses, self._losses = self._losses, Losses()
         return losses
+
+    def _ask(self, asked: Asked) -> Any:
+        answer = super()._ask(asked)
+        wait, self._await_answer = self._await_answer, None
+        if wait is not None:
+            wait()
+        return answer
 
     # ----------------------------------------------------------------- the user's thread: hand-offs
 
@@ -110,6 +119,7 @@ class TurnEngine(UserEngine):
         if command.method_is_new or command.to_write:
             self._checks.trial = []
         if self._is_in_turn:
+            self._has_taken_turns = True
             queue_after(self._prepared, self.values.device)
         super()._prepare_for(command)
 
@@ -171,22 +181,36 @@ class TurnEngine(UserEngine):
     def _hand_over(self, exchange: Exchange, copies: list[Tensor]) -> None:
         """Tell the network thread how to wait for the copies, and for the losses before them."""
         loss, num_steps = self._take_unread()
-        marks = map(mark_queued, dict.fromkeys((self._device, self.values.device)))
-        events = [event for event in marks if event is not None]
 
         def finish_own() -> float:
-            for event in events:
-                event.synchronize()
             exchange.finish()
             return float(loss)
 
-        finish_all, size = self.site.leave_to_leader(finish_own), self.site.size
+        finish_all, size = self._leave_wait(finish_own), self.site.size
 
         def finish() -> Losses:
             return Losses(finish_all() / size, num_steps)
 
         if self.site.is_leader:
             self._tell(Queued(copies, finish, takes_time=size > 1 or self._device != _HOST))
+
+    def _answer(self, value: object) -> None:
+        if not self._has_taken_turns:
+            super()._answer(value)
+            return
+        self._await_answer = self._leave_wait(lambda: 0.0)
+        self._turns.answer(value)
+
+    def _leave_wait(self, then: Callable[[], float]) -> Callable[[], float]:
+        """Return a function that waits for what all ranks have queued, and sums their `then()`."""
+        events = [mark_queued(own) for own in dict.fromkeys((self._device, self.values.device))]
+
+        def wait() -> float:
+            for event in filter(None, events):
+                event.synchronize()
+            return then()
+
+        return self.site.leave_to_leader(wait)
 
     def _take_unread(self) -> tuple[Tensor | float, int]:
         (loss, num_steps), self._unread = self._unread, (0.0, 0)
@@ -200,17 +224,21 @@ class TurnEngine(UserEngine):
         """Do what the turns have left out."""
         self._is_ahead = False
         loss, num_steps = self._take_unread()
-        began_s = time.monotonic()
-        finish_queued(self._device)
-        waited_s = time.monotonic() - began_s
         if self.optimizer is not None:
             self.optimizer.mark_points()
         if command.method_is_new:  # its state replaces these steps
+            finish_queued(self._device)
             return
+        take_buffers = self.values.queue_buffers(self._device)
+        if command.what == "refresh":
+            self._copies.sample_ahead(self._to_host)
+        began_s = time.monotonic()
+        finish_queued(self._device)
+        waited_s = time.monotonic() - began_s
+        take_buffers()
         total, num_overwritten = self.site.sum([float(loss), self._checks.is_overwritten()])
         self._losses = Losses(total / self.site.size, num_steps, waited_s)
         self._has_overwritten = num_overwritten > 0
-        self.values.take_buffers()
         if self._checks.moves_frozen():
             self._warn_of_moves(self._checks.frozen[0])
         self._checks.frozen = self.values.frozen()
@@ -272,6 +300,8 @@ class TurnEngine(UserEngine):
         self._was_announced_last()  # a skipped turn must not leave that to the next
         loss, num_steps = self._unread
         self._unread = loss + self._loss_sum, num_steps + self._num_done
+        if self.replica.rounds_passed != self._rounds_passed:
+            self._correct_samples(self._num_samples - self._told[1] * self.ranks_per_batch)
         (num_samples,) = self.site.sum([self._num_samples])
         report = self._report(self._count_turn(num_samples))
         self._turns.answer(Stopped() if self._is_stopped else report)

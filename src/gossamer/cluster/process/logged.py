@@ -9,6 +9,9 @@ from collections.abc import Mapping
 from numbers import Real
 from typing import Any
 
+import torch
+from torch import Tensor
+
 from gossamer.errors import ConfigError
 from gossamer.metrics import NAME_BYTES_MAX, NAMES_MAX, is_name
 from gossamer.notices import notify
@@ -25,10 +28,14 @@ class LoggedValues:
         self._names = set[str]()  # of all rounds
         self._not_finite = set[str]()
         self._has_dropped = False
+        self._unread: dict[torch.device, list[tuple[str, Tensor]]] = {}
 
-    def add(self, name: str, value: float) -> None:
+    def add(self, name: str, value: Tensor | float) -> None:
         """Add a value. One that cannot be kept causes a notice, as it is no reason to end a run."""
         with self._lock:
+            if isinstance(value, Tensor):  # reading it now would wait for its device
+                self._unread.setdefault(value.device, []).append((name, value))
+                return
             if len(self._names) < NAMES_MAX and is_name(name):
                 self._names.add(name)
             if name in self._names:
@@ -51,12 +58,18 @@ class LoggedValues:
     def take(self) -> dict[str, float | None]:
         """Return the round's means, None without a finite value, and begin the next round."""
         with self._lock:
+            unread, self._unread = self._unread, {}
+        for pairs in unread.values():  # the round's steps have ended on the device
+            numbers = torch.stack([value for _, value in pairs]).tolist()
+            for (name, _), number in zip(pairs, numbers, strict=True):
+                self.add(name, number)
+        with self._lock:
             sums, self._sums = self._sums, {}
         return {name: total / count if count else None for name, (total, count) in sums.items()}
 
 
-def checked_values(values: object) -> dict[str, float]:
-    """Return the argument of `run.log` as plain numbers. Raises `ConfigError`."""
+def checked_values(values: object) -> dict[str, Tensor | float]:
+    """Return the argument of `run.log` as numbers, or copies on a device. Raises `ConfigError`."""
     if not isinstance(values, Mapping):
         raise ConfigError(
             f'run.log: got {reprlib.repr(values)}; pass numbers by name, as in {{"grad_norm": 1.5}}'
@@ -67,7 +80,7 @@ def checked_values(values: object) -> dict[str, float]:
     return {name: _number(name, value) for name, value in values.items()}
 
 
-def _number(name: str, value: Any) -> float:
+def _number(name: str, value: Any) -> Tensor | float:
     # Gathering a DTensor here would hang a program that logs on one rank only.
     if not all(placement.is_replicate() for placement in getattr(value, "placements", ())):
         raise ConfigError(
@@ -80,6 +93,9 @@ def _number(name: str, value: Any) -> float:
                 f"run.log: {name!r} has the shape {tuple(value.shape)}; pass one number, such as "
                 f"its mean"
             )
+        if isinstance(value, Tensor) and not (value.is_cpu or value.is_meta or value.is_complex()):
+            local: Tensor = value.to_local() if hasattr(value, "to_local") else value
+            return local.detach().reshape(()).to(torch.float32, copy=True)
         value = value.item()
     if not isinstance(value, Real):
         raise ConfigError(

@@ -1,0 +1,128 @@
+"""A user's loop takes a turn in one hand-off, and its other steps only count."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from gossamer.cluster.join.optimizer import UserOptimizer
+from gossamer.errors import ConfigError
+from gossamer.training.turn import Turn
+from harnesses.turns import (
+    FIRST,
+    SECOND,
+    add_one,
+    added,
+    check_writes_and_copies,
+    levels,
+    looping,
+    vectors,
+)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_writes_come_before_copies_and_keep_their_digits(dtype: torch.dtype) -> None:
+    check_writes_and_copies(vectors(dtype))
+
+
+def test_steps_and_hand_offs_cost_the_same_with_many_modules_and_buffers() -> None:
+    def calls_of_steps(num_modules: int) -> list[int]:
+        model, calls = vectors(), list[int]()
+        model.rest = nn.Sequential(*(nn.BatchNorm1d(1, affine=False) for _ in range(num_modules)))
+
+        def count(frame: Any, event: str, _: object) -> None:
+            # How often the loop looks for a request depends on timing.
+            is_wait = frame.f_code.co_filename.endswith(("threading.py", "handoff.py"))
+            calls[-1] += event == "call" and not is_wait
+
+        with looping(model, lambda _: (calls.append(0), sys.setprofile(count))) as network:
+            for _ in range(4):
+                network.take(Turn(writes=added(1, FIRST), reads=[[SECOND]], limit=5, tell_at=9))
+        return calls[10:15]
+
+    *ordinary, hand_off = calls_of_steps(200)
+    assert max(ordinary) < 25
+    assert hand_off < calls_of_steps(1)[-1] + 100
+
+
+def test_a_lowered_limit_ends_the_turn_and_each_loss_comes_once() -> None:
+    def step(model: nn.ParameterList) -> None:
+        add_one(model)
+        if levels(model)[0] == 4:
+            turn.limit = 1
+
+    turn = Turn(limit=100, tell_at=3)
+    with looping(vectors(), step) as network:
+        network.take(turn)
+        network.take(Turn(reads=[[FIRST]], limit=2, tell_at=9))
+        network.boundary()
+    assert [(own.num_steps, own.num_samples) for own in network.reports] == [(3, 9), (1, 3), (2, 6)]
+    assert [own[:2] for own in network.losses] == [(1 + 2 + 3 + 4, 4), (5 + 6, 2)]
+
+
+def test_buffers_train_on_between_turns_and_reach_the_boundary() -> None:
+    model = vectors()
+    model.register_buffer("seen", torch.zeros(1))
+    with looping(model, lambda own: own.seen.add_(1)) as network:
+        for _ in range(2):
+            network.take(Turn(writes=added(1, FIRST), limit=2))
+        network.boundary()
+        assert network.engine.replica.buffers.tolist() == [4]
+        network.take(Turn(limit=1))
+    assert model.seen.tolist() == [5]
+
+
+def test_a_write_reaches_a_module_that_was_replaced_within_the_round() -> None:
+    model = nn.Sequential(vectors())
+    with looping(model) as network:
+        network.take(Turn(writes=added(1, FIRST), limit=1))
+        model[0] = vectors()
+        network.take(Turn(writes=added(10, FIRST), limit=1))
+        assert levels(model[0]) == [11, 2, 3]
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_master_weights_get_the_writes_or_are_found_out(is_declared: bool) -> None:
+    def step(model: nn.Module) -> None:
+        for name, parameter in model.named_parameters():
+            parameter.data.copy_(masters[name].add_(0.25))
+
+    masters = vectors(torch.float32).state_dict()
+    with looping(vectors(), step, master_weights=masters.copy if is_declared else None) as network:
+        network.take(Turn(limit=1))
+        for fragment in (FIRST, SECOND):
+            network.take(Turn(writes=added(10, fragment), limit=1))
+        if is_declared:
+            assert network.boundary() == [10.75, 11.75, 2.75]
+        else:
+            with pytest.raises(ConfigError, match="overwritten the average"):
+                network.boundary()
+
+
+def test_an_optimizers_points_move_once_with_each_write() -> None:
+    class Slow(torch.optim.SGD):
+        """Keeps a copy of the weights."""
+
+    model = vectors(torch.float32)
+    optimizer = Slow(model.parameters())
+    for own in model:
+        optimizer.state[own]["slow"] = own.detach().clone()
+    with looping(model, lambda _: None, optimizer=UserOptimizer(optimizer, model=model)) as network:
+        for _ in range(2):
+            for limit in (0, 1, 1, 0):
+                network.take(Turn(writes=added(1, SECOND), limit=limit))
+            network.boundary()
+    assert levels(optimizer.state[own]["slow"] for own in model) == [0, 9, 2]
+
+
+@pytest.mark.parametrize("change", [0, 1])
+def test_writes_that_move_a_frozen_parameter_are_told_of(change: int, notices: Any) -> None:
+    with looping(vectors(), lambda model: model[0].requires_grad_(False)) as network:
+        for _ in range(4):
+            network.take(Turn(writes=added(change, FIRST), limit=1))
+            network.boundary()
+    assert len(notices.texts("frozen_parameter_moves")) == change

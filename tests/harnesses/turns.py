@@ -1,0 +1,103 @@
+"""A user's loop in a thread, whose turns a test takes in place of a method."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.job import Losses, Queued
+from gossamer.cluster.join.handoff import EndOfPart
+from gossamer.cluster.join.turns import TurnEngine
+from gossamer.training.replica import TrainReport
+from gossamer.training.turn import Turn, Write
+from harnesses.joining import PATIENCE_S
+
+SIZE = 300
+FIRST, SECOND, THIRD = (slice(n * SIZE, (n + 1) * SIZE) for n in range(3))
+
+
+def vectors(dtype: torch.dtype = torch.bfloat16) -> nn.ParameterList:
+    return nn.ParameterList(torch.full((SIZE,), float(n), dtype=dtype) for n in range(3))
+
+
+def add_one(model: nn.Module) -> None:
+    for parameter in model.parameters():
+        parameter.data += parameter.requires_grad
+
+
+def added(value: float, *slices: slice, replaces: bool = False) -> list[Write]:
+    return [Write(slices, torch.full((SIZE * len(slices),), float(value)), replaces)]
+
+
+def levels(values: Any) -> list[float]:
+    """The value that fills each parameter, in a model or a vector."""
+    parts = values.split(SIZE) if isinstance(values, Tensor) else values
+    return [part.detach().cpu().unique().item() for part in parts]
+
+
+class Network:
+    """The network thread's side of an engine, with all that it has been told."""
+
+    def __init__(self, engine: TurnEngine) -> None:
+        self.engine = engine
+        self.reports: list[TrainReport] = []
+        self.losses: list[Losses] = []
+
+    def take(self, turn: Turn) -> list[Tensor]:
+        told: list[Any] = []
+        told.append(self.engine.start_turn(turn, lambda: None, told.append).result(PATIENCE_S))
+        self.reports += [each for each in told if isinstance(each, TrainReport)]
+        queued = [each for each in told if isinstance(each, Queued)]
+        self.losses += [each.finish() for each in queued]
+        return [copy for each in queued for copy in each.copies]
+
+    def boundary(self) -> list[float]:
+        self.engine.refresh(None, to_write=False)
+        self.losses.append(self.engine.take_losses())
+        return levels(self.engine.replica.parameters)
+
+
+@contextmanager
+def looping(
+    model: nn.Module, step: Callable[[Any], object] = add_one, **options: Any
+) -> Iterator[Network]:
+    """Run a loop in a thread; its step n has the loss n, and three samples."""
+    own = TurnEngine(model, **options)
+
+    def loop() -> None:
+        own.begin()
+        continues = own.wait()
+        while continues:
+            step(model)
+            continues = own.step(own.steps_here + 1.0, 3)
+        own.close()
+
+    with ThreadPoolExecutor(1) as thread:
+        done = thread.submit(loop)
+        done.add_done_callback(lambda _: own.end(EndOfPart()))
+        try:
+            yield Network(own)
+        finally:
+            own.end(EndOfPart())
+            done.result(PATIENCE_S)
+
+
+def check_writes_and_copies(model: nn.ParameterList, state_on: str = "auto") -> None:
+    """Take turns of all kinds on `vectors()`, and compare the values with their sums."""
+    fine = 2**-10  # which bf16 cannot add to these values
+    with looping(model, state_on=state_on) as network:
+        network.take(Turn(writes=added(4, SECOND)))
+        network.take(Turn(limit=2))
+        writes = added(10 + fine, FIRST, THIRD)
+        (copy,) = network.take(Turn(writes=writes, reads=[[THIRD, SECOND]], limit=3))
+        assert levels(copy) == [14 + fine, 7]
+        network.take(Turn(writes=added(fine, FIRST) + added(20 + fine, SECOND, replaces=True)))
+        assert network.boundary() == [15 + 2 * fine, 20 + fine, 17 + fine]
+        network.take(Turn(writes=added(5, FIRST), limit=1))
+    assert levels(model) == pytest.approx([21, 21, 18], abs=3 * fine)
