@@ -31,13 +31,14 @@ class ThreadSite(GroupSite):
         self.is_leader = self.rank == 0
         self._control, self._for_shards, self._shards = None, for_shards, None
         self._channels = connect_channels(control, 0)
+        self._flags = connect_channels(control, 1)
         self._gloo = control
 
-    def write(self, own: Tensor, part: slice, values: Tensor, shape: object = None) -> None:
-        whole = torch.zeros(own.numel(), device="cpu")
-        whole[part].copy_(values)
+    def _all_gather(self, rows: Tensor, own: Tensor) -> None:
+        whole = torch.zeros(rows.shape, device="cpu")
+        whole[self.rank].copy_(own)
         self._gloo.allreduce([whole]).wait()
-        own.data.view(-1).copy_(whole)
+        rows.copy_(whole)
 
 
 def thread_sites(size: int) -> list[ThreadSite]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import Any
 
 import pytest
@@ -13,10 +14,14 @@ from torch import Tensor, nn
 
 from gossamer.cluster.job import Losses, Queued
 from gossamer.cluster.join.handoff import EndOfPart
+from gossamer.cluster.join.site import ALONE
 from gossamer.cluster.join.turns import TurnEngine
+from gossamer.sharding import gathered
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write
+from gossamer.utils.streams import finish_queued
 from harnesses.joining import PATIENCE_S
+from harnesses.thread_sites import LOOP_THREAD, thread_sites
 
 SIZE = 300
 FIRST, SECOND, THIRD = (slice(n * SIZE, (n + 1) * SIZE) for n in range(3))
@@ -37,7 +42,7 @@ def added(value: float, *slices: slice, replaces: bool = False) -> list[Write]:
 
 def levels(values: Any) -> list[float]:
     """The value that fills each parameter, in a model or a vector."""
-    parts = values.split(SIZE) if isinstance(values, Tensor) else values
+    parts = gathered(values).split(SIZE) if isinstance(values, Tensor) else values
     return [part.detach().cpu().unique().item() for part in parts]
 
 
@@ -51,6 +56,8 @@ class Network:
 
     def take(self, turn: Turn) -> list[Tensor]:
         told: list[Any] = []
+        device = self.engine.replica.parameters.device
+        turn.writes = [own._replace(values=own.values.to(device)) for own in turn.writes]
         told.append(self.engine.start_turn(turn, lambda: None, told.append).result(PATIENCE_S))
         self.reports += [each for each in told if isinstance(each, TrainReport)]
         queued = [each for each in told if isinstance(each, Queued)]
@@ -65,33 +72,39 @@ class Network:
 
 @contextmanager
 def looping(
-    model: nn.Module, step: Callable[[Any], object] = add_one, **options: Any
+    model: nn.Module, step: Callable[[Any], object] = add_one, ranks: int = 1, **options: Any
 ) -> Iterator[Network]:
-    """Run a loop in a thread; its step n has the loss n, and three samples."""
-    own = TurnEngine(model, **options)
+    """Run a loop in a thread for each rank; its step n has the loss n, and three samples."""
+    sites = thread_sites(ranks) if ranks > 1 else [ALONE]
+    models = [model, *(deepcopy(model) for _ in sites[1:])]
 
-    def loop() -> None:
+    def loop(own: TurnEngine) -> None:
         own.begin()
         continues = own.wait()
         while continues:
-            step(model)
+            step(own.values.model)
             continues = own.step(own.steps_here + 1.0, 3)
         own.close()
+        finish_queued(own.values.device)  # the test reads the model
 
-    with ThreadPoolExecutor(1) as thread:
-        done = thread.submit(loop)
-        done.add_done_callback(lambda _: own.end(EndOfPart()))
+    with ThreadPoolExecutor(ranks, LOOP_THREAD) as pool:
+        engines = list(pool.map(lambda m, s: TurnEngine(m, site=s, **options), models, sites))
+        loops = [pool.submit(loop, own) for own in engines]
+        for done, site in zip(loops, sites, strict=True):
+            done.add_done_callback(lambda _, site=site: (engines[0].end(EndOfPart()), site.close()))
         try:
-            yield Network(own)
+            yield Network(engines[0])
         finally:
-            own.end(EndOfPart())
-            done.result(PATIENCE_S)
+            engines[0].end(EndOfPart())
+            for done in loops:
+                done.result(PATIENCE_S)
+    assert len({own.steps_here for own in engines}) == 1
 
 
-def check_writes_and_copies(model: nn.ParameterList, state_on: str = "auto") -> None:
+def check_writes_and_copies(model: nn.ParameterList, **options: Any) -> None:
     """Take turns of all kinds on `vectors()`, and compare the values with their sums."""
     fine = 2**-10  # which bf16 cannot add to these values
-    with looping(model, state_on=state_on) as network:
+    with looping(model, **options) as network:
         network.take(Turn(writes=added(4, SECOND)))
         network.take(Turn(limit=2))
         writes = added(10 + fine, FIRST, THIRD)

@@ -27,7 +27,9 @@ from torch.distributed.tensor import DeviceMesh, DTensor, Shard
 import gossamer as gm
 from gossamer.cluster.job import Job
 from gossamer.cluster.join.process_group import GroupSite
+from gossamer.cluster.join.sample_counts import SampleCounts
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.logged import LoggedValues, checked_values
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.process.worker import WorkerProcess
@@ -55,6 +57,7 @@ from gossamer.training import devices
 from gossamer.training.batches import each_tensor, moved
 from gossamer.training.engine import Engine
 from gossamer.training.settings import Training
+from gossamer.training.watch import StateWatch
 from gossamer.utils.seeding import torch_stream
 from gossamer.utils.streams import on_stream
 from harnesses.coordinators import running
@@ -63,6 +66,7 @@ from harnesses.notices import noticed
 from harnesses.polling import wait_until
 from harnesses.thread_sites import LOOP_THREAD, ThreadSite, thread_sites, train_sites
 from harnesses.tiers import scheduled
+from harnesses.turns import check_writes_and_copies, vectors
 from toy_device import (
     Event,
     Module,
@@ -858,3 +862,42 @@ def test_a_loop_with_its_state_on_the_device_ends_and_resumes(name: str, tmp_pat
     for rounds in (2, 3)[: 1 if method.num_syncers else 2]:
         on_toy, on_cpu = train("toy", rounds), train("cpu", rounds)
         assert all(torch.equal(value, on_cpu[key]) for key, value in on_toy.items())
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("state_on", ["device", "host"])
+def test_a_turns_copies_need_no_wait_of_the_loop(dtype: torch.dtype, state_on: str) -> None:
+    with sanitized() as sanitizer:
+        model = vectors(dtype).to("toy")
+        default_stream.synchronize()
+        with on_stream(Stream()):
+            check_writes_and_copies(model, state_on=state_on)
+    assert not sanitizer.races
+    waits = [at for thread, at in sanitizer.waits if thread.startswith(LOOP_THREAD)]
+    assert waits and not [at for at in waits if "exchange" in at or "write_checks" in at]
+
+
+def test_token_counts_and_logged_values_need_no_wait_in_a_step() -> None:
+    tokens, counts, logged = [50, 3, 90, 20, 7, 40], SampleCounts(), LoggedValues()
+    with sanitized() as sanitizer:
+        first, *later = torch.tensor(tokens).to("toy")
+        counted = [counts.count(first)]
+        sanitizer.waits.clear()
+        for own in later:
+            counted.append(counts.count(own))
+            logged.add("tokens", checked_values({"tokens": own})["tokens"])
+            own.zero_()  # a loop may use the tensor again
+        assert not sanitizer.waits and min(counted) > 0
+        assert sum(counted) + counts.correction(sum(counted), waits=True) == sum(tokens)
+        assert logged.take() == {"tokens": sum(tokens[1:]) / 5}
+
+
+def test_frozen_parameters_need_no_wait_each() -> None:
+    with sanitized() as sanitizer:
+        model = nn.ParameterList(torch.ones(n) for n in (3, 4, 300_000, 300_001)).to("toy")
+        watch = StateWatch(model, ())
+        for index, own in enumerate(model):
+            own.data[-1:].add_(1)
+            sanitizer.waits.clear()
+            assert [each.name for each in watch.changes()] == [str(index)]
+            assert len(sanitizer.waits) == 1

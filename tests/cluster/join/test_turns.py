@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from torch import nn
 from gossamer.cluster.join.optimizer import UserOptimizer
 from gossamer.errors import ConfigError
 from gossamer.training.turn import Turn
+from harnesses.joining import PATIENCE_S
 from harnesses.turns import (
     FIRST,
     SECOND,
@@ -25,8 +27,9 @@ from harnesses.turns import (
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_writes_come_before_copies_and_keep_their_digits(dtype: torch.dtype) -> None:
-    check_writes_and_copies(vectors(dtype))
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_writes_come_before_copies_and_keep_their_digits(dtype: torch.dtype, ranks: int) -> None:
+    check_writes_and_copies(vectors(dtype), ranks=ranks)
 
 
 def test_steps_and_hand_offs_cost_the_same_with_many_modules_and_buffers() -> None:
@@ -62,6 +65,23 @@ def test_a_lowered_limit_ends_the_turn_and_each_loss_comes_once() -> None:
         network.boundary()
     assert [(own.num_steps, own.num_samples) for own in network.reports] == [(3, 9), (1, 3), (2, 6)]
     assert [own[:2] for own in network.losses] == [(1 + 2 + 3 + 4, 4), (5 + 6, 2)]
+
+
+def test_ranks_end_a_turn_together_and_meet_in_no_step_before() -> None:
+    def step(model: nn.ParameterList) -> None:
+        add_one(model)
+        if model is not first:
+            assert is_ahead.wait(PATIENCE_S)
+        elif levels(model)[0] == 4:
+            turn.limit = 1
+            is_ahead.set()
+
+    first, turn, is_ahead = vectors(), Turn(limit=100, tell_at=2), threading.Event()
+    with looping(first, step, ranks=2) as network:
+        network.take(turn)
+        assert network.boundary() == [5, 6, 7]
+    assert sum(own.num_samples for own in network.reports) == 2 * 5 * 3
+    assert network.losses[0][:2] == (1 + 2 + 3 + 4 + 5, 5)
 
 
 def test_buffers_train_on_between_turns_and_reach_the_boundary() -> None:

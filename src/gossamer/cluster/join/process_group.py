@@ -209,10 +209,7 @@ class GroupSite(ReleasedSiteNames):
         share = targets[0].new_zeros(sum(sizes[0]))
         share[: values.numel()].copy_(values)
         if share.numel():
-            with self._peers_alive():
-                dist.all_gather(
-                    list(padded.view(torch.uint8)), share.view(torch.uint8), self._group_for(share)
-                )
+            self._all_gather(padded, share)
         whole = padded.view(-1)  # of one tensor, only the last shares are shorter
         if len(owns) > 1:
             rows = [
@@ -225,6 +222,12 @@ class GroupSite(ReleasedSiteNames):
         for own, target in zip(owns, targets, strict=True):
             target.copy_(local_part(placed(whole[: own.numel()].view(own.shape), own)))
             whole = whole[own.numel() :]
+
+    def _all_gather(self, rows: Tensor, own: Tensor) -> None:
+        with self._peers_alive():
+            dist.all_gather(
+                list(rows.view(torch.uint8)), own.view(torch.uint8), self._group_for(own)
+            )
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         from torch.distributed.tensor import DTensor
