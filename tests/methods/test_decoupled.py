@@ -101,7 +101,7 @@ def test_in_steady_state_counters_are_h_minus_tau(quorum: int) -> None:
 
 def test_unequal_learners_with_a_quorum_of_all_one_and_one_with_grace() -> None:
     changes: list[dict[str, Any]] = [{"quorum": 4}, {"grace": 0.0}, {}]
-    methods = [AccountedDiLoCo(inner_steps=24, **change) for change in changes]
+    methods = [AccountedDiLoCo(inner_steps=24, fragments=4, **change) for change in changes]
     all_, one, grace = results = [run(method, timing=UNEQUAL, rounds=3) for method in methods]
     assert mean(all_, "merged_learners") == 4
     assert mean(one, "merged_learners") < 1.5
@@ -114,7 +114,7 @@ def test_unequal_learners_with_a_quorum_of_all_one_and_one_with_grace() -> None:
 
 @pytest.mark.parametrize("syncers", [1, 3])
 def test_shards_share_the_fragments(syncers: int) -> None:
-    result = timed(DecoupledDiLoCo(inner_steps=8, syncers=syncers), rounds=6)
+    result = timed(DecoupledDiLoCo(inner_steps=8, fragments=4, syncers=syncers), rounds=6)
     assert total(result, "merged_learners") == pytest.approx(4 * 24, abs=8)
     check_conserved(result, 4)
     senders = {e.sender for e in result.ledger.entries() if e.kind == "update"}
@@ -144,7 +144,7 @@ def test_learners_train_on_while_the_syncer_is_away_and_nothing_merged_is_lost()
 
 def test_a_lost_update_is_repaired_and_no_token_is_merged_twice() -> None:
     cut = Faults(outages=(Outage(worker=0, start=20.0, duration=45.0),))
-    result = timed(DecoupledDiLoCo(inner_steps=24), timing=Timing(step_time=1.0), faults=cut)
+    result = timed(DecoupledDiLoCo(inner_steps=24, fragments=4), timing=Timing(step_time=1.0), faults=cut)
     counted = total(result, "merged_tokens") + total(result, "discarded_tokens")
     pending, whole = total(result, "pending_tokens"), result.summary["samples"] * 4
     assert counted <= whole <= counted + pending
@@ -181,7 +181,7 @@ def test_links_that_need_several_deadlines_for_a_fragment_are_waited_for() -> No
 
 def test_who_returns_has_a_donor_s_state_and_counts_from_zero() -> None:
     crash = Faults(crashes=(CrashAt(worker=1, start=30.0, return_after=20.0),))
-    result = timed(DecoupledDiLoCo(inner_steps=24), timing=Timing(step_time=1.0), faults=crash,
+    result = timed(DecoupledDiLoCo(inner_steps=24, fragments=4), timing=Timing(step_time=1.0), faults=crash,
                  rounds=6)  # fmt: skip
     assert 1 in result.workers
     counted = total(result, "merged_tokens") + total(result, "discarded_tokens")
@@ -209,7 +209,7 @@ def test_under_any_faults_no_token_counts_twice_and_nothing_hangs(
     faults: Faults, seed: int, quorum: int
 ) -> None:
     result = run(
-        DecoupledDiLoCo(inner_steps=8, quorum=quorum),
+        DecoupledDiLoCo(inner_steps=8, fragments=4, quorum=quorum),
         faults=faults,
         seed=seed,
         timing=Timing(step_time=1.0, speeds=(1, 0.9, 1.1, 0.7), jitter=0.2),

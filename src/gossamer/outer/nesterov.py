@@ -9,7 +9,8 @@ from torch import Tensor
 
 from gossamer.outer.fused import fused_add_
 from gossamer.sharding import elementwise
-from gossamer.training.layout import blocks_of
+from gossamer.training.layout import blocks_of, pieces_in
+from gossamer.utils.heartbeat import beat
 from gossamer.utils.profiling import profiled
 from gossamer.utils.tensors import as_one_call
 
@@ -43,8 +44,7 @@ def nesterov_step_(
     if point.is_meta:  # nothing to compute, and torch works out shapes at length
         return
     for piece in frozen:
-        if float(torch.linalg.vector_norm(delta[piece])) == 0:
-            velocity[piece].zero_()
+        _stop_if_unchanged(velocity, delta, piece)
     copies = () if copy_to is None else (copy_to,)
     _step_((point, velocity, delta, *copies), learning_rate, momentum, portable=portable)
 
@@ -81,9 +81,11 @@ def _step_(
     for z, v, d, *others in blocks_of(*vectors):
         if subtracts:
             torch.sub(z, d, out=d)
-        v.mul_(momentum).add_(d)
         add_(z, d, -learning_rate)
-        add_(z, v, -learning_rate * momentum)
+        if momentum:
+            add_(z, v.mul_(momentum).add_(d), -learning_rate * momentum)
+        else:  # v = Delta, with the same signs of zeros
+            torch.add(d, v, alpha=0, out=v)
         for other in others:
             other.copy_(z)
 
@@ -92,6 +94,8 @@ def _add_(values: Tensor, other: Tensor, alpha: float) -> None:
     values.add_(other, alpha=alpha)
 
 
+@profiled("outer_step")
+@as_one_call
 def nesterov_step_on_(
     point: Tensor,
     velocity: Tensor,
@@ -106,19 +110,16 @@ def nesterov_step_on_(
     """Do `nesterov_step_` on `slices` of z and v only; `delta` is as `gather` gives it."""
     if point.is_meta:
         return
-    parts = torch.split(delta, [piece.stop - piece.start for piece in slices]) if slices else ()
-    for piece, part in zip(slices, parts, strict=True):
-        inside = [
-            slice(max(each.start - piece.start, 0), min(each.stop, piece.stop) - piece.start)
-            for each in frozen
-            if each.start < piece.stop and piece.start < each.stop
-        ]
-        nesterov_step_(
-            point[piece],
-            velocity[piece],
-            part,
-            learning_rate=learning_rate,
-            momentum=momentum,
-            frozen=inside,
-            portable=portable,
-        )
+    for piece, part in pieces_in(slices, delta):
+        own = velocity[piece]
+        for each in frozen:
+            start, stop = max(each.start, piece.start), min(each.stop, piece.stop)
+            if start < stop:
+                _stop_if_unchanged(own, part, slice(start - piece.start, stop - piece.start))
+        _step_((point[piece], own, part), learning_rate, momentum, portable=portable)
+        beat()
+
+
+def _stop_if_unchanged(velocity: Tensor, delta: Tensor, piece: slice) -> None:
+    if float(torch.linalg.vector_norm(delta[piece])) == 0:
+        velocity[piece].zero_()

@@ -8,6 +8,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
+from itertools import accumulate, pairwise
 from operator import attrgetter
 from typing import Any
 
@@ -19,9 +20,12 @@ from gossamer.sharding import ShardedTensor, copy_all
 from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
+from gossamer.utils.tensors import as_one_call
 
 # A few blocks fit a core's cache. Smaller ones would pass the GIL around more often, and from 1 MiB
 # on a block's new memory would be fresh pages (`return_freed_memory`).
+_FEW_SLICES = 3
+
 BLOCK_VALUES = 7 << 15
 # Each operation on a sharded block is a message to all ranks, and should have work for all. On a
 # device it is a kernel launch.
@@ -255,42 +259,59 @@ def copy_of(vector: Tensor) -> Tensor:
     return new_like(vector).copy_(vector)
 
 
+def views_of(flat: Tensor, slices: Sequence[slice]) -> Sequence[Tensor]:
+    """Return `flat[piece]` for each slice; many ascending ones take one call of PyTorch."""
+    if len(slices) > _FEW_SLICES and type(flat) is Tensor:
+        ends = [0, *(end for piece in slices for end in (piece.start, piece.stop)), len(flat)]
+        sizes = [stop - start for start, stop in pairwise(ends)]
+        if min(sizes) >= 0:
+            return flat.split_with_sizes(sizes)[1::2]
+    return [flat[piece] for piece in slices]
+
+
 def gather(flat: Tensor, slices: Sequence[slice], out: Tensor | None = None) -> Tensor:
     """The selected elements of `flat`, contiguous, in `out` or a tensor of their own."""
     if flat.is_meta:  # nothing to copy, and torch works out shapes at length
         return torch.empty(sum(s.stop - s.start for s in slices), dtype=flat.dtype, device="meta")
-    parts = [flat[s] for s in slices]
+    parts = list(views_of(flat, slices))
     if out is not None:
         return torch.cat(parts, out=out)
-    numel = sum(part.numel() for part in parts)
+    numel = sum(piece.stop - piece.start for piece in slices)
     if BLOCK_VALUES < numel <= flat.numel() and type(flat) is Tensor:
         return torch.cat(parts, out=new_like(flat[:numel]))
     return torch.cat(parts) if parts else flat.new_empty(0)
 
 
+@as_one_call
 def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
     """Write `values`, as `gather` gave them, back to their slices of `flat`."""
     if flat.is_meta:
         return
-    copy_all([(part, flat[piece]) for piece, part in pieces_in(slices, values)])
+    if isinstance(flat, ShardedTensor):
+        copy_all([(part, own) for own, part in paired(flat, slices, values)])
+        return
+    for own, part in paired(flat, slices, values):
+        own.copy_(part)
 
 
+@as_one_call
 def subtract_from_(flat: Tensor, slices: Sequence[slice], values: Tensor) -> Tensor:
     """Overwrite `values` with `gather(flat, slices) - values`, and return them."""
     if not has_blocks(values):  # few operations count for more than a copy
         return torch.sub(gather(flat, slices), values, out=values)
-    for piece, part in pieces_in(slices, values):
-        torch.sub(flat[piece], part, out=part)
+    for own, part in paired(flat, slices, values):
+        torch.sub(own, part, out=part)
     return values
 
 
+@as_one_call
 def add_to_(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
     """Add `values`, as `gather` gave them, to their slices of `flat`."""
     if isinstance(flat, ShardedTensor):  # few operations count for more than a copy
         scatter(flat, slices, gather(flat, slices).add_(values))
         return
-    for piece, part in pieces_in(slices, values):
-        flat[piece].add_(part)
+    for own, part in paired(flat, slices, values):
+        own.add_(part)
 
 
 def has_blocks(vector: Tensor) -> bool:
@@ -340,10 +361,18 @@ def _temporary(thread: int, number: int, dtype: torch.dtype, numel: int) -> Tens
         return torch.empty(numel, dtype=dtype, device="cpu")
 
 
+def paired(
+    flat: Tensor, slices: Sequence[slice], gathered: Tensor
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield each slice's view of `flat` and of `gathered`; each is a heartbeat."""
+    for own, (_, part) in zip(views_of(flat, slices), pieces_in(slices, gathered), strict=True):
+        yield own, part
+        beat()
+
+
 def pieces_in(slices: Sequence[slice], gathered: Tensor) -> Iterator[tuple[slice, Tensor]]:
     """Yield each slice with its view of a vector that `gather` has made of them."""
-    start = 0
-    for piece in slices:
-        stop = start + piece.stop - piece.start
-        yield piece, gathered[start:stop]
-        start = stop
+    ends = list(accumulate(piece.stop - piece.start for piece in slices))
+    if len(slices) > _FEW_SLICES and type(gathered) is Tensor:
+        return zip(slices, gathered.tensor_split(ends)[:-1], strict=True)
+    return zip(slices, (gathered[start:stop] for start, stop in pairwise([0, *ends])), strict=True)

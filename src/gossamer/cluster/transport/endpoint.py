@@ -42,7 +42,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.cluster.transport.receiver import Receiver
 from gossamer.cluster.transport.route import FRAME_BYTES_MAX, Route
-from gossamer.cluster.transport.sender import MESSAGE, SERVICE, WITHDRAW, Sender, Sending
+from gossamer.cluster.transport.sender import BARE, MESSAGE, SERVICE, WITHDRAW, Sender, Sending
 from gossamer.cluster.transport.site_path import SitePath
 from gossamer.cluster.transport.stream import Counters
 from gossamer.cluster.transport.wire import ID_BYTES, Header
@@ -183,6 +183,7 @@ class GrpcTransport(Transport, Mail):
         )
         handlers: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
             MESSAGE: grpc.stream_stream_rpc_method_handler(receiver.message),
+            BARE: grpc.unary_unary_rpc_method_handler(receiver.bare_letter),
             WITHDRAW: grpc.unary_unary_rpc_method_handler(receiver.withdraw),
         }
         limits = self._limits

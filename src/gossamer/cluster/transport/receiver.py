@@ -154,6 +154,28 @@ class Receiver:
             if sender >= 0:
                 self._streams[sender] -= 1
 
+    async def bare_letter(self, request: bytes, context: Context) -> bytes:
+        """Handle a letter that is only a header, and return the reply."""
+        self.counters.bytes_received += len(request)
+        reply = Reply("go", 0, self.process_id)
+        try:
+            header = self._checked_header(request, context)
+            if not header.is_bare or header.is_pushed:
+                raise Refused(Reason.MALFORMED, "a message that needs a stream has none")
+            if self.delay_s:
+                await asyncio.sleep(self.delay_s)
+            entry = self.letter_inbox.offer(header)
+            if entry.is_coming:
+                await self.letter_inbox.admit(entry, 0.0)
+                self.letter_inbox.complete(entry)
+                self.counters.taken_in += 1
+        except Refused as refused:
+            self._count_refusal(refused, context)
+            reply = Reply("refused", reason=refused.reason, text=str(refused))
+        frame = pack_reply(reply)
+        self.counters.bytes_sent += len(frame)
+        return frame
+
     async def withdraw(self, request: bytes, context: Context) -> bytes:
         """Handle a withdrawal, and answer whether the message was taken before."""
         try:

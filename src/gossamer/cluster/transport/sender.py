@@ -40,7 +40,7 @@ from gossamer.printing import printable
 _log = logging.getLogger(__name__)
 
 SERVICE = "gossamer.Transport"
-MESSAGE, WITHDRAW = "Message", "Withdraw"
+MESSAGE, BARE, WITHDRAW = "Message", "Bare", "Withdraw"
 TAKEN, WITHDRAWN = b"T", b"W"  # the answers to a withdrawal
 
 _BACKOFF_S, _BACKOFF_MAX_S = 0.05, 0.5
@@ -297,7 +297,7 @@ class Sending:
         )
 
     async def _attempt(self) -> Reply:
-        """Send the message on one stream and return the verdict. Raises `_Broken` without one."""
+        """Send the message once and return the verdict. Raises `_Broken` without one."""
         channel = self._route.channel(self._control)
         if channel is None:
             raise _Broken(f"no address is known for {self._route.label}")
@@ -310,24 +310,10 @@ class Sending:
         self._sender.counters.retries += self._begun
         self._begun = True
         self.is_written = False
-        method: aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(
-            f"/{SERVICE}/{MESSAGE}"
-        )
-        call: aio.StreamStreamCall[bytes, bytes] = method()
-        assert self._watchdog is not None
-        put, period_s = partial(self._put, call), self._sender.keepalive_s / 4
-        stream = SendingStream(header, put, call.cancel, self._watchdog, period_s)
-        writer = asyncio.get_running_loop().create_task(self._write(stream))
-        verdict: Reply | None = None
         self._is_attempting = True
         self._attempted_at = asyncio.get_running_loop().time()
         try:
-            verdict = await self._read(call, stream)
-            if verdict.kind == "accepted":
-                self._confirm(header.num_bytes)
-                self._note_accepted()
-                self._sender.background(asyncio.get_running_loop().create_task(_hang_up(call)))
-            return verdict
+            return await (self._call if header.is_bare else self._stream)(channel, header)
         except RPC_ERRORS as error:
             raise _Broken(_describe(error)) from None
         except asyncio.CancelledError:
@@ -338,6 +324,44 @@ class Sending:
             raise
         finally:
             self._is_attempting = False
+
+    async def _call(self, channel: aio.Channel, header: Header) -> Reply:
+        """Send a bare letter in one call, which costs both ends much less than a stream."""
+        frame, counters = pack_header(header), self._sender.counters
+        self._sender.limiter.charge(len(frame), self._attempted_at)
+        call: aio.UnaryUnaryCall[bytes, bytes] = channel.unary_unary(f"/{SERVICE}/{BARE}")(frame)
+        counters.bytes_sent += len(frame)
+        if channel.get_state() is grpc.ChannelConnectivity.READY:
+            self._note_written()
+        frame = await call
+        counters.bytes_received += len(frame)
+        try:
+            reply = parse_reply(frame)
+        except Refused as refused:
+            raise LinkFailed(f"{self._route.label}: {refused}") from None
+        if reply.kind != "go":
+            return reply
+        self._note_peer(reply)
+        return Reply("accepted")
+
+    async def _stream(self, channel: aio.Channel, header: Header) -> Reply:
+        method: aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(
+            f"/{SERVICE}/{MESSAGE}"
+        )
+        call: aio.StreamStreamCall[bytes, bytes] = method()
+        assert self._watchdog is not None
+        put, period_s = partial(self._put, call), self._sender.keepalive_s / 4
+        stream = SendingStream(header, put, call.cancel, self._watchdog, period_s)
+        writer = asyncio.get_running_loop().create_task(self._write(stream))
+        verdict: Reply | None = None
+        try:
+            verdict = await self._read(call, stream)
+            if verdict.kind == "accepted":
+                self._confirm(header.num_bytes)
+                self._note_accepted()
+                self._sender.background(asyncio.get_running_loop().create_task(_hang_up(call)))
+            return verdict
+        finally:
             writer.cancel()
             if verdict is None or verdict.kind != "accepted":
                 call.cancel()
@@ -369,11 +393,14 @@ class Sending:
             self._confirm(reply.num_bytes)
             stream.watchdog.feed()
 
-    def _note_go(self, stream: SendingStream, reply: Reply) -> None:
+    def _note_peer(self, reply: Reply) -> None:
         now = asyncio.get_running_loop().time()
         self._route.threshold.note_round_trip(now - self._attempted_at)
         if self._route.process_id == NO_PROCESS_ID:
             self._route.process_id = reply.process_id
+
+    def _note_go(self, stream: SendingStream, reply: Reply) -> None:
+        self._note_peer(reply)
         if not stream.go.done():
             stream.go.set_result(reply.num_bytes)
         if self._why_chunks is not None:  # the peer is alive, so its data port is at fault
@@ -405,11 +432,14 @@ class Sending:
         try:
             await stream.put(pack_header(stream.header))
             await self._writer.write(stream, payload)
-            self.is_written = True
-            if self._on_written is not None:
-                self._on_written()
+            self._note_written()
         except RPC_ERRORS:
             pass  # `_read` has the reason, or the verdict that made the receiver hang up
+
+    def _note_written(self) -> None:
+        self.is_written = True
+        if self._on_written is not None:
+            self._on_written()
 
     async def _put(self, call: aio.StreamStreamCall[bytes, bytes], frame: bytes) -> None:
         """Write a frame."""

@@ -14,6 +14,9 @@ the header has been checked. Numbers are big-endian.
 
 A payload that is *pushed* has a manifest in place of its chunks (`blocks`), and a trailer with the
 checksum 0. Its `go` ends with the receiver's grant.
+
+A control letter without a payload is *bare*, and needs no stream: its header is the request of one
+call, and the reply is `refused`, or a `go` that accepts it.
 """
 
 from __future__ import annotations
@@ -34,7 +37,7 @@ from gossamer.errors import LinkFailed
 from gossamer.printing import printable
 from gossamer.utils.host_memory import returned_memory
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 HEADER_BYTES_MAX = 4096
 EAGER_BYTES = 1 << 20  # of one message, that may be sent before the receiver asks for them
 CHUNK_BYTES_MAX = 1 << 20
@@ -175,6 +178,11 @@ class Header:
     def goes_first(self) -> bool:
         """Return whether the message uses the connection for small control messages."""
         return self.traffic.goes_first and self.num_bytes <= CONTROL_BYTES_MAX
+
+    @property
+    def is_bare(self) -> bool:
+        """Return whether this header is a whole letter."""
+        return self.note is not None and self.traffic.goes_first and not self.num_bytes
 
 
 def pack_header(header: Header) -> bytes:

@@ -9,10 +9,13 @@ nor on the vector instructions that a CPU has.
 
 from __future__ import annotations
 
+import math
 import os
+from bisect import bisect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -23,7 +26,7 @@ from torch import Tensor
 from gossamer.codec.payloads import block_codec_of
 from gossamer.mixing.merge import CANCELLED, relative_weights
 from gossamer.outer.fused import fused_add_
-from gossamer.training.layout import cut_slices, new_like
+from gossamer.training.layout import BLOCK_VALUES, cut_slices, gather, merge, new_like, temporary
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
@@ -53,12 +56,17 @@ def payload_readers(payloads: Sequence[Tensor], codec: str, like: Tensor) -> lis
 def difference_readers(
     point: Tensor, slices: Sequence[slice], vectors: Sequence[Tensor]
 ) -> list[SpanReader]:
-    """Return readers of `gather(point, slices) - vector`, for spans within a tensor."""
+    """Return readers of `gather(point, slices) - vector`."""
     room = new_like(vectors[0][:_BLOCK])
+    starts = [0, *accumulate(piece.stop - piece.start for piece in slices)]
 
     def read(vector: Tensor, span: slice) -> Tensor:
-        _, (piece,) = cut_slices(slices, [span.start, size := span.stop - span.start])
-        return torch.sub(point[piece], vector[span], out=room[:size])
+        first, size = bisect(starts, span.start) - 1, span.stop - span.start
+        touched = slices[first : bisect(starts, span.stop)]
+        _, pieces = cut_slices(touched, [span.start - starts[first], size])
+        out = room[:size]
+        own = point[pieces[0]] if len(pieces) == 1 else gather(point, pieces, out)
+        return torch.sub(own, vector[span], out=out)
 
     return [partial(read, vector) for vector in vectors]
 
@@ -75,13 +83,21 @@ def merge_by_blocks(
 ) -> Tensor:
     """Write the merge of a fragment to `out`, and return that; see `merge_fragment`."""
     shares = relative_weights(readers, weights)
+    averaged = []
     for span, direct, count in zip(tensors, is_direct, rows or [1] * len(tensors), strict=True):
         if direct or len(readers) == 1:
-            for block in _cut(span, _BLOCK):
-                _average(out[block], (read(block) for read in readers), shares)
+            averaged.append(span)
         elif width := (span.stop - span.start) // max(1, count):
             for group in _cut(span, max(1, _BLOCK // width) * width):
-                _RowGroup(out, group, width).merge(readers, shares)
+                if group.stop - group.start == width:
+                    _merge_row(out, group, readers, shares)
+                else:
+                    _merge_rows(out[group].view(-1, width), group, readers, shares)
+    # An average has the same bits however it is cut, so its blocks suit the threads' caches.
+    size = min(_BLOCK, BLOCK_VALUES * torch.get_num_threads())
+    for span in merge(averaged):
+        for block in _cut(span, size):
+            _average(out[block], (read(block) for read in readers), shares)
     return out
 
 
@@ -95,58 +111,81 @@ def _average(out: Tensor, blocks: Iterator[Tensor], shares: Sequence[float]) -> 
     """Write the weighted average to `out`; with equal shares, in the bits of `mean_of`."""
     first = out.copy_(next(blocks))
     if len(shares) > 1:
-        total, term = new_like(out), new_like(out)
-        torch.sub(next(blocks), first, out=total).mul_(shares[1])
+        total = torch.sub(next(blocks), first, out=_room(out, 0))
+        if shares[1] != 1:
+            total.mul_(shares[1])
         for block, share in zip(blocks, shares[2:], strict=True):
-            fused_add_(total, torch.sub(block, first, out=term), share)
-        out.add_(total.div_(sum(shares)))
+            fused_add_(total, torch.sub(block, first, out=_room(out, 1)), share)
+        out.addcdiv_(total, total.new_tensor(sum(shares)))
 
 
-class _RowGroup:
-    """Rows with a norm each: several that fit into a block, or one of any length."""
+def _room(block: Tensor, number: int) -> Tensor:
+    room = temporary(block, number)
+    return new_like(block) if room is None else room
 
-    def __init__(self, out: Tensor, span: slice, width: int) -> None:
-        self._span = span
-        self._rows = (span.stop - span.start) // width
-        self._sums = list(self._blocks(out.__getitem__))
 
-    def merge(self, readers: Sequence[SpanReader], shares: Sequence[float]) -> None:
-        """Write the rows' Radial-Directional Average."""
-        radius = self._write_mean(readers, shares, is_plain=np.zeros(1, dtype=bool))
-        length = _norms(self._sums)
-        has_cancelled = length < CANCELLED
-        if (has_cancelled & (radius > 0)).any():
-            self._write_mean(readers, shares, is_plain=has_cancelled)
-        stretch = np.where(has_cancelled, 1.0, radius / np.maximum(length, CANCELLED))
-        for total in self._sums:
-            total.mul_(total.new_tensor(stretch))
+def _merge_row(
+    out: Tensor, span: slice, readers: Sequence[SpanReader], shares: Sequence[float]
+) -> None:
+    """Write the Radial-Directional Average of a span of any length, which has one norm."""
+    spans, least = list(_cut(span, _BLOCK)), torch.finfo(out.dtype).tiny
+    sums = [out[block] for block in spans]
 
-    def _blocks(self, read: SpanReader) -> Iterator[Tensor]:
-        return (read(span).view(self._rows, -1) for span in _cut(self._span, _BLOCK))
-
-    def _write_mean(
-        self, readers: Sequence[SpanReader], shares: Sequence[float], *, is_plain: NDArray[np.bool_]
-    ) -> _Column:
-        """Write the mean of directions, in plain rows that of values; return the mean norms."""
-        radius, least = np.zeros((self._rows, 1)), torch.finfo(self._sums[0].dtype).tiny
+    def write_mean(*, is_plain: bool) -> float:
+        radius = 0.0
         for index, read in enumerate(readers):
-            kept = list(self._blocks(read)) if len(self._sums) == 1 else None  # else read twice
-            share, norms = shares[index] / sum(shares), _norms(kept or self._blocks(read))
-            radius += share * norms
-            scales = share / np.where(is_plain, 1.0, np.maximum(norms, least))
-            for total, block in zip(self._sums, kept or self._blocks(read), strict=True):
+            kept = [read(span)] if len(spans) == 1 else None  # else it is read twice
+            share, norm = shares[index] / sum(shares), _norm(kept or map(read, spans))
+            radius += share * norm
+            scale = share if is_plain else share / max(norm, least)
+            for total, block in zip(sums, kept or map(read, spans), strict=True):
                 if index == 0:
-                    torch.mul(block, block.new_tensor(scales), out=total)
-                elif self._rows == 1:
-                    fused_add_(total, block, scales.item())
+                    torch.mul(block, scale, out=total)
                 else:
-                    total.add_(torch.mul(block, block.new_tensor(scales), out=new_like(block)))
+                    fused_add_(total, block, scale)
+                beat()
         return radius
 
+    radius = write_mean(is_plain=False)
+    if (length := _norm(sums)) >= CANCELLED:
+        for total in sums:
+            total.mul_(radius / length)
+    elif radius > 0:
+        write_mean(is_plain=True)
 
-def _norms(blocks: Iterable[Tensor]) -> _Column:
-    norms: _Column = np.sqrt(sum(_sum_of_squares(block.numpy()) for block in blocks))
-    return norms.reshape(-1, 1)
+
+def _merge_rows(
+    out: Tensor, span: slice, readers: Sequence[SpanReader], shares: Sequence[float]
+) -> None:
+    """Do `_merge_row` at once for several rows that fit into a block; `out` is [rows, width]."""
+
+    def write_mean(is_plain: NDArray[np.bool_]) -> _Column:
+        radius, least = np.zeros((len(out), 1)), torch.finfo(out.dtype).tiny
+        for index, read in enumerate(readers):
+            block = read(span).view(out.shape)
+            share, norms = shares[index] / sum(shares), _norms(block)
+            radius += share * norms
+            scales = out.new_tensor(share / np.where(is_plain, 1.0, np.maximum(norms, least)))
+            if index == 0:
+                torch.mul(block, scales, out=out)
+            else:
+                out.add_(torch.mul(block, scales, out=new_like(block)))
+        return radius
+
+    radius = write_mean(np.zeros(1, dtype=bool))
+    length = _norms(out)
+    has_cancelled = length < CANCELLED
+    if (has_cancelled & (radius > 0)).any():
+        write_mean(has_cancelled)
+    out.mul_(out.new_tensor(np.where(has_cancelled, 1.0, radius / np.maximum(length, CANCELLED))))
+
+
+def _norm(blocks: Iterable[Tensor]) -> float:
+    return math.sqrt(sum(_sum_of_squares(block.numpy()[None])[0] for block in blocks))
+
+
+def _norms(rows: Tensor) -> _Column:
+    return np.sqrt(_sum_of_squares(rows.numpy())).reshape(-1, 1)
 
 
 def _sum_of_squares(rows: NDArray[Any]) -> NDArray[np.float64]:
@@ -160,9 +199,12 @@ def _sum_of_squares(rows: NDArray[Any]) -> NDArray[np.float64]:
         of_runs = np.concatenate(list(parts), axis)
     else:
         of_runs = _dot(runs)
-    sums: NDArray[np.float64] = of_runs.astype(np.float64).sum(axis=1) + _dot(rows[:, whole:])
-    is_unsafe = (sums < _SQUARES_LEAST) | np.isinf(sums)
-    if is_unsafe.any() and rows.any():
+    sums: NDArray[np.float64] = of_runs.astype(np.float64).sum(axis=1)
+    if whole < rows.shape[1]:
+        sums += _dot(rows[:, whole:])
+    listed = sums.tolist()  # usually one, which Python compares faster
+    if (min(listed) < _SQUARES_LEAST or math.inf in listed) and rows.any():
+        is_unsafe = (sums < _SQUARES_LEAST) | np.isinf(sums)
         sums[is_unsafe] = _dot(rows[is_unsafe].astype(np.float64))
     beat()
     return sums

@@ -42,9 +42,9 @@ from gossamer.training.layout import (
     gather,
     has_blocks,
     new_like,
-    pieces_in,
     scatter,
     subtract_from_,
+    views_of,
 )
 from gossamer.utils.tensors import as_one_call
 
@@ -121,19 +121,17 @@ class UpdateSender:
         starts, steps = (new_like(blocks[0]) for _ in range(2))
 
         def step_of(block: Tensor, slices: Sequence[slice]) -> Tensor:
-            start = torch.cat([point[piece] for piece in slices], out=starts[: block.numel()])
+            views, step = list(views_of(point, slices)), steps[: block.numel()]
+            start = torch.cat(views, out=starts[: block.numel()])
             self._step(slices, block)
-            for (piece, before), (_, step) in zip(
-                pieces_in(slices, start), pieces_in(slices, steps), strict=True
-            ):
-                torch.sub(before, point[piece], out=step)
-            return steps[: block.numel()]
+            return torch.sub(start, torch.cat(views, out=step) if views[1:] else views[0], out=step)
 
         rounded = codec.encode_pieces(map(step_of, blocks, places), delta, payload, rounds=True)
         for step, slices in zip(rounded, places, strict=True):
-            values = starts[: step.numel()].sub_(step)
-            scatter(point, slices, values)
-            digest.add(values)
+            values = point[slices[0]] if len(slices) == 1 else step
+            digest.add(torch.sub(starts[: step.numel()], step, out=values))
+            if values is step:
+                scatter(point, slices, values)
         return payload, digest.checksum % _MARKS
 
     def _round_at_once(self, part: Fragment, delta: Tensor) -> tuple[Tensor, int]:
