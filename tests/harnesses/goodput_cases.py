@@ -88,7 +88,7 @@ class LoadedLinks:
         # Or fast learners would end early, and be idle.
         tokens = workers * steps * self.rounds if self.is_rough else None
         return simulate(
-            method=DecoupledDiLoCo(inner_steps=steps, **settings),
+            method=DecoupledDiLoCo(inner_steps=steps, **{"fragments": self.tensors, **settings}),
             task=Marks(sizes),
             workers=workers,
             rounds=self.rounds,

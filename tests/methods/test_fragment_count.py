@@ -22,7 +22,7 @@ STORED = Path(__file__).parents[1] / "releases/stored/6e1ad2e7/launch-decoupled-
 def test_the_count_follows_the_size_and_not_the_steps(steps: int) -> None:
     def counts(**settings: Any) -> list[int]:
         method = DecoupledDiLoCo(inner_steps=steps, **settings)
-        return [method.num_fragments(size) for size in (1e3, 1e7, 1e8, 8e9, 7e10)]
+        return [method.num_fragments(size) for size in (1e3, 1e6, 1e8, 8e9, 7e10)]
 
     assert counts() == [1, 2, 12, 24, 131]
     assert counts(syncers=5) == [5, 5, 15, 25, 135]

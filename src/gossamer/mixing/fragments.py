@@ -20,6 +20,7 @@ from gossamer.training.layout import ParameterLayout, Slot, merge
 Scheme = Literal["balanced", "layer", "strided"]
 
 PAPER_FRAGMENTS = 24  # of Decoupled DiLoCo
+_TINY_VALUES = 2**18  # above, two fragments pay off: one goes up a link while the other comes down
 _SMALL_VALUES = 2**23  # the fixed cost of a merge is small beside the arithmetic on so many
 _LARGE_VALUES = 2**29  # 2 GiB, of which a merge holds several copies
 
@@ -90,7 +91,8 @@ def fragments_of(
 
 def count_for_size(num_values: float, syncers: int = 1) -> int:
     """Return the number of fragments for a model's size, with equally many for each syncer."""
-    count = max(1, min(PAPER_FRAGMENTS, num_values / _SMALL_VALUES), num_values / _LARGE_VALUES)
+    least = 1 if num_values <= _TINY_VALUES else 2
+    count = max(least, min(PAPER_FRAGMENTS, num_values / _SMALL_VALUES), num_values / _LARGE_VALUES)
     return math.ceil(count / syncers) * syncers
 
 

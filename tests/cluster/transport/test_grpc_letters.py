@@ -12,7 +12,8 @@ import torch
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
 from gossamer.cluster.transport.receiver import Receiver
-from gossamer.comm.syncers.letters import Letter
+from gossamer.cluster.transport.sender import Sending
+from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.comm.traffic import CONTROL
 from harnesses.transports import RUN, connected
 
@@ -62,6 +63,22 @@ async def test_letters_do_not_queue_up_at_a_receiver_that_is_behind(
         while (await taken(there, 0)).step < 20:  # the newest is not lost by waiting
             pass
         assert there.counters.taken_in + there.counters.refused.get("late", 0) <= 5
+
+
+async def test_a_letter_without_a_payload_needs_no_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(Sending, "_stream")
+    async with pair() as (here, there):
+        here.post(1, "a", NOTHING, step=3, note=(7, -1), traffic=CONTROL)
+        letter = await taken(there, 0)
+        assert (letter.step, letter.note, letter.payload.numel()) == (3, (7, -1), 0)
+
+
+async def test_a_payload_without_a_stream_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Sending, "_stream", Sending._call)
+    async with pair() as (here, there):
+        here.post(1, "a", torch.ones(4), step=1, traffic=CONTROL)
+        await next(iter(here.letter_outbox._sendings)).settled()
+        assert (there.counters.refused, there.arrived()) == ({"malformed": 1}, ())
 
 
 async def test_where_nobody_listens_one_letter_waits() -> None:

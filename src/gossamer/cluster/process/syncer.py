@@ -56,7 +56,6 @@ from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, RunFailed
 from gossamer.events import Back, Merged, ProcessTotals
 from gossamer.membership.protocol import ProgressReport, Saving, Status
 from gossamer.membership.records import Offer
-from gossamer.membership.settings import AUTO
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import (
@@ -452,10 +451,9 @@ class SyncerProcess(Process):
         self.progress.mark("checkpoint")
 
     def _saves_each_merge(self, state: MethodState) -> bool:
-        """Return whether a merge is saved before it is sent: by default only if that is cheap."""
-        own = filter(None, (self.job.checkpoint_every, *self._intervals.values()))
-        given = {self._newest_view().checkpoints.given, *own} - {None, AUTO}
-        return not state.recovers_merges or (1 in given if given else not self._is_large)
+        """Return whether a merge is saved before it is sent, and not only for a round."""
+        own = (self.job.checkpoint_every, *self._intervals.values())
+        return not state.recovers_merges or 1 in (self._newest_view().checkpoints.given, *own)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Count a merge before its result is sent, and save it if that is due."""
