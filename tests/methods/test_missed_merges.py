@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from gossamer.comm.rules import Rules
 from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
 from gossamer.report.ages import merge_interval_lines
-from gossamer.runtime.context import WorkerContext
 from gossamer.sim.faults.settings import Faults, Outage
 from gossamer.sim.simulate import SimulationResult
 from harnesses.decoupled_runs import mean, total
@@ -21,22 +19,10 @@ def cut_off_for(seconds: float) -> SimulationResult:
     return CASE.run(faults=Faults(outages=(Outage(worker=1, start=14.5, duration=seconds),)))
 
 
-@pytest.mark.parametrize(
-    "rules",
-    [
-        Rules(),
-        Rules(answers_between_steps=True, works_beside_steps=True),
-        Rules(keeps_missed_steps=False),
-    ],
-    ids=["small", "large", "0.4.0"],
-)
-def test_a_learner_that_misses_a_merge_keeps_its_steps(
-    rules: Rules, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(WorkerContext, "rules", rules)
+def test_a_learner_that_misses_a_merge_keeps_its_steps() -> None:
     result = cut_off_for(14)
     assert mean(result, "merged_learners") < 2
-    assert (marked_steps(result) == STEPS) == rules.keeps_missed_steps
+    assert marked_steps(result) == STEPS
 
 
 def test_long_work_beside_the_merges_is_overwritten_and_recorded() -> None:

@@ -13,7 +13,7 @@ class Rules:
 
     Args:
         estimates_tokens: a learner that receives no count of the run's tokens estimates it.
-        answers_between_steps: a learner answers a pull only when its step has ended. An answer
+        answers_between_steps: the paper's learner answers a pull only after its step. An answer
             during the step needs a copy of the parameters after each step, which is too slow for a
             large model, and for a user's model whose values have to be fetched.
         works_beside_steps: such a learner checks, encodes and decodes fragments during its steps.
@@ -33,6 +33,7 @@ class Rules:
             learners wait for merges, they repeat their reports and a new syncer skips no merge.
         restores_any_merge: a syncer that lacks even one merge of a fragment restores it.
         keeps_missed_steps: without `due_steps`, a learner keeps the steps that a merge has missed.
+        trains_in_turns: without `due_steps`, the learner is a `DefaultLearner`.
     """
 
     estimates_tokens: bool = True
@@ -51,3 +52,4 @@ class Rules:
     syncers_catch_up: bool = True
     restores_any_merge: bool = True
     keeps_missed_steps: bool = True
+    trains_in_turns: bool = True

@@ -88,7 +88,8 @@ from pydantic import Field, model_validator
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
-from gossamer.comm.syncers.background import BackgroundFragments, fragments_type
+from gossamer.comm.syncers.background import BackgroundLearner
+from gossamer.comm.syncers.default_learner import DefaultLearner
 from gossamer.comm.syncers.learner import LearnerState
 from gossamer.comm.syncers.letters import (
     Letter,
@@ -96,18 +97,14 @@ from gossamer.comm.syncers.letters import (
     with_letters,
 )
 from gossamer.comm.syncers.notes import AnswerNote
+from gossamer.comm.syncers.paper_learner import PaperLearner
 from gossamer.comm.syncers.quorum import SAFETY
-from gossamer.comm.syncers.reports import (
-    StepTimes,
-    send_report,
-)
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import (
     LEARNERS_MAX,
 )
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.syncers.syncer import SyncerFragments, SyncerState
-from gossamer.comm.syncers.token_budget import ROUND_UNITS, SharedRounds, budget_of
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
@@ -126,7 +123,7 @@ from gossamer.notices import notify_once
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.settings import Scope
 from gossamer.training.layout import ParameterLayout, Slot
-from gossamer.training.replica import Replica, TrainReport
+from gossamer.training.replica import Replica
 
 PAPER_DUE_STEPS = 2
 EMBEDDINGS = ("embedding*", "*.embedding*", "*embed_tokens*")  # of types that are not torch's
@@ -332,33 +329,22 @@ class DecoupledDiLoCo(OuterMethod):
                 "settings do not apply, as they would favour the site with the largest weight"
             )
             notify_once("merges_averaged", text, severity="info")
-        copy = None
-        if not ctx.rules.answers_between_steps:
-            copy = await ctx.compute(ctx.replica.parameters.clone)
-        learner = _Learner(self, ctx, state_of(LearnerState, state), copy)
-        kept = "lost"  # what becomes of tokens that no merge has had
-        is_in_round = False  # at a boundary a learner is saved, and may resume with its work
-        if not learner.ctx.continues:
-            await (
-                learner.fragments.receive()
-            )  # updates may have been merged during the state transfer
-        try:
-            async for round_ in ctx.rounds(learner.state):
-                is_in_round = True
-                async with ctx.task_group() as tasks:
-                    serving = tasks.start(learner.fragments.serve())
-                    await learner.train(round_.index)
-                    async with learner.fragments.lock:  # an answer that was begun is sent
-                        serving.cancel()
-                        await learner.fragments.end_round()
-                learner.fragments.unmerged.end_round(round_.index)
-                is_in_round = False
-            learner.check_result()
-            kept = "pending"  # they reach the final model, which is the learners' mean
-        finally:
-            if is_in_round:
-                learner.fragments.discard_unmerged()
-            ctx.record(f"{kept}_tokens", float(learner.state.tokens.sum()))
+        rule = self._rule(ctx)
+        given = ctx, state_of(LearnerState, state), rule, self.cut(ctx.replica.layout)
+        if (stepwise := self._stepwise_learner(ctx, rule)) is None:
+            await DefaultLearner(*given).run()
+        elif ctx.rules.answers_between_steps:
+            await stepwise(*given, None).run()
+        else:
+            await stepwise(*given, await ctx.compute(ctx.replica.parameters.clone)).run()
+
+    def _stepwise_learner(self, ctx: Context, rule: MergeRule) -> type[PaperLearner] | None:
+        """Return the learner's class under the paper's rule; None under the default rule."""
+        if rule.due_steps is None:
+            return None
+        return (
+            BackgroundLearner if ctx.rules.works_beside_steps and not rule.in_step else PaperLearner
+        )
 
     def init_syncer(self, replica: Replica, num_workers: int) -> SyncerState:
         start = replica.parameters
@@ -469,90 +455,3 @@ class DecoupledDiLoCo(OuterMethod):
             momentum=self.outer_momentum,
             portable=self.syncers_divide == "learners",
         )
-
-
-class _Learner:
-    """One learner's steps: the paper's Algorithm 1. See `LearnerFragments` for `copy`."""
-
-    def __init__(
-        self, method: DecoupledDiLoCo, ctx: LetterContext, state: LearnerState, copy: Tensor | None
-    ) -> None:
-        self.method = method
-        self.ctx = ctx
-        self.state = state
-        self.copy = copy
-        rule = method._rule(ctx)
-        kind = fragments_type(ctx, rule)
-        self.fragments = kind(ctx, state, rule, method.cut(ctx.replica.layout), copy)
-        self.times = StepTimes(state.step_times)
-        self.shared: SharedRounds | None = None
-        budget = budget_of(ctx, in_step=rule.in_step)
-        # A program's rounds are shared already, by its data order.
-        if budget is not None and (ctx.tokens is not None or ctx.replica.rounds_passed is None):
-            if ctx.tokens is None and not state.trained and not state.told[0]:
-                state.told[0] = state.rounds_completed * ROUND_UNITS  # weights set at a resume
-            self.shared = SharedRounds(ctx, budget, state.trained, state.told, method.inner_steps)
-
-    def check_result(self) -> None:
-        """After the last round: spoil the result if merges have ceased, or never began."""
-        if self.shared is not None:
-            self.shared.check()
-        self.fragments.check_merges()
-
-    async def train(self, round_index: int) -> None:
-        """Do a round's steps: H, or until all learners have done their part of the run's data."""
-        replica = self.ctx.replica
-        if self.shared is not None:
-            while not self.shared.is_over(round_index):
-                await self.step()
-        elif replica.rounds_passed is not None:
-            while replica.rounds_passed <= round_index:
-                await self.step()
-        else:
-            for _ in range(self.method.inner_steps):
-                await self.step()
-
-    async def step(self) -> None:
-        """Train, report, and take the updates that are due."""
-        ctx = self.ctx
-        if isinstance(self.fragments, BackgroundFragments):
-            async with self.fragments.working():
-                report = await self._train()
-            self._count(report)
-            await self.fragments.exchange()
-            self._report(report)
-            return
-        if self.copy is None:
-            async with self.fragments.lock:
-                report = await self._train()
-                self._count(report)
-        else:
-            report = await self._train()
-            async with self.fragments.lock:
-                self._count(report)
-                await ctx.compute(self.copy.copy_, ctx.replica.parameters)
-        self._report(report)
-        await self.fragments.receive()
-        if self.fragments.rule.in_step:
-            await self.fragments.await_due()
-
-    async def _train(self) -> TrainReport:
-        """Do one step, and note its time."""
-        began_s = self.ctx.now()
-        report = await self.ctx.train(1, in_parts=self.copy is None)
-        self.times.add(self.ctx.now() - began_s)
-        self.fragments.merges.step()
-        return report
-
-    def _report(self, report: TrainReport) -> None:
-        send_report(self.ctx, self.state.step, self.times)
-        if self.shared is not None:
-            self.shared.add(report.num_samples)
-            self.state.trained = self.shared.trained
-
-    def _count(self, report: TrainReport) -> None:
-        useful_s = report.useful_s  # no more can be discarded than was counted
-        self.state.train_s += self.state.step_times[-1] if useful_s is None else useful_s
-        self.state.step += 1
-        self.state.steps += 1
-        self.state.tokens += report.num_samples

@@ -37,11 +37,14 @@ _UNTIL_0_4_0: dict[str, Any] = {
     "restores_any_merge": False,
     "keeps_missed_steps": False,
 }
+_UNTIL_0_5_0: dict[str, Any] = {
+    "trains_in_turns": False,
+}
 
 
 def rules_of(part: Mapping[str, Any]) -> dict[str, Any]:
     """Return all fields of `gossamer.comm.rules.Rules`, from a tape's line about a part."""
-    before = _UNTIL_0_2_0 | _UNTIL_0_3_0 | _UNTIL_0_4_0
+    before = _UNTIL_0_2_0 | _UNTIL_0_3_0 | _UNTIL_0_4_0 | _UNTIL_0_5_0
     return {name: part.get(name, former) for name, former in before.items()}
 
 

@@ -44,3 +44,8 @@ class Schedule:
     def steps_since(self, fragment: int, step: int) -> int:
         """Return the steps from when the fragment was last due, or would have been, to `step`."""
         return (step - self.offset(fragment)) % self.period
+
+    def steps_to_next(self, step: int) -> int:
+        """Return the steps from `step` to the next at which any fragment is due."""
+        position = step % self.period
+        return self.offset(-(-(position + 1) * self.num_fragments // self.period)) - position

@@ -6,7 +6,7 @@ each event waits until its sender has computed the payload again.
 
 - `tapes` reads the tapes, and `conductor` runs a replay.
 - `player` runs one process, `replayer` feeds it the taped answers, and `messages` passes payloads.
-- `version_1` replays the tapes of releases up to 0.3.0.
+- `version_1` replays the tapes of releases up to 0.3.0; `stepwise_learners` serves up to 0.5.0.
 - `faults` turns the failures on the tapes into a fault plan for the simulator.
 
 May import `sim`, `cluster` and the layers below them.

@@ -21,6 +21,7 @@ from gossamer.methods.gasloc_first import with_blocking_links
 from gossamer.migrations.tapes import formerly_rounded
 from gossamer.replay.messages import MessageStore, PartId, StoreEndpoint
 from gossamer.replay.replayer import TapeReplayer
+from gossamer.replay.stepwise_learners import with_stepwise_learner
 from gossamer.replay.tapes import Reader, TapedPart
 from gossamer.replay.version_1 import Version1Replayer
 from gossamer.runtime.context import WorkerContext
@@ -276,6 +277,8 @@ class Player:
         method = self._job.method
         if not self.part.rules.overlaps_slow_links:
             method = with_blocking_links(method)
+        if not self.part.rules.trains_in_turns:
+            method = with_stepwise_learner(method)
         state = await self._first_state()
         self.state = state
         if self.is_worker:

@@ -2,6 +2,7 @@
 
 - `letters`: messages that belong to no round, and of which only the newest counts.
 - `learner`, `syncer`: the two sides of Decoupled DiLoCo's letters, with their `notes` and `rule`.
+- `default_learner`: the learner of the default rule; `paper_learner`, `background`: the paper's.
 - `overlap`: when a merge stops waiting, and whom it asks; `quorum`, `reports`: by the paper's rule.
 - `shards`: several syncers that divide the fragments or the learners.
 - `share`: the part of the model that one syncer process holds.

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 from torch import Tensor
 
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.syncers.downlink import KINDS, StepReceiver, sends_steps
 from gossamer.comm.syncers.letters import (
-    COUNTS,
     Letter,
     LetterContext,
     newest,
@@ -23,25 +23,22 @@ from gossamer.comm.syncers.reports import (
     MergeWatch,
     StepTimes,
     Unmerged,
-    send_report,
 )
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import (
-    answer_pull,
     answer_restore,
     in_charge,
 )
-from gossamer.metrics import EFFECTIVE_STEPS, OVERWRITTEN_STEPS
+from gossamer.comm.syncers.token_budget import RoundLength
+from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.mixing.fragments import Fragment
 from gossamer.sharding import ShardedTensor
-from gossamer.training.layout import gather, scatter, subtract_from_
+from gossamer.training.layout import gather, scatter
+from gossamer.training.replica import TrainReport
 
-_REPEAT_S, _REPEATS_MAX = 5.0, 32  # of a waiting learner's report: least pause; in a deadline
-_SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
-# Longer work beside the others' merges repeats their progress, so adding it would overshoot.
-_ROUNDS_KEPT_MAX = 4
+SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
 
-_Take = Callable[[Fragment, Letter], Awaitable[None]]
+Take = Callable[[Fragment, Letter], Awaitable[None]]
 
 
 @dataclass(kw_only=True)
@@ -61,7 +58,7 @@ class LearnerState(MethodState):
         told: see `SharedRounds`.
         train_s: seconds of all own steps so far.
         settled_s: for each fragment, the part of `train_s` that was merged or discarded.
-        owed: by fragment, the `_Pull` that is still to be answered.
+        owed: by fragment, the `Pull` that is still to be answered.
         sent: by fragment, `steps`, `tokens` and `train_s` at the answer whose update is awaited.
         carried: by fragment, the steps that were kept when its last update came.
         lacking: by fragment, the global step of an update for which exact values are needed.
@@ -89,21 +86,8 @@ class LearnerState(MethodState):
     lacking: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
 
 
-class _Pull(NamedTuple):
-    """A syncer's request, at a global step, for the work on a version of a fragment."""
-
-    syncer: int
-    step: int
-    version: int
-    delay_max: int  # steps on that version for which the answer may be held back
-
-
-class LearnerFragments:
-    """One learner's fragments, by the paper's rule: an update overwrites, tau steps after its pull.
-
-    Args:
-        copy: a snapshot of the parameters [P], kept as they were after the last whole step, to
-            answer pulls during the next one; None: pulls wait for the end of the step.
+class Learner(ABC):
+    """A learner's rounds, counters and letters, under either rule.
 
     Attributes:
         lock: held while vectors and their counters are changed or read, as `ctx.compute` may wait.
@@ -115,13 +99,11 @@ class LearnerFragments:
         state: LearnerState,
         rule: MergeRule,
         fragments: tuple[Fragment, ...],
-        copy: Tensor | None,
     ) -> None:
         self.ctx = ctx
         self.state = state
         self.rule = rule
         self.fragments = fragments
-        self.copy = copy
         self.lock = asyncio.Lock()
         self.likes = [state.anchor[: part.numel] for part in fragments]  # to check updates
         if not ctx.continues:
@@ -130,7 +112,7 @@ class LearnerFragments:
             state.told = [0, 0]
             state.asked.zero_()  # from its own checkpoint, so earlier pulls were its own too
             for p in state.sent:
-                state.residuals.pop(_SENT + p, None)
+                state.residuals.pop(SENT + p, None)
             state.owed, state.sent, state.carried = {}, {}, {}
             state.lacking = {}
         if state.owner != ctx.worker:  # a donor's state: the donor reports that work
@@ -143,19 +125,59 @@ class LearnerFragments:
         state.settled_s = state.settled_s or [state.train_s] * len(fragments)
         self.unmerged = Unmerged(ctx, has_due_steps=rule.due_steps is not None)
         self.merges = MergeWatch(ctx, rule.schedule.period)
+        self.times = StepTimes(state.step_times)
+        self.length = RoundLength(ctx, state, rule)
+
+    @abstractmethod
+    async def train(self, round_index: int) -> None:
+        """Do a round's steps, and meanwhile answer pulls and apply updates."""
+
+    @abstractmethod
+    async def receive(self) -> None:
+        """Apply the updates that have come and are due, between steps."""
+
+    async def run(self) -> None:
+        """Do all rounds."""
+        ctx = self.ctx
+        kept = "lost"  # what becomes of tokens that no merge has had
+        is_in_round = False  # at a boundary a learner is saved, and may resume with its work
+        if not ctx.continues:
+            await self.receive()  # updates may have been merged during the state transfer
+        try:
+            async for round_ in ctx.rounds(self.state):
+                is_in_round = True
+                self.length.begin_round(round_.index)
+                await self.train(round_.index)
+                self.unmerged.end_round(round_.index)
+                is_in_round = False
+            self.length.check()
+            self._check_merges()
+            kept = "pending"  # they reach the final model, which is the learners' mean
+        finally:
+            if is_in_round:
+                self._discard_unmerged()
+            ctx.record(f"{kept}_tokens", float(self.state.tokens.sum()))
+
+    def _count(self, report: TrainReport, seconds: float) -> None:
+        state = self.state
+        # No more can be discarded than was counted as useful.
+        state.train_s += seconds if report.useful_s is None else report.useful_s
+        state.step += report.num_steps
+        state.steps += report.num_steps
+        state.tokens += report.num_samples
 
     def _syncers_of(self, part: Fragment) -> tuple[int, ...]:
         """Return the syncers that can merge a fragment."""
         syncers = self.ctx.syncers
         return syncers if self.rule.beside else (syncers[part.index % len(syncers)],)
 
-    def check_merges(self) -> None:
+    def _check_merges(self) -> None:
         """After the last round: spoil the result if merges have ceased, or never began."""
         has_merge = bool((self.state.versions > 0).any())
         for syncers in dict.fromkeys(map(self._syncers_of, self.fragments)):
             self.merges.check(syncers, has_merge=has_merge)
 
-    def discard_unmerged(self) -> None:
+    def _discard_unmerged(self) -> None:
         """Record the work that is lost with this learner: all that it has not sent."""
         state = self.state
         for part, settled_s in zip(self.fragments, state.settled_s, strict=True):
@@ -167,55 +189,26 @@ class LearnerFragments:
 
     # ---------------------------------------------------------------------------------------- pulls
 
-    async def serve(self) -> None:
-        """Answer pulls with the parameters as of the last whole step."""
-        seen = 0
-        while True:
-            async with self.lock:
-                await self._answer_requests()
-            seen = await self.ctx.mail(seen)
-
-    async def end_round(self) -> None:
-        """Send the answers that would else wait for the next round; call it with the `lock`."""
-
-    async def _answer_requests(self) -> None:
-        for syncer in self.ctx.syncers:
-            pull = newest(self.ctx, syncer, "pull", numbers=1, within=range(len(self.fragments)))
-            if pull is not None:
-                (p,) = pull.note
-                await self._answer(syncer, pull.step, self.fragments[p])
-            await self._answer_restore(syncer)
-
-    @property
-    def _stepped(self) -> Tensor:
-        """The parameters [P] as of the last whole step."""
-        return self.ctx.replica.parameters if self.copy is None else self.copy
-
-    async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
+    def _note_answer(self, p: int, step: int) -> AnswerNote:
+        """Note that fragment p is read now, for the pull of a global step."""
         state = self.state
-        p = part.index
-        note = AnswerNote(int(state.versions[p]), int(state.steps[p]), int(state.tokens[p]))
-        await self._send(syncer, step, part, note)
         state.pulled[p] = state.step
         # The steps of a syncer that is back from an old checkpoint begin there.
         if state.asked[p] < 0 or (step < state.asked[p] and self.ctx.rules.restores_any_merge):
             state.asked[p] = step
+        return AnswerNote(int(state.versions[p]), int(state.steps[p]), int(state.tokens[p]))
 
-    async def _send(self, syncer: int, step: int, part: Fragment, note: AnswerNote) -> None:
-        await self.ctx.refresh_parameters(part.slices)
-        values = (self.state.anchor, self._stepped)
-        await answer_pull(self.ctx, self.rule, part, values, note, syncer=syncer, step=step)
+    async def _payload_of(self, part: Fragment, values: Tensor) -> Tensor:
+        """Return the payload of an answer with a fragment's copy; see `answer_pull`."""
+        encoding = self.ctx.encoding
 
-    async def _answered_values(self, part: Fragment) -> Tensor:
-        """Return a copy of a fragment that has just been answered with."""
-        return await self.ctx.compute(gather, self._stepped, part.slices)
+        def encoded() -> Tensor:
+            difference = gather(self.state.anchor, part.slices)
+            if not values.is_meta:
+                difference.sub_(values)
+            return encoding.posted(str(part.index), difference)
 
-    def _sent_values(self, part: Fragment, merged: int) -> Tensor | None:
-        """Return the kept values of the answer that is in an update with `merged` own tokens."""
-        _, tokens, _ = self.state.sent.get(str(part.index), (0, 0, 0))
-        if self.ctx.rules.keeps_missed_steps and not 0 < merged == tokens:
-            return None
-        return self.state.residuals.get(f"{_SENT}{part.index}")
+        return values if encoding.is_exact else await self.ctx.compute(encoded)
 
     async def _answer_restore(self, syncer: int) -> None:
         state = self.state
@@ -227,14 +220,10 @@ class LearnerFragments:
 
     # -------------------------------------------------------------------------------------- updates
 
-    async def receive(self) -> None:
-        """Take the updates that have come and are due."""
-        async with self.lock:
-            await self._receive()
-
-    async def _receive(self) -> None:
+    async def _receive_updates(self, take: Take) -> None:
+        """Read the updates that are due, and ask for the values that could not follow."""
         syncers = self._senders()
-        await self._read_updates(syncers, self.state.step, self._apply)
+        await self._read_updates(syncers, take)
         if sends_steps(self.ctx):
             StepReceiver(self.ctx, self.state).ask(syncers, at_once=self.rule.in_step)
 
@@ -243,49 +232,25 @@ class LearnerFragments:
         own = in_charge(self.ctx, self.ctx.worker) if self.rule.beside else None
         return [self._syncers_of(part)[0] if own is None else own for part in self.fragments]
 
-    async def _read_updates(self, syncers: list[int], step: int, take: _Take) -> None:
-        """Check and decode the updates that are due after an own step, and `take` each."""
-        ctx = self.ctx
-        if sends_steps(ctx):
-            await self._read_steps(syncers, step, take)
-            return
-        # One look is cheaper than a poll for each fragment, but is not on older tapes.
-        came = {p for *_, p in ctx.arrived()} if ctx.rules.works_beside_steps else None
-        for part, pulled in zip(self.fragments, self.state.pulled.tolist(), strict=True):
-            p = part.index
-            if (came is not None and p not in came) or self._is_early(p, pulled, step):
-                continue
-            update = await newest_vector(
-                ctx, syncers[p], "update", numbers=3, like=self.likes[p], part=p
-            )
-            if update is not None:
-                await take(part, update)
+    async def _read_updates(self, syncers: list[int], take: Take) -> None:
+        """Check and decode the updates that are due, and `take` each."""
+        for syncer, kind, p in self._letters(syncers):
+            if kind in KINDS and syncer in syncers[p : p + 1] and not self._is_early(p):
+                await self._read_update(syncer, kind, self.fragments[p], take)
 
-    async def _read_steps(self, syncers: list[int], step: int, take: _Take) -> None:
-        """Do as `_read_updates`, where updates are encoded steps."""
-        steps = StepReceiver(self.ctx, self.state)
+    def _letters(self, syncers: list[int]) -> list[tuple[int, str, int]]:
+        """Return sender, kind and part of the letters to look at, in their order."""
         # Sorted, a fragment's exact values come before the step that may follow from them.
-        for syncer, kind, p in sorted(self.ctx.arrived()):
-            if kind not in KINDS or p >= len(syncers) or syncer != syncers[p]:
-                continue
-            if not self._is_early(p, int(self.state.pulled[p]), step):
-                update = await steps.take(syncer, kind, self.fragments[p])
-                if update is not None:
-                    await take(self.fragments[p], update)
+        return sorted(self.ctx.arrived())
 
-    async def _apply(self, part: Fragment, update: Letter) -> None:
-        """Note an update, and adopt its values if they are newer."""
-        ctx, state, p = self.ctx, self.state, part.index
-        # A syncer that is back from an old checkpoint repeats steps that nobody waits for.
-        is_monotonic = self.rule.in_step and ctx.rules.restores_any_merge
-        state.heard[p] = max(update.step, int(state.heard[p]) if is_monotonic else 0)
-        state.pulled[p] = -1
-        note = UpdateNote(*update.note)
-        if note.version <= int(state.versions[p]):
-            return
-        await ctx.refresh_parameters(part.slices, to_write=True)
-        await self._update(part, update.payload, self._merged_tokens(p, note))
-        state.versions[p] = note.version
+    async def _read_update(self, syncer: int, kind: str, part: Fragment, take: Take) -> None:
+        ctx, p = self.ctx, part.index
+        if sends_steps(ctx):
+            update = await StepReceiver(ctx, self.state).take(syncer, kind, part)
+        else:
+            update = await newest_vector(ctx, syncer, kind, numbers=3, like=self.likes[p], part=p)
+        if update is not None:
+            await take(part, update)
 
     def _merged_tokens(self, p: int, note: UpdateNote) -> int:
         """Return this learner's tokens that an update has, and the one before it had not."""
@@ -294,29 +259,12 @@ class LearnerFragments:
         is_new = note.merged_in > int(self.state.versions[p])
         return note.merged_tokens if is_mine and is_new else 0
 
-    async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
-        """Apply an update that has `merged` tokens of this learner."""
-        state = self.state
-        p = part.index
-        await self.ctx.compute(self._write, part, values)
-        self._settle(part, merged, int(state.steps[p]), int(state.tokens[p]), state.train_s)
-
-    def _write(self, part: Fragment, values: Tensor, sent: Tensor | None = None) -> None:
-        """Write an update to the anchor, and with the progress since `sent` to the parameters.
-
-        `sent` is overwritten.
-        """
-        parameters = self.ctx.replica.parameters
-        scatter(self.state.anchor, part.slices, values)
-        if isinstance(parameters, ShardedTensor):  # each value is on its own rank now
-            values = gather(self.state.anchor, part.slices)
-        if sent is not None and not values.is_meta:
-            values = subtract_from_(parameters, part.slices, sent).add_(values)
-        if self.rule.blend:
-            values = values.lerp(gather(parameters, part.slices), self.rule.blend)
-        scatter(parameters, part.slices, values)
-        if self.copy is not None:
-            scatter(self.copy, part.slices, values)
+    def _write_anchor(self, part: Fragment, values: Tensor) -> Tensor:
+        """Write an update to the anchor, and return its values."""
+        anchor = self.state.anchor
+        scatter(anchor, part.slices, values)
+        # In a site each value is on its own rank now.
+        return gather(anchor, part.slices) if isinstance(anchor, ShardedTensor) else values
 
     def _settle(self, part: Fragment, merged: int, steps: int, tokens: int, until_s: float) -> None:
         """Take the work that an update has replaced off the counters; `merged` tokens are in it."""
@@ -338,105 +286,6 @@ class LearnerFragments:
         state.tokens[p] -= tokens
         state.settled_s[p] = until_s
 
-    def _is_early(self, p: int, pulled: int, step: int) -> bool:
-        """Return whether fragment p's update has to wait: it is due tau steps after its pull."""
-        due_steps = self.rule.due_steps or 0
-        if self.rule.in_step:
-            return self.rule.schedule.steps_since(p, step) < due_steps
-        return pulled >= 0 and step < pulled + due_steps
-
-    async def await_due(self) -> None:
-        """Wait, within the deadline, for the update of what was due tau steps ago."""
-        ctx = self.ctx
-        state = self.state
-        seen = 0
-        step = state.step - (self.rule.due_steps or 0)
-        until_s = ctx.now() + ctx.deadline
-        pause_s = max(_REPEAT_S, ctx.deadline / _REPEATS_MAX)
-        p = self.rule.schedule.due(step)
-        while p is not None and state.heard[p] < step and ctx.now() < until_s:
-            before, seen = seen, await ctx.mail(seen, min(pause_s, until_s - ctx.now()))
-            if seen == before and ctx.rules.syncers_catch_up:
-                # A syncer that has restarted waits for this report, and no next one will come.
-                send_report(ctx, state.step, StepTimes(state.step_times))
-            await self.receive()
-
-
-class OverlappedFragments(LearnerFragments):
-    """One learner's fragments where an update comes when it can, and later steps are kept.
-
-    See `gossamer.comm.syncers.overlap` for the syncer's side.
-    """
-
-    async def _answer_requests(self) -> None:
-        for syncer, kind, p in self.ctx.arrived():
-            if kind == "restore":
-                await self._answer_restore(syncer)
-            elif kind == "pull":
-                # No note fits a fragment that does not exist, so its pull counts as damaged.
-                within = COUNTS if p < len(self.fragments) else range(0)
-                pull = newest(self.ctx, syncer, kind, numbers=2, part=p, within=within)
-                if pull is not None:
-                    self.state.owed[str(p)] = list(_Pull(syncer, pull.step, *pull.note))
-        await self._answer_owed()
-
-    async def _receive(self) -> None:
-        await super()._receive()
-        await self._answer_owed()
-
-    async def _answer_owed(self) -> None:
-        state = self.state
-        for name in sorted(state.owed):
-            p, pull = int(name), _Pull(*state.owed[name])
-            if self._is_ready(p, pull):
-                del state.owed[name]
-                await self._answer(pull.syncer, pull.step, self.fragments[p])
-                if state.versions[p] < pull.version and self.ctx.rules.keeps_missed_steps:
-                    del state.residuals[_SENT + name]  # no merge takes work on an older version
-
-    async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
-        state, p = self.state, part.index
-        await super()._answer(syncer, step, part)
-        state.residuals[f"{_SENT}{p}"] = await self._answered_values(part)
-        state.sent[str(p)] = [int(state.steps[p]), int(state.tokens[p]), state.train_s]
-
-    def _is_ready(self, p: int, pull: _Pull) -> bool:
-        """Return whether this learner has trained enough on the version that is asked for."""
-        state = self.state
-        if int(state.versions[p]) < pull.version:
-            # The pull has overtaken the update, unless that was sent before this learner came.
-            return not state.heard[p] and str(p) not in state.sent
-        # A pseudo-gradient of carried steps alone is stale, and the outer momentum would overshoot.
-        carried = state.carried.get(str(p), 0)
-        return int(state.steps[p]) - carried >= max(1, min(carried // 2, pull.delay_max))
-
-    async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
-        state = self.state
-        name = str(part.index)
-        sent, counters = self._sent_values(part, merged), state.sent.pop(name, None)
-        state.residuals.pop(_SENT + name, None)
-        if merged and sent is not None and counters is not None:
-            steps, tokens, until_s = counters
-            await self.ctx.compute(self._write, part, values, sent)
-            self._settle(part, merged, int(steps), int(tokens), until_s)
-        elif self.ctx.rules.keeps_missed_steps and state.steps[part.index]:
-            await self._update_after_miss(part, values, merged)
-        else:
-            await super()._update(part, values, merged)
-        state.carried[name] = int(state.steps[part.index])
-        if name in state.owed and _Pull(*state.owed[name]).step <= state.heard[part.index]:
-            del state.owed[name]  # its merge is over
-
-    async def _update_after_miss(self, part: Fragment, values: Tensor, merged: int) -> None:
-        """Apply an update without this process's answer, and keep its steps for the next merge.
-
-        After a restart the update may have some of them already, which then count twice.
-        """
-        ctx, state, p = self.ctx, self.state, part.index
-        if state.steps[p] > _ROUNDS_KEPT_MAX * self.rule.schedule.period:
-            ctx.record(OVERWRITTEN_STEPS, float(state.steps[p]))
-            await super()._update(part, values, merged)
-            return
-        received = await ctx.compute(gather, state.anchor, part.slices)
-        await ctx.compute(self._write, part, values, received)
-        self._settle(part, merged, 0, 0, state.settled_s[p])
+    @abstractmethod
+    def _is_early(self, p: int) -> bool:
+        """Return whether fragment p's update has to stay in the letterbox for now."""

@@ -133,9 +133,9 @@ class MergeWatch:
         self._first = _Merge(0, ctx.now(), 0.0)
         self._last: dict[tuple[int, ...], _Merge] = {}
 
-    def step(self) -> None:
-        """Count a step of the learner."""
-        self._steps += 1
+    def step(self, count: int = 1) -> None:
+        """Count steps of the learner."""
+        self._steps += count
 
     def merged(self, syncers: tuple[int, ...]) -> None:
         """Note a new merge from one of these syncers, which stand in for each other."""

@@ -1,8 +1,8 @@
 """Rounds that all learners share: equal parts of the tokens that a run is to train on.
 
 With `[train] tokens` a run ends when its learners have trained on so many tokens together, however
-many learners there are and however many steps each does. Learners report to the syncers after each
-step what they have trained on since they came; each syncer adds that up, and answers with the sum.
+many learners there are and however many steps each does. Learners report to the syncers
+what they have trained on since they came; each syncer adds that up, and answers with the sum.
 Learners do not wait for the sum: one that receives it late trains a little longer. One that
 receives none for long estimates it, so that its rounds end, and it can be saved and stopped.
 
@@ -12,12 +12,16 @@ first, the others would train on alone, and the model would forget the fast site
 
 from __future__ import annotations
 
+from typing import Protocol
+
 from gossamer.comm.syncers.letters import NOTHING, LetterContext, newest
+from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.traffic import CONTROL
 
 _LEFT = "left"  # under which a count has the tokens of learners that are gone
 # Before a learner estimates the sum: a step may take longer than the deadline.
 _ROUNDS_WITHOUT_TOTAL = 2
+_ANY_STEPS = 1 << 30
 
 ROUND_UNITS = 1 << 30
 """The count for H steps where steps are counted, so that a run can resume with another H."""
@@ -28,6 +32,58 @@ def budget_of(ctx: LetterContext, *, in_step: bool) -> float | None:
     if ctx.tokens is not None or ctx.data_weights is None or in_step:
         return ctx.tokens
     return ctx.num_workers * ctx.num_rounds * ROUND_UNITS
+
+
+class _Counting(Protocol):
+    rounds_completed: int
+    trained: int
+    told: list[int]
+
+
+class RoundLength:
+    """The end of a learner's round: by the run's count, a program's data order, or H own steps.
+
+    Attributes:
+        is_counted: the syncers' count of tokens or steps decides.
+    """
+
+    def __init__(self, ctx: LetterContext, state: _Counting, rule: MergeRule) -> None:
+        self._replica = ctx.replica
+        self._state = state
+        self._inner_steps = rule.schedule.period
+        self._round = self._steps = 0
+        self._shared: SharedRounds | None = None
+        budget = budget_of(ctx, in_step=rule.in_step)
+        # A program's rounds are shared already, by its data order.
+        if budget is not None and (ctx.tokens is not None or ctx.replica.rounds_passed is None):
+            if ctx.tokens is None and not state.trained and not state.told[0]:
+                state.told[0] = state.rounds_completed * ROUND_UNITS  # weights set at a resume
+            self._shared = SharedRounds(ctx, budget, state.trained, state.told, self._inner_steps)
+        self.is_counted = self._shared is not None
+
+    def begin_round(self, index: int) -> None:
+        """Count for this round from now on."""
+        self._round, self._steps = index, 0
+
+    def add(self, steps: int, tokens: int) -> None:
+        """Count the learner's steps."""
+        self._steps += steps
+        if self._shared is not None:
+            self._shared.add(steps, tokens)
+            self._state.trained = self._shared.trained
+
+    def steps_left(self) -> int:
+        """Return the most steps that the round may still have; 0 if it is over."""
+        if self._shared is not None:
+            return 0 if self._shared.is_over(self._round) else _ANY_STEPS
+        if (passed := self._replica.rounds_passed) is not None:
+            return 0 if passed > self._round else _ANY_STEPS
+        return max(0, self._inner_steps - self._steps)
+
+    def check(self) -> None:
+        """See `SharedRounds.check`."""
+        if self._shared is not None:
+            self._shared.check()
 
 
 class SharedRounds:
@@ -53,12 +109,12 @@ class SharedRounds:
             self._note_total_received()
         self._update_schedule()
 
-    def add(self, tokens: int) -> None:
-        """Report a step on `tokens` tokens to the syncers, and read their newest total."""
+    def add(self, num_steps: int, tokens: int) -> None:
+        """Report steps on `tokens` tokens to the syncers, and read their newest total."""
         ctx = self._ctx
         if ctx.tokens is None:
-            tokens = -(-ROUND_UNITS // self._inner_steps)
-        self._told[:2] = own, steps = self._told[0] + tokens, self._told[1] + 1
+            tokens = num_steps * -(-ROUND_UNITS // self._inner_steps)
+        self._told[:2] = own, steps = self._told[0] + tokens, self._told[1] + num_steps
         for syncer in ctx.syncers:
             ctx.post(syncer, "trained", NOTHING, step=steps, note=(own,), traffic=CONTROL)
             told = newest(ctx, syncer, "total", numbers=1)

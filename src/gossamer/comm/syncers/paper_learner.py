@@ -1,0 +1,192 @@
+"""The learner of Decoupled DiLoCo's paper: an update overwrites, tau steps after its pull."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from torch import Tensor
+
+from gossamer.comm.syncers.downlink import sends_steps
+from gossamer.comm.syncers.learner import Learner, LearnerState
+from gossamer.comm.syncers.letters import (
+    Letter,
+    LetterContext,
+    newest,
+)
+from gossamer.comm.syncers.notes import AnswerNote, UpdateNote
+from gossamer.comm.syncers.reports import (
+    send_report,
+)
+from gossamer.comm.syncers.rule import MergeRule
+from gossamer.comm.syncers.shards import (
+    answer_pull,
+)
+from gossamer.mixing.fragments import Fragment
+from gossamer.training.layout import gather, scatter
+from gossamer.training.replica import TrainReport
+
+_REPEAT_S, _REPEATS_MAX = 5.0, 32  # of a waiting learner's report: least pause; in a deadline
+
+
+class PaperLearner(Learner):
+    """The paper's Algorithm 1.
+
+    Args:
+        copy: a snapshot of the parameters [P], kept as they were after the last whole step, to
+            answer pulls during the next one; None: pulls wait for the end of the step.
+    """
+
+    _steps_ahead = 0  # 1 where updates are read during the step after which they apply
+
+    def __init__(
+        self,
+        ctx: LetterContext,
+        state: LearnerState,
+        rule: MergeRule,
+        fragments: tuple[Fragment, ...],
+        copy: Tensor | None,
+    ) -> None:
+        super().__init__(ctx, state, rule, fragments)
+        self.copy = copy
+
+    async def train(self, round_index: int) -> None:
+        async with self.ctx.task_group() as tasks:
+            serving = tasks.start(self._serve())
+            while self.length.steps_left():
+                await self._step()
+            async with self.lock:  # an answer that was begun is sent
+                serving.cancel()
+                await self._end_round()
+
+    async def _step(self) -> None:
+        """Train, report, and take the updates that are due."""
+        if self.copy is None:
+            async with self.lock:
+                report = await self._train()
+                self._count(report, self.state.step_times[-1])
+        else:
+            report = await self._train()
+            async with self.lock:
+                self._count(report, self.state.step_times[-1])
+                await self.ctx.compute(self.copy.copy_, self.ctx.replica.parameters)
+        self._report(report)
+        await self.receive()
+        if self.rule.in_step:
+            await self._await_due()
+
+    async def _train(self) -> TrainReport:
+        """Do one step, and note its time."""
+        began_s = self.ctx.now()
+        report = await self.ctx.train(1, in_parts=self.copy is None)
+        self.times.add(self.ctx.now() - began_s)
+        self.merges.step()
+        return replace(report, num_steps=1)  # even if a program's loop has ended
+
+    def _report(self, report: TrainReport) -> None:
+        send_report(self.ctx, self.state.step, self.times)
+        self.length.add(1, report.num_samples)
+
+    # ---------------------------------------------------------------------------------------- pulls
+
+    async def _serve(self) -> None:
+        """Answer pulls with the parameters as of the last whole step."""
+        seen = 0
+        while True:
+            async with self.lock:
+                await self._answer_requests()
+            seen = await self.ctx.mail(seen)
+
+    async def _end_round(self) -> None:
+        """Send the answers that would else wait for the next round; call it with the `lock`."""
+
+    async def _answer_requests(self) -> None:
+        for syncer in self.ctx.syncers:
+            pull = newest(self.ctx, syncer, "pull", numbers=1, within=range(len(self.fragments)))
+            if pull is not None:
+                (p,) = pull.note
+                await self._answer(syncer, pull.step, self.fragments[p])
+            await self._answer_restore(syncer)
+
+    @property
+    def _stepped(self) -> Tensor:
+        """The parameters [P] as of the last whole step."""
+        return self.ctx.replica.parameters if self.copy is None else self.copy
+
+    async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
+        await self._send(syncer, step, part, self._note_answer(part.index, step))
+
+    async def _send(self, syncer: int, step: int, part: Fragment, note: AnswerNote) -> None:
+        await self.ctx.refresh_parameters(part.slices)
+        values = (self.state.anchor, self._stepped)
+        await answer_pull(self.ctx, self.rule, part, values, note, syncer=syncer, step=step)
+
+    # -------------------------------------------------------------------------------------- updates
+
+    async def receive(self) -> None:
+        async with self.lock:
+            await self._receive()
+
+    async def _receive(self) -> None:
+        await self._receive_updates(self._apply)
+
+    def _letters(self, syncers: list[int]) -> list[tuple[int, str, int]]:
+        ctx = self.ctx
+        if sends_steps(ctx):
+            return super()._letters(syncers)
+        # One look is cheaper than a poll for each fragment, but is not on older tapes.
+        came = {p for *_, p in ctx.arrived()} if ctx.rules.works_beside_steps else None
+        return [(own, "update", p) for p, own in enumerate(syncers) if came is None or p in came]
+
+    async def _apply(self, part: Fragment, update: Letter) -> None:
+        """Note an update, and adopt its values if they are newer."""
+        ctx, state, p = self.ctx, self.state, part.index
+        # A syncer that is back from an old checkpoint repeats steps that nobody waits for.
+        is_monotonic = self.rule.in_step and ctx.rules.restores_any_merge
+        state.heard[p] = max(update.step, int(state.heard[p]) if is_monotonic else 0)
+        state.pulled[p] = -1
+        note = UpdateNote(*update.note)
+        if note.version <= int(state.versions[p]):
+            return
+        await ctx.refresh_parameters(part.slices, to_write=True)
+        await self._update(part, update.payload, self._merged_tokens(p, note))
+        state.versions[p] = note.version
+
+    async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
+        """Apply an update that has `merged` tokens of this learner."""
+        state, p = self.state, part.index
+        await self.ctx.compute(self._write, part, values)
+        self._settle(part, merged, int(state.steps[p]), int(state.tokens[p]), state.train_s)
+
+    def _write(self, part: Fragment, values: Tensor) -> None:
+        self._write_parameters(part, self._write_anchor(part, values))
+
+    def _write_parameters(self, part: Fragment, values: Tensor) -> None:
+        parameters = self.ctx.replica.parameters
+        if self.rule.blend:
+            values = values.lerp(gather(parameters, part.slices), self.rule.blend)
+        scatter(parameters, part.slices, values)
+        if self.copy is not None:
+            scatter(self.copy, part.slices, values)
+
+    def _is_early(self, p: int) -> bool:
+        due_steps, step = self.rule.due_steps or 0, self.state.step + self._steps_ahead
+        if self.rule.in_step:
+            return self.rule.schedule.steps_since(p, step) < due_steps
+        pulled = int(self.state.pulled[p])
+        return pulled >= 0 and step < pulled + due_steps
+
+    async def _await_due(self) -> None:
+        """Wait, within the deadline, for the update of what was due tau steps ago."""
+        ctx = self.ctx
+        state = self.state
+        seen = 0
+        step = state.step - (self.rule.due_steps or 0)
+        until_s = ctx.now() + ctx.deadline
+        pause_s = max(_REPEAT_S, ctx.deadline / _REPEATS_MAX)
+        p = self.rule.schedule.due(step)
+        while p is not None and state.heard[p] < step and ctx.now() < until_s:
+            before, seen = seen, await ctx.mail(seen, min(pause_s, until_s - ctx.now()))
+            if seen == before and ctx.rules.syncers_catch_up:
+                # A syncer that has restarted waits for this report, and no next one will come.
+                send_report(ctx, state.step, self.times)
+            await self.receive()
