@@ -41,8 +41,6 @@ def three_nodes(room: Sequence[int] = ROOM) -> Iterator[dict[str, str]]:
             "RAY_TMPDIR": folder,
             "HOME": folder,
         }
-        # Without this file Ray asks the clouds' metadata services where it runs.
-        (Path(folder) / "ray_bootstrap_config.yaml").write_text("{}")
         (Path(folder) / "ray").mkdir()  # Ray writes the address there, and does not make it
         variables.pop("CUDA_VISIBLE_DEVICES", None)  # which says that there are none
         command = [sys.executable, __file__, folder, *map(str, room)]
@@ -83,12 +81,15 @@ def main(folder: str, room: Sequence[int]) -> None:
     """Run the nodes until stdin ends."""
     from ray.cluster_utils import Cluster
 
+    from gossamer.launch.ray_backend import without_cloud_requests
+
     nodes = [
         {"node_ip_address": host, "num_cpus": n, "num_gpus": n, "object_store_memory": 80 * 2**20}
         for host, n in zip(HOSTS, room, strict=True)
     ]
     head = {**nodes[0], "include_dashboard": False, "temp_dir": folder, "_system_config": QUICK}
-    cluster = Cluster(initialize_head=True, head_node_args=head)
+    with without_cloud_requests():
+        cluster = Cluster(initialize_head=True, head_node_args=head)
     for node in nodes[1:]:
         cluster.add_node(**node)
     sys.stdout.write(f"{cluster.address}\n")

@@ -74,6 +74,23 @@ class Host:
 
 
 @contextlib.contextmanager
+def without_cloud_requests() -> Iterator[None]:
+    """Leave the dashboard's process out of a Ray that starts meanwhile.
+
+    That process asks the clouds' metadata addresses where it runs, even with the dashboard and
+    usage statistics switched off. Only a file in HOME prevents that, and the programs that Ray
+    starts would inherit another HOME.
+    """
+    node = import_ray()._private.node.Node
+    start = node.start_api_server
+    node.start_api_server = lambda *_, **__: None
+    try:
+        yield
+    finally:
+        node.start_api_server = start
+
+
+@contextlib.contextmanager
 def ray_cluster() -> Iterator[Any]:
     """Connect to the Ray cluster that this machine belongs to; yields the module `ray`.
 
@@ -84,7 +101,8 @@ def ray_cluster() -> Iterator[Any]:
     ray = import_ray()
     with contextlib.redirect_stdout(sys.stderr):  # Ray reports lost nodes there
         try:
-            ray.init(log_to_driver=False, logging_level="warning")
+            with without_cloud_requests():
+                ray.init(log_to_driver=False, logging_level="warning")
         except (ConnectionError, ValueError, ray.exceptions.RayError) as error:
             raise ConfigError(f"cannot reach the Ray cluster: {error}") from None
         try:
