@@ -20,6 +20,8 @@ OUTCOME_VARIABLE = "GOSSAMER_OUTCOME"
 LAUNCHED_VARIABLE = "GOSSAMER_LAUNCH_OUTCOME"  # the same under `gossamer launch`
 RESTARTS = "the run restarts, for a rollback or with new settings"
 """The message of an outcome after which the process is started again."""
+REPLACED = "another coordinator has taken over the run"
+"""Part of the refusal with which a coordinator ends when it has lost its bucket."""
 Ending = Literal["finished", "late", "spoilt", "stopped", "refused"]
 
 

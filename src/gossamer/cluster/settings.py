@@ -125,6 +125,7 @@ class CoordinatorSettings(FoundingSettings):
         repr=False,
         description="URL of the run's checkpoints, and of the store's copy",
     )
+    take_over: str | None = Field(default=None, description="the bucket's owner that it replaces")
     workers: int = Field(ge=1, le=CLUSTER_WORKERS_MAX, description="number of planned workers")
     syncers: int = Field(default=0, ge=0, le=SYNCERS_MAX, description="number of syncers")
     newcomers: bool = Field(default=False, description="workers that were not planned can join")

@@ -134,6 +134,14 @@ BucketOption = Annotated[
     ),
 ]
 
+TakeOverOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="OWNER",
+        help="Continue the bucket's run with new keys. A coordinator that is refused names OWNER.",
+    ),
+]
+
 BeginAgainOption = Annotated[
     bool,
     typer.Option(
@@ -177,6 +185,7 @@ def coordinator(
     rounds: RoundsOption = None,
     begin_again: BeginAgainOption = False,
     bucket: BucketOption = None,
+    take_over: TakeOverOption = None,
     metrics: MetricsOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
@@ -198,7 +207,6 @@ def coordinator(
     """
     log_with_times()
     require_cluster_extra()
-    from gossamer.cluster.coordinator.bucket import fetch_store
     from gossamer.cluster.coordinator.metrics_server import check_metrics_address
     from gossamer.cluster.net.sockets import allow_many_sockets
     from gossamer.deployment import coordinator_of
@@ -207,15 +215,16 @@ def coordinator(
     check_metrics_address(metrics)
     allow_many_sockets()
     if bucket is not None:
-        fetch_store(bucket, store)
-    continued = None if begin_again else store
+        _fetch_own_store(bucket, store, certs or _certificates_in(recipe, changes or []), take_over)
+    elif take_over is not None:
+        raise ConfigError("--take-over: this run has no bucket; give its URL, or leave this out")
     loaded, configuration = _coordinated(
-        recipe, method, workers, rounds, changes or [], store=continued
+        recipe, method, workers, rounds, changes or [], store=None if begin_again else store
     )
     settings = coordinator_of(
         loaded, configuration, store=store, listen=listen, begin_again=begin_again
     ).model_copy(update={"prepared": prepared and PreparedRun.model_validate_json(prepared)})
-    settings = settings.model_copy(update={"bucket": bucket})
+    settings = settings.model_copy(update={"bucket": bucket, "take_over": take_over})
 
     def print_address(address: str) -> None:
         print_note(f"coordinator at {address}")
@@ -229,6 +238,26 @@ def coordinator(
     if json:
         print_json(status.model_dump(mode="json"))
     _report_end(status, store, begin_again=begin_again)
+
+
+def _certificates_in(recipe: Path | None, changes: list[str]) -> str | None:
+    """Return `cluster.certificates`, before the store is there on which other settings depend."""
+    from gossamer.recipe.loading import load_recipe
+
+    if recipe is not None:
+        return load_recipe(recipe, [*changes, "run.world=cluster"]).cluster.certificates
+    own = [change for change in changes if change.strip().startswith("cluster.certificates")]
+    return user_loops_of("diloco", 1, None, own)[0].cluster.certificates
+
+
+def _fetch_own_store(
+    url: str, store: Path, certs: Path | str | None, take_over: str | None
+) -> None:
+    from gossamer.cluster.coordinator.bucket import fetch_store
+    from gossamer.cluster.storage.owner import Claim
+    from gossamer.deployment import credentials_of
+
+    fetch_store(url, store, Claim(credentials_of(certs, "coordinator"), take_over))
 
 
 def _serving(

@@ -6,7 +6,7 @@ import sys
 from contextlib import redirect_stdout
 from itertools import count
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -24,11 +24,16 @@ from gossamer.commands.processes import (
     MetricsOption,
     ProxyOption,
     RateOption,
+    TakeOverOption,
     log_with_times,
     require_cluster_extra,
 )
 from gossamer.utils.run_files import DELIVERED, SUMMARY
 from gossamer.utils.shell import gossamer_command, print_note
+
+if TYPE_CHECKING:
+    from gossamer.cluster.outcome import Outcome
+    from gossamer.launch.site_programs import SitePrograms
 
 FileArgument = Annotated[
     Path, typer.Argument(metavar="FILE", help="A site.json, site-N.json or coordinator.json.")
@@ -98,6 +103,7 @@ def start(
     node_rank: NodeRankOption = 0,
     attach: AttachOption = False,
     restarts: RestartsOption = None,
+    take_over: TakeOverOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
 ) -> None:
@@ -138,11 +144,16 @@ def start(
         node_rank=node_rank,
         restarts=restarts,
         attach=attach,
+        take_over=take_over,
     )
     with redirect_stdout(sys.stderr if json else sys.stdout):
         site, outcome = start_site(file, options)
     if json:
         print_json({"run": site.file.run, "folder": str(site.folder), "outcome": outcome.ending})
+    _print_end(file, site, outcome)
+
+
+def _print_end(file: Path, site: SitePrograms, outcome: Outcome) -> None:
     if outcome.ending == "late":
         print_note(outcome.message)
     elif site.file.worker is None:

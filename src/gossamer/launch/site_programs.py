@@ -54,6 +54,7 @@ class SiteOptions(LinkOptions):
     node_rank: int = 0
     restarts: int | None = None
     attach: bool = False
+    take_over: str | None = None
 
 
 class SitePrograms:
@@ -106,7 +107,7 @@ class SitePrograms:
     def _coordinator(self, name: str) -> SiteProgram:
         store = self.folder.absolute() / STORE_FILE
         own = {"listen": self._listen, "store": store, "metrics": self.options.metrics}
-        own["bucket"] = self._bucket
+        own |= {"bucket": self._bucket, "take-over": self.options.take_over}
         return self._command(name, {**own, "prepared": prepared_of(self.file).model_dump_json()})
 
     def _worker(self, name: str) -> SiteProgram:
@@ -234,7 +235,9 @@ def _check_work(path: Path, file: SiteFile, options: SiteOptions) -> None:
 
 def _check_network(path: Path, file: SiteFile, options: SiteOptions) -> None:
     """Raise `ConfigError` for a network option that is invalid, or would be ignored."""
-    unused = ["advertise", "data_port", "proxy"] if file.worker is None else ["metrics"]
+    unused = (
+        ["advertise", "data_port", "proxy"] if file.worker is None else ["metrics", "take_over"]
+    )
     if not file.syncers:
         unused += ["syncer_port", "rate"] if file.worker is None else ["syncer_port"]
     for name in unused:

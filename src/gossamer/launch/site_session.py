@@ -21,7 +21,7 @@ from typing import Any
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
-from gossamer.cluster.outcome import RESTARTS, Outcome, read_outcome
+from gossamer.cluster.outcome import REPLACED, RESTARTS, Outcome, read_outcome
 from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed
 from gossamer.launch.places import Tenant
 from gossamer.launch.programs import NOT_ATTACHED, SiteProgram
@@ -200,6 +200,8 @@ class SiteSession:
             timeout_s = math.inf if is_needed else LINGER_S
             await self._until(lambda: self._is_interrupted or not supervisor.alive, timeout_s)
         syncers = set(supervisor.workers) - {MAIN}
+        if REPLACED in str(self._failure):  # their last upload would replace their successors'
+            supervisor.end(syncers, at_once=True)
         # A worker needs its syncer until it has saved, and syncers take leave of the coordinator.
         for group in (syncers, {MAIN}) if self._is_coordinator else ({MAIN}, syncers):
             await self._end(group)
@@ -301,7 +303,7 @@ class SiteSession:
             if outcome.message == RESTARTS:
                 self._former = site.file if site.file != self._wanted else None
                 site.file = self._wanted
-            elif is_refused and self._former is not None:
+            elif is_refused and self._former is not None and REPLACED not in outcome.message:
                 notify(
                     "setting_unused",
                     f"the run keeps its former settings; correct those in {self._path} with "

@@ -3,6 +3,7 @@
 URL/coordinator/state.json        the stored state, a second or two after each change
 URL/coordinator/store.sqlite      the history too, as often as that is cheap
 URL/coordinator/states/           see `state_copies`
+URL/owner.json                    see `storage.owner`
 URL/rollbacks.json                for exports
 
 Workers that know more than the copy restore the membership, as after any lost store. They cannot
@@ -24,6 +25,7 @@ from typing import Any
 from gossamer.cluster.coordinator.state_copies import copies_folder
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store
+from gossamer.cluster.storage.owner import Claim, NotOwner
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.membership.lineage import Labels
@@ -34,12 +36,13 @@ from gossamer.utils.run_files import ROUND_PREFIX, WORKER_PREFIX, round_of
 
 EVERY_S = 1.0
 PATIENCE_S = 20.0  # for a bucket that does not answer, where a user waits
+_CLAIM_S = 5.0  # likewise at the start, where workers wait
 _HISTORY_SHARE = 0.02  # of the time, for copies of the whole store
 _FOLDER = "coordinator"
 _STATE, _STORE, _COPIES = (f"{_FOLDER}/{name}" for name in (STATE, "store.sqlite", "states"))
 
 
-def fetch_store(url: str, path: Path) -> None:
+def fetch_store(url: str, path: Path, claim: Claim | None = None) -> None:
     """Replace the store at `path` by the bucket's copy, if it is missing or older.
 
     Raises `ConfigError` for another run's copy, and `RunFailed` if the bucket cannot be read.
@@ -48,9 +51,10 @@ def fetch_store(url: str, path: Path) -> None:
     if "://" not in url or "{run}" in url:
         allowed = "a URL such as s3://bucket/run, without {run}"
         raise ConfigError(f"--bucket: give {allowed}; got {remote.shown!r}")
+    own = claim or Claim(None)
     with ThreadPoolExecutor(1) as thread:
         fetched: list[bool] = []
-        work = thread.submit(remote.attempt, lambda: fetched.append(_fetch(remote, path)))
+        work = thread.submit(remote.attempt, lambda: fetched.append(_fetch(remote, path, own)))
     if isinstance(error := work.exception(), ConfigError | CheckpointError):
         raise error
     if error is not None:
@@ -63,17 +67,21 @@ def fetch_store(url: str, path: Path) -> None:
         notify("store_fetched", text, severity="info")
 
 
-def _fetch(remote: UrlStore, path: Path) -> bool:
+def _fetch(remote: UrlStore, path: Path, claim: Claim) -> bool:
+    claim.check(remote)
     if STATE not in remote.names(_FOLDER):
         return False
     theirs, ours = json.loads(remote.read(_STATE)), None
     if path.exists():
         with closing(Store(path)) as store:
             ours = store.load()
-    if ours is not None and ours.get("saves", 0) >= theirs["saves"]:
-        return False
-    if ours is not None and ours["membership"]["run_id"] != theirs["membership"]["run_id"]:
-        raise ConfigError(f"{remote.shown} holds another run than {path}; give another URL")
+    if ours is not None:
+        run, is_current = theirs["membership"], ours.get("saves", 0) >= theirs["saves"]
+        # Until a run has trained, its coordinator may take another id.
+        if ours["membership"]["run_id"] != run["run_id"] and (run["history"] or not is_current):
+            raise NotOwner(f"{remote.shown} holds another run than {path}; give another URL")
+        if is_current:
+            return False
     for name in remote.files(_COPIES):
         remote.get(f"{_COPIES}/{name}", copies_folder(path) / name)
     content = remote.read(_STORE)
@@ -86,15 +94,22 @@ def _fetch(remote: UrlStore, path: Path) -> bool:
 
 
 class RunBucket:
-    """A coordinator's access to the bucket, in a thread. Failures are reported, and not raised."""
+    """A coordinator's access to the bucket, in a thread. Of failures it raises only `NotOwner`."""
 
-    def __init__(self, url: str, store: Store) -> None:
+    def __init__(self, url: str, store: Store, claim: Claim) -> None:
+        self._claim = claim
         self._remote = UrlStore(url)
         self._store = store
         self._thread = ThreadPoolExecutor(1, "gossamer-bucket")
         self._state: dict[str, Any] | None = None  # as last copied
         self._stamps: dict[str, int] | None = None  # likewise, the times of the other files
         self._history_due_s = 0.0
+
+    async def claim(self) -> None:
+        """Become the bucket's owner; if it does not answer, the first copy does so."""
+        hold = partial(self._claim.hold, self._remote)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._attempt(hold, "upload_failed", "write to"), _CLAIM_S)
 
     async def keep_copying(self) -> None:
         """Copy what has changed, until cancelled."""
@@ -121,6 +136,7 @@ class RunBucket:
 
     def _upload(self, state: dict[str, Any] | None, whole: bytes | None) -> None:
         remote, folder = self._remote, copies_folder(self._store.path)
+        self._claim.hold(remote)
         if whole is not None:
             remote.write(_STORE, whole)
         if state != self._state:
@@ -164,6 +180,8 @@ class RunBucket:
         remote = self._remote
         done = asyncio.wrap_future(self._thread.submit(remote.attempt, work))
         (error,) = await asyncio.gather(done, return_exceptions=True)
+        if isinstance(error, NotOwner):
+            raise error
         if error is not None:
             text = f"cannot {verb} {remote.shown} ({remote.describe(error)}); the run continues"
             notify(code, text, severity="error")

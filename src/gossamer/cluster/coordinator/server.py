@@ -79,6 +79,7 @@ from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
 from gossamer.cluster.storage.abandoned import write_beside_store
 from gossamer.cluster.storage.best_record import BestRecord
+from gossamer.cluster.storage.owner import Claim, NotOwner
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.events import Leaving, Restored
 from gossamer.measure.overshoot import overshoot_warning
@@ -240,7 +241,8 @@ class Coordinator:
         """Return the stored state, and prepare its copies."""
         saved, url = self._store.load(), self.settings.bucket
         self._saves = (saved or {}).get("saves", 0)  # says which of two copies is newer
-        self._bucket = RunBucket(url, self._store) if url else None
+        claim = Claim(self._credentials, self.settings.take_over)
+        self._bucket = RunBucket(url, self._store, claim) if url else None
         return saved
 
     def _load_length(self, saved: dict[str, Any] | None) -> dict[str, Any] | None:
@@ -388,6 +390,8 @@ class Coordinator:
             self.notices.connected(lambda notice: soon(self._store_notice, notice))
         )
         with self.notices.entered():  # for the handlers of requests
+            if self._bucket is not None:  # as late as this, a start that fails replaces nobody
+                await self._bucket.claim()
             await server.start()
         self._server = server
         self._start_task(self._tick())
@@ -407,7 +411,8 @@ class Coordinator:
         self._connection.close()
         await asyncio.sleep(0)  # the last notices are stored
         if self._bucket is not None and self._server is not None and not self._is_closed:
-            await self._bucket.flush(with_history=True)
+            with contextlib.suppress(NotOwner):  # the copy is its successor's
+                await self._bucket.flush(with_history=True)
         self._is_closed = True
         self._store.close()
         self._trackers.close()
@@ -1089,7 +1094,10 @@ class Coordinator:
                 write_beside_store(self._store.path, membership.run_id, reply.rollbacks)
         if self._bucket is not None:
             self._commit()
-            await self._bucket.flush()
+            try:
+                await self._bucket.flush()
+            except NotOwner as error:
+                raise EventRefused("replaced", str(error), permanent=True) from None
         return reply.model_copy(update={"restarts": bool(self._restart.peers)})
 
     async def _status(self, request: StatusRequest, context: Any) -> Status:

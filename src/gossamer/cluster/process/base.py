@@ -38,6 +38,7 @@ from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.storage.checkpoint import Checkpoints
 from gossamer.cluster.storage.folder_settings import restart_warning
 from gossamer.cluster.storage.journal import Journal
+from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.results import read_summary, supersede_results
 from gossamer.cluster.storage.tape import TAPE, Tape
@@ -492,7 +493,8 @@ class Process(Participant):
         self.root = own.folder
         self._runs_home = home.folder
         self._tape = None
-        self._copies = None if own.url is None else UrlCopy(own, stem=stem)
+        claim = Claim(self._link.credentials)
+        self._copies = None if own.url is None else UrlCopy(own, stem=stem, claim=claim)
         if self._copies is not None:
             self._copies.on_copied = partial(self.progress.mark, "upload")
         return own.folder

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS, abandoned_name
 from gossamer.cluster.storage.checkpoint import VERSIONS, SyncerCheckpoints
+from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.lineage import Retention, is_abandoned, last_generation
@@ -90,12 +91,16 @@ class UrlCopy:
         home: the folder and the URL.
         stem: the beginning of the checkpoints' names.
         other_files: False: only the checkpoints are copied.
+        claim: is checked at the run's URL, above this one, before each copy and the first fetch.
     """
 
-    def __init__(self, home: Home, *, stem: str, other_files: bool = True) -> None:
+    def __init__(
+        self, home: Home, *, stem: str, other_files: bool = True, claim: Claim | None = None
+    ) -> None:
         assert home.url is not None
         self._folder = home.folder
         self._stem = stem
+        self.claim = claim
         self._has_other_files = other_files
         self._store = UrlStore(home.url)
         self.url = self._store.shown
@@ -179,7 +184,12 @@ class UrlCopy:
                 severity="error",
             )
 
+    def _check_owner(self) -> None:
+        if self.claim is not None:
+            self.claim.check(self._store.parent())
+
     def _copy(self) -> None:
+        self._check_owner()
         if rollbacks := self._rollbacks:
             self._move_abandoned(rollbacks)
             self._rollbacks = ()
@@ -318,7 +328,7 @@ class UrlCopy:
             is_needed: no other worker has the state of the run, which would otherwise start again.
 
         Raises `CheckpointError` if the URL cannot be read although `is_needed`, and `ConfigError`
-        if its bucket does not exist or it has a checkpoint of an unknown version.
+        if its bucket does not exist, is another run's, or has a checkpoint of an unknown version.
         """
         fetched = self._thread.submit(self._store.attempt, lambda: self._fetch(damaged))
         while not wait([fetched], timeout=WARN_EVERY_S).done:
@@ -355,6 +365,7 @@ class UrlCopy:
             raise CheckpointError(f"cannot read {self.url} ({self._store.describe(error)})")
 
     def _fetch(self, damaged: Container[int]) -> None:
+        self._check_owner()
         names = self._store.names()
         remote = self._checkpoints(names)
         for path in (self._folder / name for name in (METRICS, ROLLBACKS, BEST_RECORD)):

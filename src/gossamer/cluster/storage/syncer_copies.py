@@ -20,7 +20,9 @@ class SyncerCopies:
     def __init__(self, home: Home, rounds: SyncerRounds, of_rounds: UrlCopy) -> None:
         self._rounds = rounds
         self._of_rounds = of_rounds
-        self._of_merges = UrlCopy(home, stem=SyncerCheckpoints.stem, other_files=False)
+        self._of_merges = UrlCopy(
+            home, stem=SyncerCheckpoints.stem, other_files=False, claim=of_rounds.claim
+        )
         self._of_merges.retention = Retention(1)
 
     def bring_back(self, *, others_train: bool) -> None:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from copy import copy
 from pathlib import Path
 from typing import Any
 
 from gossamer.errors import ConfigError
 from gossamer.utils.checkpoint_folders import STATE
 from gossamer.utils.shell import install_command
-from gossamer.utils.urls import scrubbed, without_secrets
+from gossamer.utils.urls import scrubbed, split_query, without_secrets
 
 _S3 = ("s3", "s3a")
 _WITH_BUCKETS = (*_S3, "gs", "gcs", "abfs", "abfss", "az", "oss", "oci")
@@ -51,6 +52,13 @@ class UrlStore:
         # The cache of instances would return the one whose connection has broken.
         self._system, location = url_to_fs(self._url, skip_instance_cache=True)
         self._root: str = location.rstrip("/")
+
+    def parent(self) -> UrlStore:
+        """Return the store one folder up, on the present connection: for use within an attempt."""
+        above = copy(self)
+        above._root = self._root.rpartition("/")[0]
+        above.shown = split_query(self.shown)[0].rpartition("/")[0]
+        return above
 
     def attempt(self, work: Callable[[], None]) -> None:
         """Call `work`, which uses this store and is repeatable; reconnect after an error.
