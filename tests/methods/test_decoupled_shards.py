@@ -79,7 +79,7 @@ def test_without_a_codec_it_is_the_one_syncer_bit_for_bit(
 
 @pytest.mark.parametrize("due_steps", [None, 2])
 def test_int4_goes_both_ways_between_syncers_and_nowhere_else(due_steps: int | None) -> None:
-    method = Copied(**SHARDED, codec="int4", error_feedback=True, due_steps=due_steps)
+    method = Copied(**SHARDED, fragments=4, codec="int4", error_feedback=True, due_steps=due_steps)
     result = sharded(method, rounds=4)
     method.check_copies()
     kinds, size = result.summary["bytes_by_kind"], result.summary["parameters"]
@@ -119,7 +119,7 @@ def test_a_syncer_that_is_gone_for_good_is_replaced() -> None:
 def test_lost_results_are_asked_for() -> None:
     """Syncer 2 hears nothing of the others for two cycles, and merges what it can alone."""
     cut = Faults(outages=(Outage(worker=M + 2, start=9.5, duration=2.0 * H),))
-    method = Copied(**SHARDED)
+    method = Copied(**SHARDED, fragments=4)
     result = sharded(method, rounds=8, faults=cut)
     method.check_copies()
     assert result.summary["bytes_by_kind"]["whole"] > 0

@@ -90,4 +90,4 @@ def test_a_slow_site_has_its_share_under_the_papers_rule() -> None:
 def test_a_site_whose_link_needs_three_rounds_for_the_model_has_its_share() -> None:
     network = Network(workers=(WorkerLink(worker=2, bandwidth=8000 / 36),))
     shares = (0.2, 0.3, 0.5)
-    check_shares(run(shares, {}, rounds=100, network=network), shares)
+    check_shares(run(shares, {"fragments": 2}, rounds=100, network=network), shares)
