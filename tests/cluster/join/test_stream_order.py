@@ -45,3 +45,13 @@ def test_a_missing_wait_is_found(tmp_path: Path) -> None:
         tmp_path, Case(without=("gossamer.cluster.join.engine.finish_queued",))
     )
     assert any("on stream 0" in race and "cluster.join" in race for race in rank.races)
+
+
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_the_loop_waits_for_the_device_twice_in_a_round(ranks: int, tmp_path: Path) -> None:
+    found, _ = run_sanitized(tmp_path, Case(settings={"fragments": 2}, ranks=ranks))
+    for rank in found:
+        assert not rank.races, "\n".join(rank.races)
+        assert rank.updates > 1 and rank.waits_by_round()
+        for waits in rank.waits_by_round():
+            assert len([at for at in waits if "join.evaluation" not in at]) <= 2, "\n".join(waits)
