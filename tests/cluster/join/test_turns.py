@@ -105,6 +105,14 @@ def test_a_write_reaches_a_module_that_was_replaced_within_the_round() -> None:
         assert levels(model[0]) == [11, 2, 3]
 
 
+def test_a_parameter_that_is_resized_within_the_round_is_refused() -> None:
+    model = vectors()
+    with pytest.raises(ConfigError, match="had shape"), looping(model) as network:
+        network.take(Turn(reads=[[FIRST]], limit=1))
+        model[0].data = model[0].data[1:]
+        network.take(Turn(reads=[[FIRST]], limit=1))
+
+
 @pytest.mark.parametrize("is_declared", [True, False])
 def test_master_weights_get_the_writes_or_are_found_out(is_declared: bool) -> None:
     def step(model: nn.Module) -> None:

@@ -122,8 +122,7 @@ class Exchange:
             use(tensor.to(self._values.device))
 
     def _sizes(self, slots: Sequence[int]) -> list[int]:
-        pieces = self._values.pieces
-        return [pieces[slot].numel() for slot in slots]
+        return [self._values.sizes[slot] for slot in slots]
 
     def _batches(self, slots: Sequence[int], vector: Tensor) -> Iterator[tuple[_Batch, Tensor]]:
         """Yield the batches of these slots, each with its part of a vector of their shares."""

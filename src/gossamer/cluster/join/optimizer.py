@@ -421,6 +421,8 @@ class UserSchedule:
 
 def plain_part(value: Any) -> Any:
     """Return the parts of a nested value that JSON can hold; None replaces others in a list."""
+    if value is None or type(value) in (int, bool, float, str):  # it may be asked in each step
+        return value
     if isinstance(value, Tensor) and value.numel() == 1:
         return value.item()
     if isinstance(value, list | tuple):

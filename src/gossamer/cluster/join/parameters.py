@@ -73,7 +73,7 @@ class UserParameters:
 
     Attributes:
         flat: this process's shares of the parameters, one behind the other.
-        pieces: its view for each slot.
+        pieces, sizes: its view for each slot, and the length of that.
         whole: the flat vector of the site; see `Site.combine`.
         device, device_note: where the flat vectors are, and why; see `choose_state_device`.
         withheld: slots that `give` leaves alone; see `CopyCheck`.
@@ -101,8 +101,8 @@ class UserParameters:
         self._is_users, self._are_owns_current = True, False  # see `in_use`
         self.shapes = tuple(slot.shape for slot in self.layout.slots)
         self._shares = [share_of(site, shape) for shape in self.shapes]
-        sizes = (share.stop - share.start for share in self._shares)
-        self._offsets = list(itertools.accumulate(sizes, initial=0))
+        self.sizes = [share.stop - share.start for share in self._shares]
+        self._offsets = list(itertools.accumulate(self.sizes, initial=0))
         numel, dtype = self._offsets[-1], self.layout.dtype
         trained = [own for own in self.model.parameters() if own.requires_grad]
         self.device, self.device_note = choose_state_device(
@@ -178,12 +178,17 @@ class UserParameters:
         finally:
             self._is_users, self._are_owns_current = before, False
 
+    @as_one_call
     def tensors(self) -> Mapping[int, Tensor]:
         """Return the parameters by slot; it walks over the modules only if one was replaced."""
         moved = [
             name for held, name, own in self._paths if name not in held or held[name] is not own
         ]
-        if moved or not self._paths:
+        if (
+            moved
+            or not self._paths
+            or tuple([own.shape for own in self._owns.values()]) != self.shapes
+        ):
             self._look_up()
             self._paths = _paths_to({id(own) for own in self._owns.values()}, self.model, {})
         return self._owns
@@ -247,7 +252,7 @@ class UserParameters:
     @as_one_call
     def rounded(self) -> set[int]:
         """Return the slots whose parameters have fewer bits in the model than in the vector."""
-        sizes = [own.dtype.itemsize for own, *_ in self._parameters()]
+        sizes = [own.dtype.itemsize for own in self.tensors().values()]
         return {index for index, size in enumerate(sizes) if size < self.layout.dtype.itemsize}
 
     @as_one_call

@@ -386,7 +386,8 @@ class ThreadTrainer:
         loop, progress = asyncio.get_running_loop(), self._progress
         news = asyncio.Queue[Queued | TrainReport | None]()
         aside_s = progress.aside_s
-        self._is_in_parts, self._on_losses = True, on_losses
+        self._is_in_parts |= turn.limit > 0
+        self._on_losses = on_losses
 
         def tell(item: Queued | TrainReport | None) -> None:
             with suppress(RuntimeError):  # the loop has ended, which the step reports
