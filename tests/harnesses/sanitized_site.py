@@ -160,6 +160,10 @@ def _train(
         (loss := loss_of(batch)).backward()
         for own in trained if ranks > 1 and not case.fsdp else ():
             dist.all_reduce(own.grad.div_(ranks))
+        # FSDP2 makes gradients in a stream of its own, which waits before it allocates again. The
+        # sanitizer wants that order when they are freed.
+        for own in trained if ranks > 1 and case.fsdp else ():
+            own.grad.to_local().record_stream(toy_device.default_stream)
         return loss
 
     options["evaluate"] = lambda _: loss_of(points[:BATCH])
