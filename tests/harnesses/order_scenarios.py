@@ -38,7 +38,7 @@ class Sites:
         folder.mkdir(parents=True, exist_ok=True)
         self.folder, self.ranks, self.data = folder, ranks, data
         self.method = f"{method}{',' if ':' in method else ':'}inner_steps={H}"
-        self.has_syncer = method.startswith("decoupled")
+        self.has_syncer = method.startswith(("decoupled", "recommended"))
         self.address = reserve_address()
         self.started: list[subprocess.Popen[bytes]] = []
         self.living: dict[int, dict[Path, subprocess.Popen[bytes]]] = {}  # by site and notes
@@ -215,6 +215,7 @@ def failures(folder: Path, method: str, ranks: int = 1, *, is_paced: bool = True
         _lose_both(sites)
         third = 2 + sites.has_syncer  # the syncer has an index too
         if sites.has_syncer:
+            (folder / "paced").unlink(missing_ok=True)  # no kill follows
             sites.add(third)
             sites.train_to(110)
         else:

@@ -27,13 +27,14 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 import toy_device
-from gossamer.methods import build_method
+from gossamer.methods import RECOMMENDED, build_method
 from gossamer.training.batches import moved
 from gossamer.utils.seeding import torch_stream
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 WIDTH = 384  # half of a matrix is long enough to pass through pinned memory
 BATCH = 4
+_PAUSE_S = 0.2
 
 
 @dataclass(frozen=True)
@@ -48,7 +49,7 @@ class Case:
         without: full names of functions that do nothing at site 0.
     """
 
-    method: str = "decoupled_diloco"
+    method: str = RECOMMENDED
     settings: dict[str, Any] = field(default_factory=dict)
     inner_steps: int = 4
     rounds: int = 5
@@ -119,7 +120,7 @@ class _Pace:
 
     def __init__(self, steps: Path) -> None:
         self.has_failed = False
-        self._steps, self._followed, self._pause_s = steps, 0, 0.1
+        self._steps, self._followed, self._pause_s = steps, 0, _PAUSE_S
 
     def __call__(self, run: gm.Run, loss: Any) -> None:
         run.step(loss)
@@ -127,10 +128,10 @@ class _Pace:
         while self._steps.stat().st_size <= self._followed:
             assert not self.has_failed
             if time.monotonic() > until_s:
-                self._pause_s = min(1.3 * self._pause_s, 10.0)
+                self._pause_s = min(1.12 * self._pause_s, 10.0)
                 return
             time.sleep(0.005)
-        self._followed += 1
+        self._followed, self._pause_s = self._followed + 1, _PAUSE_S
 
 
 def _model() -> nn.Module:

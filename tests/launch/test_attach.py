@@ -13,7 +13,7 @@ from gossamer import cli
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.launch.programs import SiteProgram
 
-LAUNCH = ["launch", "--method", "diloco:inner_steps=2", "--workers", "1", "--out", "run"]
+LAUNCH = ["launch", "--workers", "1", "--out", "run"]
 UNEDITED = """
 import os, tokenizers, torch, transformers
 class Model(torch.nn.Linear):
@@ -46,7 +46,7 @@ def test_the_hook_imports_nothing_and_keeps_a_users_sitecustomize(tmp_path, monk
 @pytest.mark.processes
 def test_a_program_without_a_trainer_and_a_recipe_are_errors(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    assert cli.run([*LAUNCH, "--attach", "--", "python", "-c", "pass"]) == 3
+    assert cli.run([*LAUNCH, "--method=diloco", "--attach", "--", "python", "-c", "pass"]) == 3
     assert "of a Hugging Face Trainer" in " ".join(capsys.readouterr().err.split())
     assert cli.run(["launch", "cluster", "--attach"]) == 2
     assert "--attach is for a program" in capsys.readouterr().err
@@ -56,7 +56,20 @@ def test_a_program_without_a_trainer_and_a_recipe_are_errors(tmp_path, monkeypat
 def test_an_unedited_trainer_joins_also_at_a_resume(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("STEPS", "4")
-    assert cli.run([*LAUNCH, "--attach", "--", "python", "-c", UNEDITED]) == 0
+    assert (
+        cli.run(
+            [
+                *LAUNCH,
+                "--method=recommended:inner_steps=2",
+                "--attach",
+                "--",
+                "python",
+                "-c",
+                UNEDITED,
+            ]
+        )
+        == 0
+    )
     monkeypatch.setenv("STEPS", "7")
     assert cli.run(["launch", "--resume", "run"]) == 0
     assert (tmp_path / "steps").read_text().split() == list("0123456")

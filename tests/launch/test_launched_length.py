@@ -18,9 +18,10 @@ import torch, gossamer as gm
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 run = gm.join(model=model, optimizer=optimizer)
+batches = iter(run.prepare(torch.utils.data.DataLoader(torch.rand(100, 1))))
 for step in run.steps({}):
     optimizer.zero_grad()
-    loss = (model(torch.ones(1) + run.worker) - 5).square().sum()
+    loss = (model(next(batches)) - 5).square().sum()
     loss.backward()
     optimizer.step()
     run.step(loss, num_samples=1)
@@ -29,7 +30,7 @@ for step in run.steps({}):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("warm_python", "undrawn_figures")
-@pytest.mark.parametrize("method", ["diloco", *scheduled("decoupled_diloco")])
+@pytest.mark.parametrize("method", ["recommended", *scheduled("diloco")])
 def test_a_launched_run_follows_its_edited_program(tmp_path, monkeypatch, capsys, method):
     def answer(*words):
         capsys.readouterr()
@@ -49,7 +50,10 @@ def test_a_launched_run_follows_its_edited_program(tmp_path, monkeypatch, capsys
         assert longer["rounds"] == 6 + 2
         answer("rollback", "run", "--to", "7")  # step 32
         assert answer("launch", "--resume", "run", "--set", "method.inner_steps=1")["rounds"] == 9
-        assert "diloco" in str(answer("report", "run"))
+    else:
+        answer("rollback", "run", "--to", str(answer("rollback", "run")["rounds"][0]))
+        assert answer("launch", "--resume", "run")["rounds"] == longer["rounds"]
+    assert "diloco" in str(answer("report", "run"))
 
 
 @pytest.mark.slow

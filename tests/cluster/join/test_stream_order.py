@@ -15,7 +15,7 @@ CASES = {
     "default, rejoin": Case(rejoins=True, rounds=8),
     "default, fsdp": Case(settings={"fragments": 2}, ranks=2, fsdp=True, saves=True),
     "default, host": Case(settings={"fragments": 2}, state_on="host"),
-    "paper": Case(settings={"fragments": 2, "quorum": 2, "due_steps": 1}),
+    "paper": Case("decoupled_diloco", settings={"fragments": 2, "quorum": 2, "due_steps": 1}),
     "factored_gossip": Case("factored_gossip", inner_steps=2, rounds=3, ranks=2),
     "gasloc": Case("gasloc", inner_steps=2, rounds=3, saves=True),
     "local_mixvr": Case("local_mixvr", inner_steps=2, rounds=3),

@@ -101,11 +101,13 @@ def test_a_site_that_was_away_brings_nothing_back_even_without_the_store(
     assert run.workers[1].find("boundary")[0]["round"] == 3
 
 
-@pytest.mark.scheduled
+@pytest.mark.parametrize("waits", [False, *scheduled(True)])
 def test_a_running_run_goes_back_with_its_syncer(
-    cluster: Callable[..., Cluster], gossamer: Command
+    cluster: Callable[..., Cluster], gossamer: Command, waits: bool
 ) -> None:
-    options = {"inner_steps": 4, "quorum": 2}
+    options = {"inner_steps": 4} | (
+        {"quorum": 2} if waits else {"codec": "int8", "codec_down": "int8"}
+    )
     run = cluster(
         method="decoupled_diloco", hyperparameters=options, rounds=10**4, step_time_s=0.02, **KEEPS
     )
@@ -114,16 +116,20 @@ def test_a_running_run_goes_back_with_its_syncer(
         "round 3", lambda _: 3 in gossamer("rollback", run.address, "--json").json["rounds"]
     )
     run.workers[0].wait("boundary", round=8)
+    own = run.folder / "syncer-000"
+    kept = read_sealed(own / "round-000003")
+    has_merged(run.syncers[0], 0, kept["state"]["step"])
     assert gossamer("rollback", str(run.folder), "--to", "3").code == 0
     run.coordinator.wait_until("end", lambda it: it.ended)
-    own = run.folder / "syncer-000"
-    kept, last = read_sealed(own / "round-000003"), max(complete(own, "merge-"))
-    assert 2 * 4 <= kept["state"]["step"] <= 4 * 4
+    last = max(complete(own, "merge-"))
+    if waits:  # otherwise the syncer's step at a learner's round depends on timing
+        assert 2 * 4 <= kept["state"]["step"] <= 4 * 4
     run.start_coordinator()
     run.start_all()
     assert run.syncers[0].wait("back")["merge"] == kept["merge"] < last
     assert run.workers[0].wait("boundary")["round"] == 3
-    run.workers[0].wait("boundary", round=7)
+    has_merged(run.syncers[0], 0, kept["state"]["step"])
+    run.syncers[0].wait_until("round 6", lambda _: 6 in complete(own))
     assert read_label(own / "round-000006")["generation"] > 0
     assert not any("momentum of zero" in e["message"] for e in run.syncers[0].find("warning"))
 
@@ -171,6 +177,7 @@ def test_a_syncer_that_saves_by_rounds_survives_a_kill_a_stop_and_a_rollback(
     assert not run.syncers[0].find("warning", code="restored")
 
 
+@pytest.mark.scheduled
 def test_a_running_run_goes_back_from_the_round_that_it_stops_at(
     cluster: Callable[..., Cluster], gossamer: Command
 ) -> None:

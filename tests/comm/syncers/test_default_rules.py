@@ -227,7 +227,8 @@ SHARES = {
     "a longer batch": (Learner(tokens=2), [0.67] * 4),  # weighs tokens x tokens / steps
     "more steps": (Learner(steps=2, tokens=2), [0.5] * 4),
     "no work": (Learner(steps=0, tokens=0), [0] * 4),
-    "an older version": (Learner(is_stale=True), [THIRD, 0, 0, 0]),
+    "an older version": (Learner(delays=(NEVER, 0), is_stale=True), [0] * 4),
+    "merged already": (Learner(is_stale=True), [THIRD, 0, 0, 0]),
     "within half a round": (Learner(delays=(H // 2,)), [THIRD] * 4),
     "too late": (Learner(delays=(H - 2, 0)), [0, THIRD, THIRD, THIRD]),
 }
