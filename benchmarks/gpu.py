@@ -12,11 +12,13 @@ exit status is 1 where something does not hold.
 - memory: what a simulation takes beside the plan that it prints before
 - replicas: inner steps per second of one replica and of many on the device
 - commands: each command that takes a recipe ends well with the device in it
-- waiting: how often an inner step waits for the device, of a recipe and of `gm.join`
-- systems: a Hugging Face Llama in a loop gives the simulator's parameters with each system, or
-  accounts for all tokens; a worker that is killed returns
+- join: a loop with the default method and `run.prepare` does all its steps
+- waiting: how often that loop waits for the device in a round, and a recipe in 20 steps
+- systems: a Hugging Face Llama in such a loop trains on each example once; with each system it
+  gives the simulator's parameters, or accounts for all tokens; a worker that is killed returns
 - site: the same for 2 or 4 GPUs with FSDP2 as one worker (with --device cpu, two processes)
-- copies: bytes between device and host in a round of streaming_diloco and decoupled_diloco
+- copies: bytes between device and host in a round of the default and of the two papers' methods
+  with fragments
 - pause: `pause.py` on the device; with --torchft against torchft too
 - host_memory: `join_costs.py` on the device
 """
@@ -32,19 +34,23 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import torch
 from safetensors.torch import load_file
+from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.methods import RECOMMENDED
 from gossamer.sim.listener import NullListener
 from gossamer.training.batches import moved
 from gossamer.training.devices import find_device
@@ -61,6 +67,8 @@ PARAMETER_TOLERANCE = 1e-5
 CROSSED_AT_MOST = 2.5  # times the model's bytes
 SLOWER_AT_MOST = 1.25  # a pause with a codec or a checkpoint, than it is expected to be
 HOST_COPIES_AT_MOST = 4.8  # of what a process holds: with 4 ranks, 1.2 times the whole model
+WAITS_AT_MOST = 2  # of a loop's thread in a round
+JOINED_ROUNDS = 4
 ROUNDS_WITH_A_KILL = 30
 PROGRAM_AT_MOST_S = 3600
 MEMORY_TOLERANCE = 0.3  # of the plan, which estimates activations
@@ -68,7 +76,7 @@ MEMORY_TOLERANCE = 0.3  # of the plan, which estimates activations
 HERE = Path(__file__).resolve().parent
 SYSTEMS = ("factored_gossip", "gasloc", "local_mixvr", "decoupled_diloco")
 SETTINGS: dict[str, dict[str, Any]] = {
-    **{method: {"inner_steps": 4} for method in ("diloco", *SYSTEMS)},
+    **{method: {"inner_steps": 4} for method in (RECOMMENDED, "diloco", *SYSTEMS)},
     "streaming_diloco": {"inner_steps": 4, "fragments": 2, "fragmentation": "balanced"},
     # Learners that wait have each update at the end, so that the counts add up exactly.
     "decoupled_diloco": {"inner_steps": 4, "fragments": 2, "quorum": 2, "due_steps": 0},
@@ -248,38 +256,40 @@ def replicas(bench: Bench) -> dict[str, Any]:
 
 @contextmanager
 def _counted_waits(bench: Bench) -> Iterator[list[str]]:
-    """Collect where the CPU waits for the device."""
+    """Collect where this thread waits for the device."""
     waits: list[str] = []
-    with warnings.catch_warnings(record=True) as caught:
+    thread = threading.current_thread()
+
+    def note(message: object, category: object, file: str, line: int, *_: object) -> None:
+        if "synchroniz" in str(message) and threading.current_thread() is thread:
+            waits.append(f"{file}:{line}")
+
+    with warnings.catch_warnings():
         warnings.simplefilter("always")
+        warnings.showwarning = note
         torch.cuda.set_sync_debug_mode("warn")
         try:
             yield waits
         finally:
             torch.cuda.set_sync_debug_mode("default")
-    waits += [f"{w.filename}:{w.lineno}" for w in caught if "synchroniz" in str(w.message)]
 
 
 def waiting(bench: Bench) -> dict[str, Any]:
-    """Of 20 inner steps none waits for the device; a call of `Engine.train` does, once or twice."""
+    """A loop's round, and a call of `Engine.train`, wait for the device once or twice."""
     bench.only_on_a_gpu("waiting")
     engine = bench.engine(bench.task(), 100)
     _, (replica,) = engine.new_replicas(1)
     engine.train(replica, 2)
     with _counted_waits(bench) as of_recipe:
         engine.train(replica, 20)
-    of_join: list[str] = []
-    with _joined(bench, steps=40) as (run, step):
-        for _ in range(5):
-            step()
-        with _counted_waits(bench) as of_join:
-            for _ in range(20):  # of a round of 40
-                step()
-        while not run.over:
-            step()
+    steps = _joined_steps(bench, inner_steps=30)
+    list(islice(steps, 45))
+    with _counted_waits(bench) as of_join:
+        list(islice(steps, 30))
+    list(steps)
     return {
         "recipe": len(of_recipe), "join": len(of_join), "where": sorted({*of_recipe, *of_join}),
-        "holds": len(of_recipe) <= 3 and not of_join,
+        "holds": len(of_recipe) <= 3 and len(of_join) <= WAITS_AT_MOST,
     }  # fmt: skip
 
 
@@ -348,56 +358,52 @@ def _has_reproduced(folder: Path) -> bool:
 
 @contextmanager
 def _coordinator(steps: int) -> Iterator[str]:
-    """A run of one worker and two rounds."""
+    """A run of the default method for one worker, with its syncer."""
     address = _free_address()
-    command = [sys.executable, "-m", "gossamer", "coordinator", "--listen", address]
-    command += ["--method", f"diloco:inner_steps={steps}", "--workers", "1", "--rounds", "2"]
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    try:
+    lines = (
+        f"coordinator --listen {address} --method {RECOMMENDED}:inner_steps={steps} --workers 1",
+        f"syncer --join {address} --out run",
+    )
+    quiet: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+    with tempfile.TemporaryDirectory(prefix="gossamer-") as folder, ExitStack() as stack:
+        for line in lines:
+            command = [sys.executable, "-m", "gossamer", *line.split()]
+            stack.callback(stack.enter_context(subprocess.Popen(command, cwd=folder, **quiet)).kill)
         yield address
-    finally:
-        process.terminate()
-        process.wait()
 
 
-@contextmanager
-def _joined(bench: Bench, *, steps: int) -> Iterator[tuple[Any, Callable[[], None]]]:
-    """A loop of one's own in a run; gives the run, and a function that does a step."""
-    task = bench.task()
-    task.prepare(num_workers=1, seed=0, num_steps=2 * steps)
+def _joined_steps(bench: Bench, *, inner_steps: int) -> Iterator[int]:
+    """A loop of one's own in a run; yields the completed steps after each."""
+    task, steps = bench.task(), JOINED_ROUNDS * inner_steps
+    task.prepare(num_workers=1, seed=0, num_steps=steps)
     model = task.build().to(bench.device)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
-    with (
-        _coordinator(steps) as address,
-        gm.join(
-            address, method=gm.DiLoCo(inner_steps=steps), model=model, optimizer=optimizer
-        ) as run,
-    ):
-
-        def step() -> None:
-            optimizer.zero_grad()
-            loss = task.loss(model, moved(task.train_batch(0, run.steps_completed), bench.device))
-            loss.backward()
-            optimizer.step()
-            run.step(loss)
-
-        yield run, step
+    with _coordinator(inner_steps) as address:
+        run = gm.join(address, model=model, optimizer=optimizer)
+        loader = run.prepare(DataLoader(range(steps)))
+        for _ in run.epochs(1):
+            for number in loader:
+                optimizer.zero_grad()
+                loss = task.loss(model, moved(task.train_batch(0, int(number)), bench.device))
+                loss.backward()
+                optimizer.step()
+                run.step(loss)
+                yield run.steps_completed
 
 
 def join(bench: Bench) -> dict[str, Any]:
     """A whole run with `gm.join`, as a check that models on the device take part."""
-    with _joined(bench, steps=2 if bench.quick else 20) as (run, step):
-        began = time.perf_counter()
-        while not run.over:
-            step()
-    return {"seconds": round(time.perf_counter() - began, 2), "holds": run.rounds_completed == 2}
+    inner_steps = 4 if bench.quick else 30
+    *_, steps = _joined_steps(bench, inner_steps=inner_steps)
+    return {"steps": steps, "holds": steps == JOINED_ROUNDS * inner_steps}
 
 
 def _launch(trial: Trial, folder: Path) -> Path:
     """Run a trial, and return its run's folder. Raises `RunFailed`."""
     settings = ",".join(f"{name}={value}" for name, value in trial.settings.items())
     command = [sys.executable, "-m", "gossamer", "launch", "--method", f"{trial.method}:{settings}"]
-    command += ["--workers", str(gpu_worker.WORKERS), "--rounds", str(trial.rounds)]
+    command += ["--workers", str(gpu_worker.WORKERS)]
+    command += [] if trial.prepares else ["--rounds", str(trial.rounds)]
     command += ["--out", "run", "--restarts", str(int(trial.kills))]
     command += ["--", sys.executable, gpu_worker.__file__, json.dumps(asdict(trial))]
     _output_of(command, folder)
@@ -427,6 +433,17 @@ def _trial(bench: Bench, method: str, **more: Any) -> Trial:
 
 def _model_of(run: Path, worker: int) -> dict[str, torch.Tensor]:
     return load_file(run / worker_name(worker) / "model" / "model.safetensors")
+
+
+def _has_one_model(run: Path) -> bool:
+    one, other = (_model_of(run, worker) for worker in range(gpu_worker.WORKERS))
+    return all(torch.equal(own, other[name]) for name, own in one.items())
+
+
+def _merges(run: Path) -> int:
+    (summary,) = run.glob("syncer-*/summary.json")
+    records = json.loads(summary.read_bytes())["records"]
+    return int(records["merged_learners"]["count"]) if "merged_tokens" in records else 0
 
 
 def _apart_from_simulation(trial: Trial, run: Path) -> float:
@@ -464,6 +481,11 @@ def _result_of(trial: Trial) -> dict[str, Any]:
     """Run a trial without failures, and compare it with what it should give."""
     with tempfile.TemporaryDirectory(prefix="gossamer-") as folder:
         run = _launch(trial, Path(folder))
+        if trial.prepares:
+            trained = sorted(map(int, Path(folder, "trained").read_bytes().split()))
+            is_once, merges = trained == list(range(trial.examples)), _merges(run)
+            holds = is_once and merges > 0 and _has_one_model(run)
+            return {"each_example_once": is_once, "merges": merges, "holds": holds}
         if trial.method == "decoupled_diloco":
             tokens = _unaccounted_tokens(trial, run)
             return {"unaccounted_tokens": tokens, "holds": tokens == 0}
@@ -476,9 +498,7 @@ def _return_of(trial: Trial) -> dict[str, Any]:
     with tempfile.TemporaryDirectory(prefix="gossamer-") as folder:
         run = _launch(replace(trial, kills=True, rounds=ROUNDS_WITH_A_KILL), Path(folder))
         is_back = Path(folder, "back").exists()
-        one, other = (_model_of(run, worker) for worker in range(gpu_worker.WORKERS))
-        is_equal = all(torch.equal(own, other[name]) for name, own in one.items())
-        return {"is_back": is_back, "holds": is_back and is_equal}
+        return {"is_back": is_back, "holds": is_back and _has_one_model(run)}
 
 
 def _all_of(results: dict[str, dict[str, Any]]) -> dict[str, Any]:
@@ -487,8 +507,9 @@ def _all_of(results: dict[str, dict[str, Any]]) -> dict[str, Any]:
 
 def systems(bench: Bench) -> dict[str, Any]:
     """A Llama in a loop with each system: the simulator's result, and a killed worker returns."""
-    results = {method: _result_of(_trial(bench, method)) for method in SYSTEMS}
-    for method in SYSTEMS[-1:] if bench.quick else SYSTEMS:
+    methods = (RECOMMENDED, *SYSTEMS)
+    results = {method: _result_of(_trial(bench, method)) for method in methods}
+    for method in methods[:1] if bench.quick else methods:
         results[f"{method}, killed"] = _return_of(_trial(bench, method))
     return _all_of(results)
 
@@ -496,14 +517,14 @@ def systems(bench: Bench) -> dict[str, Any]:
 def site(bench: Bench) -> dict[str, Any]:
     """A site with FSDP2 beside a single process; killed, it returns with half as many ranks."""
     if bench.device.type not in ("cpu", "cuda"):
-        raise NotRunError(f"FSDP2 does not run on {bench.device}")
+        raise NotRunError("tests/cluster/join/test_stream_order.py runs FSDP2 on this device")
     gpus = torch.cuda.device_count() if bench.device.type == "cuda" else 2
     if gpus < 2:
         raise NotRunError("a site needs two GPUs; this machine has one")
     ranks = 4 if gpus >= 4 else 2
-    methods = ("diloco", "decoupled_diloco", *(() if bench.quick else SYSTEMS[:2]))
+    methods = (RECOMMENDED, "diloco", *(() if bench.quick else (*SYSTEMS[:2], SYSTEMS[-1])))
     results = {method: _result_of(_trial(bench, method, ranks=ranks)) for method in methods}
-    results["diloco, killed"] = _return_of(_trial(bench, "diloco", ranks=ranks))
+    results[f"{RECOMMENDED}, killed"] = _return_of(_trial(bench, RECOMMENDED, ranks=ranks))
     return {"ranks": ranks, **_all_of(results)}
 
 
@@ -512,7 +533,7 @@ def copies(bench: Bench) -> dict[str, Any]:
     if bench.device.type not in ("cuda", "toy"):
         raise NotRunError(f"copies to the host cannot be counted on {bench.device}")
     found = {}
-    for method in ("streaming_diloco", "decoupled_diloco"):
+    for method in (RECOMMENDED, "streaming_diloco", "decoupled_diloco"):
         with tempfile.TemporaryDirectory(prefix="gossamer-") as folder:
             _launch(_trial(bench, method, width=128, rounds=4, counts=True), Path(folder))
             found[method] = round(json.loads(Path(folder, "crossed.json").read_bytes()), 2)

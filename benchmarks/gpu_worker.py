@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -21,9 +21,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.methods import Method, build_method
+from gossamer.methods import RECOMMENDED, Method, build_method
 from gossamer.utils.seeding import torch_stream
 
 WORKERS = 2
@@ -32,6 +33,7 @@ BATCH = (4, 16)  # sequences, and tokens in each
 VOCABULARY = 256
 KILLED = 1  # the worker
 KILLED_IN_ROUND = 2
+PACE_S = 0.05  # or a learner with so small a model might end before its first merge
 SLOW_STEP_S = 2.0  # of the other worker, until the killed one is back
 
 
@@ -53,6 +55,16 @@ class Trial:
     ranks: int = 1
     kills: bool = False
     counts: bool = False
+
+    @property
+    def prepares(self) -> bool:
+        """Whether it uses `run.prepare`; the others read the simulator's batches."""
+        return self.method == RECOMMENDED
+
+    @property
+    def examples(self) -> int:
+        """The sequences that all workers train on."""
+        return int(WORKERS * self.rounds * self.settings["inner_steps"] * BATCH[0])
 
     def build_method(self) -> Method:
         """Return the run's method."""
@@ -131,6 +143,18 @@ def kill_or_wait(run: gm.Run, rank: int) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
+def prepared_batches(run: gm.Run, trial: Trial, ranks: int) -> Iterator[Tensor]:
+    """Yield this rank's batches of one epoch, and add their numbers to the file "trained"."""
+    tokens = torch.randint(VOCABULARY, (trial.examples, BATCH[1]), generator=torch_stream(0))
+    loader = run.prepare(DataLoader(range(trial.examples), BATCH[0] // ranks, shuffle=True))
+    for _ in run.epochs(1):
+        for numbers in loader:
+            yield tokens[numbers]
+            with Path("trained").open("a", encoding="utf-8") as file:
+                print(*numbers.tolist(), file=file)
+            time.sleep(PACE_S)
+
+
 def train(trial: Trial) -> None:
     """Be a worker, or one rank of it."""
     rank, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
@@ -155,30 +179,29 @@ def train(trial: Trial) -> None:
         loss.backward()
         return loss
 
-    def step() -> None:
-        if trial.kills:
-            kill_or_wait(run, rank)
-        batch = task.train_batch(run.worker, run.steps_completed)[rank::ranks].to(device)
-        closure = partial(backward, batch)
-        loss = closure if method.makes_own_steps else optimizer.step(closure)
-        run.step(loss, num_samples=batch.numel())
+    def simulated_batches() -> Iterator[Tensor]:
+        with run:
+            while not run.over:
+                yield task.train_batch(run.worker, run.steps_completed)[rank::ranks]
 
     site = dist.group.WORLD if ranks > 1 else None
     saved = 0 if trial.counts else 1  # a checkpoint copies the whole state
-    with gm.join(
-        method=method, model=model, optimizer=optimizer, site=site, checkpoint_every=saved
-    ) as run:
-        if trial.counts and run.worker == 0:
-            while run.rounds_completed < 1:
-                step()
-            with crossings(device) as sizes:
-                while run.rounds_completed < trial.rounds - 1:
-                    step()
-            model_bytes = sum(parameter.nbytes for parameter in model.parameters())
-            models = sum(sizes) / model_bytes / (trial.rounds - 2)
-            Path("crossed.json").write_text(json.dumps(models), encoding="utf-8")
-        while not run.over:
-            step()
+    run = gm.join(model=model, optimizer=optimizer, site=site, checkpoint_every=saved)
+    counting, sizes = ExitStack(), None
+    for batch in prepared_batches(run, trial, ranks) if trial.prepares else simulated_batches():
+        if trial.kills:
+            kill_or_wait(run, rank)
+        closure = partial(backward, batch.to(device))
+        loss = closure if method.makes_own_steps else optimizer.step(closure)
+        run.step(loss, num_samples=batch.numel())
+        if trial.counts and run.worker == 0 and run.rounds_completed and sizes is None:
+            sizes = counting.enter_context(crossings(device))
+        if run.rounds_completed >= trial.rounds - 1:
+            counting.close()
+    if sizes is not None:
+        model_bytes = sum(parameter.nbytes for parameter in model.parameters())
+        models = sum(sizes) / model_bytes / (trial.rounds - 2)
+        Path("crossed.json").write_text(json.dumps(models), encoding="utf-8")
     if ranks > 1:
         dist.destroy_process_group()
 
