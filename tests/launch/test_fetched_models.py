@@ -53,7 +53,7 @@ def mean_of_sites(about: dict[str, Any]) -> torch.Tensor:
     return torch.stack(saved).mean(dim=0).view(400, 400)
 
 
-@pytest.mark.parametrize("method", ["factored_gossip", *scheduled(*OTHERS[:3])])
+@pytest.mark.parametrize("method", ["recommended", *scheduled("factored_gossip", *OTHERS[:2])])
 def test_closed_sites_give_their_model_at_any_time(
     gossamer: Any, machines: Machines, method: str
 ) -> None:

@@ -144,7 +144,9 @@ def test_learners_train_on_while_the_syncer_is_away_and_nothing_merged_is_lost()
 
 def test_a_lost_update_is_repaired_and_no_token_is_merged_twice() -> None:
     cut = Faults(outages=(Outage(worker=0, start=20.0, duration=45.0),))
-    result = timed(DecoupledDiLoCo(inner_steps=24, fragments=4), timing=Timing(step_time=1.0), faults=cut)
+    result = timed(
+        DecoupledDiLoCo(inner_steps=24, fragments=4), timing=Timing(step_time=1.0), faults=cut
+    )
     counted = total(result, "merged_tokens") + total(result, "discarded_tokens")
     pending, whole = total(result, "pending_tokens"), result.summary["samples"] * 4
     assert counted <= whole <= counted + pending
