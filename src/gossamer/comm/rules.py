@@ -34,6 +34,7 @@ class Rules:
         restores_any_merge: a syncer that lacks even one merge of a fragment restores it.
         keeps_missed_steps: without `due_steps`, a learner keeps the steps that a merge has missed.
         trains_in_turns: without `due_steps`, the learner is a `DefaultLearner`.
+        ends_with_merge: its syncer knows the kinds of `MergeKind`.
     """
 
     estimates_tokens: bool = True
@@ -53,3 +54,4 @@ class Rules:
     restores_any_merge: bool = True
     keeps_missed_steps: bool = True
     trains_in_turns: bool = True
+    ends_with_merge: bool = True

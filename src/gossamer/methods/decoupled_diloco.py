@@ -120,7 +120,7 @@ from gossamer.mixing.fragments import (
 from gossamer.mixing.merge import token_weight
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
-from gossamer.outer.nesterov import nesterov_step_on_
+from gossamer.outer.rule import OuterValues
 from gossamer.settings import Scope
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
@@ -382,8 +382,8 @@ class DecoupledDiLoCo(OuterMethod):
         ctx = with_letters(ctx)
         state = state_of(SyncerState, state)
         fragments = self._fragments_in(ctx, state)
-        take_step = partial(self._take_step, state)
-        syncer = SyncerFragments(ctx, state, self._rule(ctx), fragments, take_step)
+        values = OuterValues(self.outer_learning_rate, self.outer_momentum)
+        syncer = SyncerFragments(ctx, state, self._rule(ctx), fragments, values)
         shares = ctx.data_weights
         await syncer.repeat_broadcasts()
         with syncer.reusing_memory():
@@ -413,7 +413,7 @@ class DecoupledDiLoCo(OuterMethod):
         Returns the tokens and steps of each learner that is in the merge.
 
         Args:
-            merge: merges outer gradients with these weights, and calls `_take_step`.
+            merge: merges outer gradients with these weights, and takes the outer step.
             shares: see `Context.data_weights`.
         """
         p = part.index
@@ -444,14 +444,3 @@ class DecoupledDiLoCo(OuterMethod):
         if self.averaged == EMBEDDINGS and slot.is_embedding:
             return True
         return any(slot.matches(pattern) for pattern in self.averaged)
-
-    def _take_step(self, state: SyncerState, slices: Sequence[slice], delta: Tensor) -> None:
-        nesterov_step_on_(
-            state.point,
-            state.momentum,
-            slices,
-            delta,
-            learning_rate=self.outer_learning_rate,
-            momentum=self.outer_momentum,
-            portable=self.syncers_divide == "learners",
-        )

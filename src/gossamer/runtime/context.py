@@ -139,6 +139,7 @@ class WorkerContext(Outlet, Mail):
         needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
         is_replayable: false for a user's loop, whose tape needs no checksums.
         hands_on: returns whether the state at this boundary is saved, donated or the result.
+        leaves_at: returns whether the worker shuts down gracefully at a boundary.
         failure: why the method has called its result spoilt; None if it has not.
     """
 
@@ -150,6 +151,7 @@ class WorkerContext(Outlet, Mail):
     needed_ahead: Callable[[], int] | None = None
     is_replayable = True
     hands_on: Callable[[MethodState], bool] | None = None
+    leaves_at: Callable[[int], bool] | None = None
     _guard: UpdateGuard | None = None
     _is_in_parts = False  # the newest training
 
@@ -267,6 +269,11 @@ class WorkerContext(Outlet, Mail):
 
     def _recorded_peers(self, name: str, peers: tuple[int, ...]) -> tuple[int, ...]:
         return peers if self.recorder is None else tuple(self.recorder.record_value((name,), peers))
+
+    def ends_at(self, boundary: int) -> bool:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        ends = boundary >= self.num_rounds or bool(self.leaves_at and self.leaves_at(boundary))
+        return ends if self.recorder is None else self.recorder.record_value(("ends",), ends)
 
     def bytes_ahead(self) -> int:
         needed = 0 if self.needed_ahead is None else self.needed_ahead()

@@ -123,6 +123,7 @@ class Worker(Participant):
         settle(state, self._replica)
         split_residual(self._method, state, self._replica.layout)
         self._ctx.encoding = self._method.encoding(state)
+        self._ctx.leaves_at = self._leaves_at
         method = self._method
         risk = method.codec_risk()
         if risk and self.peer_id in self._log.planned(state.rounds_completed).workers[:1]:
@@ -186,8 +187,11 @@ class Worker(Participant):
 
     def _is_last(self, state: MethodState) -> bool:
         """Return whether this worker shuts down at this boundary, before the run's end."""
+        return self._leaves_at(state.rounds_completed)
+
+    def _leaves_at(self, index: int) -> bool:
         assert self._ctx is not None
-        index, view = state.rounds_completed, self._newest_view()
+        view = self._newest_view()
         # The rounds that it lacks would be trained alone. In a resumed run it gets a state.
         is_left_behind = (
             self.peer_id in view.leaving

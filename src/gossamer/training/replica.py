@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -50,6 +51,8 @@ class Replica:
             tokens; None: it goes by `steps_completed`.
         rounds_passed: the rounds whose data all sites together have trained, if an asynchronous
             method's rounds go by a program's data order (`gossamer.order`); else None.
+        on_settled: called between steps with a count of a learner's steps since its method began,
+            and whether those not named before are lost. Otherwise the syncers have merged them.
         model: the description that processes compare (`gossamer.runtime.identity`); empty in a
             simulation, whose workers share one module.
         schedule: state of the user's own schedulers, as JSON; empty where the recipe has one.
@@ -91,6 +94,7 @@ class Replica:
     early_losses: list[Tensor | float] = field(default_factory=list)
     rate_sum: float = 0.0
     rounds_passed: int | None = None
+    on_settled: Callable[[int, bool], None] = lambda steps, are_lost: None
 
     def note_loss(self, loss: Tensor | float) -> None:
         """Keep an early step's loss, without waiting for its device."""

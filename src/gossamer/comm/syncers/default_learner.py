@@ -7,6 +7,9 @@ the turn when it needs them. Between two turns there is no arithmetic.
 
 A copy that the guard suspects is not sent. The guard then checks all parameters, and perhaps
 restores them, and the fragment is copied anew.
+
+Before its last boundary, at the run's end or at a stop or drain, it asks for a *last merge* of each
+fragment with unmerged steps, and waits for the updates.
 """
 
 from __future__ import annotations
@@ -21,11 +24,12 @@ from torch import Tensor
 
 from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.learner import SENT, Learner, LearnerState, Take
-from gossamer.comm.syncers.letters import COUNTS, Letter, LetterContext, newest
+from gossamer.comm.syncers.letters import COUNTS, NOTHING, Letter, LetterContext, newest
 from gossamer.comm.syncers.notes import AnswerNote, UpdateNote
-from gossamer.comm.syncers.reports import send_report
+from gossamer.comm.syncers.reports import StepTimes, send_report
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import post_answer
+from gossamer.comm.traffic import CONTROL
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather
@@ -34,7 +38,7 @@ from gossamer.training.turn import Turn, Write
 
 _REPORT_S = 0.3  # between two reports; a syncer takes a second's silence for jitter
 _COUNTS_PER_ROUND = 8  # at least, where the run's tokens set the learning rate and the end
-# Longer work beside the others' merges repeats their progress, so adding it would overshoot.
+# Older work beside the others' merges repeats their progress, so adding it would overshoot.
 _ROUNDS_KEPT_MAX = 4
 
 
@@ -85,11 +89,20 @@ class DefaultLearner(Learner):
         self._updates: dict[int, _Update] = {}
         self._decoding: int | None = None  # the fragment whose anchor is being written
         self._has_suspect = False
+        self._is_idle = False  # it waits for its last merge
+        self._steps_here = 0  # since the method began
         self._has_work = asyncio.Event()
         self._turn = Turn()
         self._turn_began = 0  # `state.step` at its start
 
     async def train(self, round_index: int) -> None:
+        await self._train_round()
+        await self._merge_rest(round_index + 1)
+        while self.length.steps_left():  # its data order has examples again, of overwritten steps
+            await self._train_round()
+            await self._merge_rest(round_index + 1)
+
+    async def _train_round(self) -> None:
         async with self.ctx.task_group() as tasks:
             beside = tasks.start(self._listen()), tasks.start(self._work())
             while self.length.steps_left() and not any(task.done() for task in beside):
@@ -104,8 +117,11 @@ class DefaultLearner(Learner):
         await self._finish_work()
 
     async def receive(self) -> None:
-        await self._read_letters(is_training=False)
-        await self._finish_work()
+        has_written = True
+        while has_written:  # further letters may follow from an update
+            await self._read_letters(is_training=False)
+            has_written = bool(self._updates)
+            await self._finish_work()
 
     async def _finish_work(self) -> None:
         """Apply the decoded updates and send the copied answers, so that the state is whole."""
@@ -121,6 +137,63 @@ class DefaultLearner(Learner):
             await self._send(p, values)
         self._has_suspect = False
 
+    # ------------------------------------------------------------------------------- the last merge
+
+    async def _merge_rest(self, boundary: int) -> None:
+        """If this learner ends at that boundary, wait until the syncers have all of its steps."""
+        ctx, state = self.ctx, self.state
+        if not ctx.ends_at(boundary):
+            return
+        step_s = max(1e-6, self.times.median_ns() / 1e9) if state.step_times else _REPORT_S
+        idle_steps = math.ceil(_REPORT_S / step_s)
+        patience_s = ctx.deadline + 3 * max(
+            self.merges.longest_s, self.rule.schedule.period * step_s
+        )
+        asked: dict[int, int] = {}
+        since_s = began_s = ctx.now()
+        seen, report_at_s = 0, began_s + idle_steps * step_s
+        self._is_idle = True
+        while ctx.ends_at(boundary):
+            tokens = int(state.tokens.sum())
+            await self.receive()
+            await self._take_turn(0)
+            await self._finish_work()
+            now_s = ctx.now()
+            since_s = now_s if state.tokens.sum() < tokens else since_s
+            if not (unmerged := self._awaited_versions()) or now_s > since_s + patience_s:
+                break
+            if now_s > since_s + ctx.deadline:
+                text = f"worker {ctx.worker} waits up to {patience_s:.0f} s for its last merge"
+                ctx.warn_once("last merge", f"{text}: a syncer, or the link to it, is slow")
+            if now_s >= report_at_s:  # a syncer's timeouts go by the steps in reports
+                state.step += idle_steps
+                send_report(
+                    ctx, state.step, self.times if state.step_times else StepTimes([step_s])
+                )
+                asked, report_at_s = {}, now_s + idle_steps * step_s
+            self._ask_for_merges(sorted(unmerged.items() - asked.items()))
+            asked = unmerged
+            seen = await ctx.mail(seen, max(report_at_s - now_s, 1e-6))
+        self._is_idle = False
+        ctx.record("last_merge_s", ctx.now() - began_s)
+
+    def _awaited_versions(self) -> dict[int, int]:
+        """Return the version of each fragment with unmerged work whose syncer is there."""
+        state, present = self.state, set(self.ctx.present_syncers())
+        return {
+            part.index: int(state.versions[part.index])
+            for part in self.fragments
+            if state.tokens[part.index] > 0 and present.intersection(self._syncers_of(part))
+        }
+
+    def _ask_for_merges(self, versions: list[tuple[int, int]]) -> None:
+        for p, version in versions:
+            step = self.state.step + version  # grows with either, as only newer letters count
+            for syncer in self._syncers_of(self.fragments[p]):
+                self.ctx.post(
+                    syncer, "last", NOTHING, step=step, part=p, note=(version,), traffic=CONTROL
+                )
+
     # ---------------------------------------------------------------------------------------- turns
 
     async def _take_turn(self, limit: int) -> None:
@@ -130,6 +203,8 @@ class DefaultLearner(Learner):
         self._take_pulls()
         due = [p for p, steps in self._steps_to_answers().items() if steps <= 0]
         answers = [self._begin_answer(p, Pull(*state.owed.pop(str(p)))) for p in due]
+        if not (limit or writes or due):
+            return
 
         def on_copied(copies: list[Tensor]) -> None:
             for answer, values in zip(answers, copies, strict=True):
@@ -167,6 +242,7 @@ class DefaultLearner(Learner):
         if report.num_steps:
             self.times.add(seconds / report.num_steps)
         self._count(report, seconds)
+        self._steps_here += report.num_steps
         self.merges.step(report.num_steps)
         if is_report_due:
             send_report(self.ctx, self.state.step, self.times)
@@ -202,7 +278,9 @@ class DefaultLearner(Learner):
 
     async def _read_letters(self, *, is_training: bool) -> None:
         if not self._has_suspect:  # the guard needs the anchor as it is
-            await self._receive_updates(partial(self._decode, is_training=is_training))
+            await self._receive_updates(
+                partial(self._decode, is_training=is_training), waits=self._is_idle
+            )
         for syncer in self.ctx.syncers if not self._updates else ():
             await self._answer_restore(syncer)
         self._take_pulls()
@@ -229,7 +307,7 @@ class DefaultLearner(Learner):
                 # A pseudo-gradient of carried steps alone is stale, and momentum would overshoot.
                 carried = state.carried.get(name, 0)
                 fresh = max(1, min(carried // 2, pull.delay_max))
-                needed[p] = carried + fresh - int(state.steps[p])
+                needed[p] = 0 if self._is_idle else carried + fresh - int(state.steps[p])
             elif not state.heard[p] and name not in state.sent:
                 # The update was sent before this learner came. Otherwise the pull has overtaken it.
                 needed[p] = 0
@@ -285,7 +363,8 @@ class DefaultLearner(Learner):
         if sent is None or settled is None or not 0 < merged == settled[1]:
             # The steps are kept for the next merge. After a restart the update may have some of
             # them already, which then count twice.
-            is_kept = steps <= _ROUNDS_KEPT_MAX * self.rule.schedule.period
+            age = max(steps, note.version - int(state.versions[p]))  # as after a pause
+            is_kept = age <= _ROUNDS_KEPT_MAX * self.rule.schedule.period
             sent, settled = None, [0, 0, state.settled_s[p]] if is_kept else None
         replaces = settled is None or not (is_training or self.rule.blend or steps > settled[0])
         write = await self.ctx.compute(self._move_anchor, part, update.payload, sent, replaces)
@@ -320,4 +399,8 @@ class DefaultLearner(Learner):
             state.sent.pop(name, None)
             if name in state.owed and Pull(*state.owed[name]).step <= state.heard[p]:
                 del state.owed[name]  # its merge is over
+        if updates:
+            unmerged = int((state.steps * (state.tokens > 0)).max())
+            is_lost = any(update.settled is None for _, update in updates)
+            self.ctx.replica.on_settled(self._steps_here - (0 if is_lost else unmerged), is_lost)
         return [update.write for _, update in updates]

@@ -52,7 +52,7 @@ class LearnerState(MethodState):
         heard: the global step of the newest update of it.
         asked: the global step of the first pull since this learner (re)joined; -1: none.
         step_times: seconds of the last steps.
-        step: own steps so far.
+        step: own steps so far, and those for whose time it has waited for a last merge.
         owner: whose counters these are; another worker's after a donation.
         trained: tokens of all learners together, as last received, where the run ends by them.
         told: see `SharedRounds`.
@@ -152,7 +152,7 @@ class Learner(ABC):
                 is_in_round = False
             self.length.check()
             self._check_merges()
-            kept = "pending"  # they reach the final model, which is the learners' mean
+            kept = "pending"  # they reach the final model from this replica
         finally:
             if is_in_round:
                 self._discard_unmerged()
@@ -220,12 +220,12 @@ class Learner(ABC):
 
     # -------------------------------------------------------------------------------------- updates
 
-    async def _receive_updates(self, take: Take) -> None:
+    async def _receive_updates(self, take: Take, *, waits: bool) -> None:
         """Read the updates that are due, and ask for the values that could not follow."""
         syncers = self._senders()
         await self._read_updates(syncers, take)
         if sends_steps(self.ctx):
-            StepReceiver(self.ctx, self.state).ask(syncers, at_once=self.rule.in_step)
+            StepReceiver(self.ctx, self.state).ask(syncers, at_once=waits)
 
     def _senders(self) -> list[int]:
         """Return the syncer that sends each fragment's updates."""

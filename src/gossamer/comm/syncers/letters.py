@@ -140,6 +140,9 @@ class LetterContext(Context, Mail, Protocol):
         peer id, or another one has died, and what that one had sent or received may be lost.
         """
 
+    def ends_at(self, boundary: int) -> bool:
+        """Return whether this worker ends after so many rounds: with the run, or gracefully."""
+
     async def take_turn(self, turn: Turn) -> None:
         """Train as `train(..., in_parts=True)` does; ask `is_suspect` of the turn's copies."""
 

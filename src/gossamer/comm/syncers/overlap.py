@@ -11,6 +11,8 @@ counted in global steps, which follow the fastest learner, so a pause of all mak
 - A learner that is too slow for that is a straggler. No merge waits for it until it has answered
   within a round. It gets ever fewer updates, as each would replace the one that is still under way.
 - With data weights the quorum is all learners, so no learner that reports is a straggler.
+- A learner that ends asks for a last merge ("last"), which makes a fragment due at once. That
+  merge, and one of far more steps than usual, as after an outage, is a plain average.
 
 Answers stay in the letterbox until their merge, so that a checkpoint needs only plain values.
 """
@@ -22,7 +24,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from gossamer.comm.syncers.letters import NOTHING, LetterContext
+from gossamer.comm.syncers.letters import NOTHING, Letter, LetterContext, newest
+from gossamer.comm.syncers.notes import AnswerNote
+from gossamer.comm.syncers.outer_step import MergeKind
 from gossamer.comm.syncers.reports import Pulled, Reports
 from gossamer.comm.syncers.shards import ByFragment
 from gossamer.comm.traffic import CONTROL
@@ -37,6 +41,7 @@ _ROUNDS_MOVING_MAX = 4
 _ROUNDS_SILENT = 0.5
 _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
+_OVERDUE_RATIO = 2  # to the usual steps in a merge
 _STRAGGLER_MISSES = 2  # one may be a lost letter
 _UPDATE_EVERY_MAX = 16  # merges
 
@@ -56,6 +61,8 @@ class _Exchange:
             merge.
         timeouts: pulls in a row that fewer than half have answered.
         misses: merges in a row that each learner has missed, by its number as JSON has it.
+        is_last: a learner has asked for the next merge as its last.
+        usual_steps: the most steps of a learner in the previous merge, unless that was overdue.
     """
 
     pulled: int | None = None
@@ -67,6 +74,8 @@ class _Exchange:
     usual_delay: int = 0
     timeouts: int = 0
     misses: dict[str, int] = field(default_factory=dict)
+    is_last: bool = False
+    usual_steps: int = 0
 
     def missed(self, learner: int) -> int:
         return self.misses.get(str(learner), 0)
@@ -171,12 +180,29 @@ class OverlappedPulls(Reports):
             else:
                 self._reached[learner] = max(self._steps[learner], before)
         self._now = max([before, *self._reached.values()])
+        if self._ctx.rules.ends_with_merge and self._take_requests():
+            self._now = max(self._now, before + 1)  # a fragment's pulls need different steps
         if self._now - before > self._jitter():
             self._gap_ended = self._now  # the syncer was cut off, so the others were not silent
         for step in range(before + 1, self._now + 1)[-self._schedule.period :]:
             for p in self._schedule.all_due(step):
                 if p not in self._due and self._shards.merges(self._fragments[p]):
                     self._due.append(p)
+
+    def _take_requests(self) -> bool:
+        """Note the requests for last merges; return whether a fragment has fallen due."""
+        count = len(self._due)
+        for learner, kind, p in self._ctx.arrived():
+            letter = newest(self._ctx, learner, kind, numbers=1, part=p) if kind == "last" else None
+            if letter is None or p >= len(self._fragments):
+                continue
+            part, exchange = self._fragments[p], self._exchanges[p]
+            # A learner with an older version asks again when its update has come.
+            if self._shards.merges(part) and letter.note[0] >= self._shards.version(part):
+                exchange.is_last = True
+                if exchange.pulled is None and p not in self._due:
+                    self._due.append(p)
+        return len(self._due) > count
 
     def _pull_due(self) -> None:
         for p in [p for p in self._due if self._exchanges[p].pulled is None]:
@@ -273,7 +299,18 @@ class OverlappedPulls(Reports):
                 exchange.misses[str(learner)] = missed + 1
                 if missed < _STRAGGLER_MISSES and self._is_moving(learner, part):
                     self._note_straggler(learner, part)
-        return Pulled(part, step, tuple(exchange.asked), list(answers.values()))
+        letters = list(answers.values())
+        return Pulled(part, step, tuple(exchange.asked), letters, self._kind_of(exchange, letters))
+
+    def _kind_of(self, exchange: _Exchange, answers: Sequence[Letter]) -> MergeKind:
+        if not self._ctx.rules.ends_with_merge:
+            return MergeKind.USUAL
+        steps = max((AnswerNote.of(answer).steps for answer in answers), default=0)
+        most = _OVERDUE_RATIO * max(self._schedule.period, exchange.usual_steps, _JITTER_STEPS)
+        # By doubling, so that overloaded links become usual, and a second outage does not.
+        exchange.usual_steps = min(steps, most) or exchange.usual_steps
+        is_last, exchange.is_last = exchange.is_last, False
+        return MergeKind.OVERDUE if steps > most else MergeKind.LAST if is_last else MergeKind.USUAL
 
     def _note_straggler(self, learner: int, part: Fragment) -> None:
         """Wait no more for a learner's fragments of about this size or larger."""

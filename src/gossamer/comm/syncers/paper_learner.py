@@ -127,7 +127,7 @@ class PaperLearner(Learner):
             await self._receive()
 
     async def _receive(self) -> None:
-        await self._receive_updates(self._apply)
+        await self._receive_updates(self._apply, waits=self.rule.in_step)
 
     def _letters(self, syncers: list[int]) -> list[tuple[int, str, int]]:
         ctx = self.ctx

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from gossamer.comm.syncers import quorum
 from gossamer.comm.syncers.letters import NOTHING, Letter, LetterContext, newest, next_doublings
+from gossamer.comm.syncers.outer_step import MergeKind
 from gossamer.comm.syncers.quorum import Estimate, Quorum, QuorumEvent
 from gossamer.comm.traffic import CONTROL
 from gossamer.mixing.fragments import Fragment
@@ -33,6 +34,7 @@ class Pulled(NamedTuple):
     step: int
     learners: tuple[int, ...]
     answers: list[Letter]
+    kind: MergeKind = MergeKind.USUAL
 
 
 class StepTimes:
@@ -143,6 +145,11 @@ class MergeWatch:
         before = self._last.get(syncers, self._first)
         if self._steps > before.steps:  # several that are taken at once say nothing of the pace
             self._last[syncers] = _Merge(self._steps, now_s, now_s - before.time_s)
+
+    @property
+    def longest_s(self) -> float:
+        """The longest time that any syncer has last taken from one merge to the next."""
+        return max((merge.took_s for merge in self._last.values()), default=0.0)
 
     def check(self, syncers: tuple[int, ...], *, has_merge: bool) -> None:
         """After the last round: spoil the result if merges of these syncers have ceased.

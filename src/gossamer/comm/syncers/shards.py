@@ -41,6 +41,7 @@ from gossamer.comm.syncers.letters import (
     newest_vector,
 )
 from gossamer.comm.syncers.notes import AnswerNote, RestoreNote, ShareNote
+from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import EncodingError
@@ -243,7 +244,7 @@ class ByLearner(ByFragment):
     Only the syncer's one task calls it, so a state that is being saved does not change.
 
     Args:
-        take_step: takes the outer step on a fragment of the state.
+        take_step: takes `outer` on a fragment of the state.
         tell: sends a fragment to this syncer's learners, as of a global step.
     """
 
@@ -253,12 +254,14 @@ class ByLearner(ByFragment):
         state: Merging,
         rule: MergeRule,
         fragments: Sequence[Fragment],
+        outer: OuterStep,
         *,
         take_step: Callable[[Fragment, Tensor], None],
         tell: Callable[[Fragment, int], Awaitable[None]],
     ) -> None:
         super().__init__(ctx, state, rule)
         self._fragments = fragments
+        self._outer = outer
         self._take_step = take_step
         self._broadcast = tell
         self._encoding = replace(ctx.encoding, codec=ctx.encoding.codec_across)
@@ -409,7 +412,7 @@ class ByLearner(ByFragment):
         (before, payload), self._result = self._result, None
         merged_tokens = state.merged_tokens[p] * (state.merged_in[p] == step)
         for syncer in self._others():
-            note = (before, *merged_tokens.tolist())
+            note = (before, int(self._outer.kind), *merged_tokens.tolist())
             self._ctx.post(syncer, "merged", payload, step=step, part=p, note=note)
 
     # ------------------------------------------------------------------------- what others wait for
@@ -441,19 +444,20 @@ class ByLearner(ByFragment):
         state = self._state
         p = part.index
         like = self._state.point[: part.numel]
-        numbers = 1 + state.merged_in.shape[1]
+        numbers = 2 + state.merged_in.shape[1]
         merged = await newest_vector(
             self._ctx, syncer, "merged", numbers=numbers, like=like, part=p, coding=self._coding
         )
         if merged is None or merged.step <= self.version(part):
             return
-        before, *tokens = merged.note
+        before, kind, *tokens = merged.note
         for learner, count in enumerate(tokens):
             self._encoding.settle(f"{learner}.{p}", is_merged=count > 0)
-        if before != await self._computed_mark(part):
+        if kind >= len(MergeKind) or before != await self._computed_mark(part):
             self._ask(part, [syncer])
             return
         if any(tokens):
+            self._outer.kind = MergeKind(kind)
             await self._ctx.compute(self._take_step, part, merged.payload)
             is_in = torch.tensor(tokens, device="cpu") > 0
             state.merged_in[p, is_in] = state.versions[p] = merged.step

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
@@ -25,6 +25,7 @@ from gossamer.comm.syncers.letters import (
     LetterContext,
 )
 from gossamer.comm.syncers.notes import AnswerNote, RestoreNote
+from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
 from gossamer.comm.syncers.overlap import OverlappedPulls
 from gossamer.comm.syncers.reports import (
     Pulled,
@@ -39,6 +40,7 @@ from gossamer.comm.syncers.shards import (
 from gossamer.comm.syncers.token_budget import Tally, budget_of
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import merge_fragment
+from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import has_blocks, new_like
 from gossamer.utils.host_memory import keeping_blocks
 
@@ -79,7 +81,7 @@ class SyncerFragments:
     """One syncer's fragments, and its letters about them.
 
     Args:
-        take_step: takes the outer step on slices of the state.
+        values: of the outer step.
     """
 
     def __init__(
@@ -88,17 +90,19 @@ class SyncerFragments:
         state: SyncerState,
         rule: MergeRule,
         fragments: tuple[Fragment, ...],
-        take_step: Callable[[Sequence[slice], Tensor], None],
+        values: OuterValues,
     ) -> None:
         self._ctx = ctx
         self._state = state
         self._rule = rule
         self._fragments = fragments
         self._codec = ctx.encoding.codec_across if rule.beside else ctx.encoding.codec  # of answers
-        self._updates = UpdateSender(ctx, state, fragments, take_step)
+        outer = self._outer = OuterStep(state.point, state.momentum, values, portable=rule.beside)
+        self._share = 1.0  # of the merge under way; see `_share_of`
+        self._updates = UpdateSender(ctx, state, fragments, outer)
         follow = self._updates.take_step
         self.shards = (
-            ByLearner(ctx, state, rule, fragments, take_step=follow, tell=self._send_update)
+            ByLearner(ctx, state, rule, fragments, outer, take_step=follow, tell=self._send_update)
             if rule.beside
             else ByFragment(ctx, state, rule)
         )
@@ -208,7 +212,23 @@ class SyncerFragments:
         if self._rule.due_steps is not None:
             return given
         # Work on an older version would undo the merges since.
-        return [answer for answer in given if not self._is_behind(answer, pulled.part)]
+        given = [answer for answer in given if not self._is_behind(answer, pulled.part)]
+        self._outer.kind = pulled.kind
+        self._share = self._share_of(given, pulled.part) if pulled.kind == MergeKind.LAST else 1.0
+        return given
+
+    def _share_of(self, answers: Sequence[Letter], part: Fragment) -> float:
+        """Return the share of the recent learners that have steps in a last merge.
+
+        Learners end one after the other, and the last must count no more than it has so far.
+        """
+        state, shares = self._state, self._ctx.data_weights
+        since = int(state.versions[part.index]) - self._rule.schedule.period
+        here = {answer.src for answer in answers if AnswerNote.of(answer).tokens}
+        merged_in = enumerate(state.merged_in[part.index].tolist())
+        recent = here | {m for m, at in merged_in if at >= since and m not in self._ctx.syncers}
+        own, total = (sum(shares[m] if shares else 1 for m in sorted(ms)) for ms in (here, recent))
+        return own / total if own else 1.0
 
     def _is_behind(self, answer: Letter, part: Fragment) -> bool:
         return AnswerNote.of(answer).version < int(self._state.versions[part.index])
@@ -250,6 +270,8 @@ class SyncerFragments:
         else:
             values = [Coding(self._codec).of(like).values_of(given) for given in payloads]
             delta = merge_fragment(values, weights, part.tensors, is_direct, rows)
+        if self._share != 1 and not delta.is_meta:
+            delta = delta * self._share
         self._updates.take_step(part, self.shards.agree(part, delta))
 
     def conclude(self, pulled: Pulled, merged: list[tuple[int, int]]) -> bool:
