@@ -70,7 +70,7 @@ async def test_a_letter_without_a_payload_needs_no_stream(monkeypatch: pytest.Mo
     async with pair() as (here, there):
         here.post(1, "a", NOTHING, step=3, note=(7, -1), traffic=CONTROL)
         letter = await taken(there, 0)
-        assert (letter.step, letter.note, letter.payload.numel()) == (3, (7, -1), 0)
+        assert (letter.step, letter.note, letter.payload.tolist()) == (3, (7, -1), [0])
 
 
 async def test_a_payload_without_a_stream_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,12 +81,13 @@ async def test_a_payload_without_a_stream_is_refused(monkeypatch: pytest.MonkeyP
         assert (there.counters.refused, there.arrived()) == ({"malformed": 1}, ())
 
 
-async def test_where_nobody_listens_one_letter_waits() -> None:
+@pytest.mark.parametrize("payload", [NOTHING, torch.ones(1)])
+async def test_where_nobody_listens_one_letter_waits(payload: torch.Tensor) -> None:
     async with pair() as (here, there):
         await there.close(0.0)
         for step in range(30):
             here.post(1, "a", torch.ones(1000), step=step)
-            here.post(1, "b", torch.ones(1), step=step, traffic=CONTROL)
+            here.post(1, "b", payload, step=step, traffic=CONTROL)
             await asyncio.sleep(0)
         await asyncio.sleep(0.05)
         assert len(here.letter_outbox._sendings) <= 2

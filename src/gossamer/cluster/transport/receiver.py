@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
+import torch
 from grpc import aio
 from torch import Tensor
 
@@ -160,13 +161,13 @@ class Receiver:
         reply = Reply("go", 0, self.process_id)
         try:
             header = self._checked_header(request, context)
-            if not header.is_bare or header.is_pushed:
+            if not header.may_be_bare or header.is_pushed:
                 raise Refused(Reason.MALFORMED, "a message that needs a stream has none")
             if self.delay_s:
                 await asyncio.sleep(self.delay_s)
             entry = self.letter_inbox.offer(header)
             if entry.is_coming:
-                await self.letter_inbox.admit(entry, 0.0)
+                entry.payload = torch.zeros(header.shape, dtype=header.dtype, device="cpu")
                 self.letter_inbox.complete(entry)
                 self.counters.taken_in += 1
         except Refused as refused:

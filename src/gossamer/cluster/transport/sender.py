@@ -119,6 +119,7 @@ class Sending:
         self._after = tuple(after)
         self._payload: Tensor | Copy | None = payload
         self._control = header.goes_first
+        self._is_bare = header.may_be_bare and isinstance(payload, Tensor) and not payload.item()
         self._writer = self._new_writer(is_pushed=sender.data_path.pushes(header, route))
         self._why_chunks: Refused | None = None  # of a push that has failed, until the peer answers
         loop = asyncio.get_running_loop()
@@ -313,7 +314,7 @@ class Sending:
         self._is_attempting = True
         self._attempted_at = asyncio.get_running_loop().time()
         try:
-            return await (self._call if header.is_bare else self._stream)(channel, header)
+            return await (self._call if self._is_bare else self._stream)(channel, header)
         except RPC_ERRORS as error:
             raise _Broken(_describe(error)) from None
         except asyncio.CancelledError:

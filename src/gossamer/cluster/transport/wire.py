@@ -15,8 +15,8 @@ the header has been checked. Numbers are big-endian.
 A payload that is *pushed* has a manifest in place of its chunks (`blocks`), and a trailer with the
 checksum 0. Its `go` ends with the receiver's grant.
 
-A control letter without a payload is *bare*, and needs no stream: its header is the request of one
-call, and the reply is `refused`, or a `go` that accepts it.
+A control letter whose payload is `NOTHING`, one zero byte, is *bare* and needs no stream: its
+header is the request of one call, and the reply is `refused`, or a `go` that accepts it.
 """
 
 from __future__ import annotations
@@ -180,9 +180,9 @@ class Header:
         return self.traffic.goes_first and self.num_bytes <= CONTROL_BYTES_MAX
 
     @property
-    def is_bare(self) -> bool:
-        """Return whether this header is a whole letter."""
-        return self.note is not None and self.traffic.goes_first and not self.num_bytes
+    def may_be_bare(self) -> bool:
+        """Return whether this is a control letter of one byte."""
+        return self.note is not None and self.traffic.goes_first and self.num_bytes == 1
 
 
 def pack_header(header: Header) -> bytes:
