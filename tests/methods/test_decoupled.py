@@ -183,8 +183,12 @@ def test_links_that_need_several_deadlines_for_a_fragment_are_waited_for() -> No
 
 def test_who_returns_has_a_donor_s_state_and_counts_from_zero() -> None:
     crash = Faults(crashes=(CrashAt(worker=1, start=30.0, return_after=20.0),))
-    result = timed(DecoupledDiLoCo(inner_steps=24, fragments=4), timing=Timing(step_time=1.0), faults=crash,
-                 rounds=6)  # fmt: skip
+    result = timed(
+        DecoupledDiLoCo(inner_steps=24, fragments=4),
+        timing=Timing(step_time=1.0),
+        faults=crash,
+        rounds=6,
+    )
     assert 1 in result.workers
     counted = total(result, "merged_tokens") + total(result, "discarded_tokens")
     assert counted <= result.summary["samples"] * 4
