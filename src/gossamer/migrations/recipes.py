@@ -51,10 +51,11 @@ def upgrade_recipe(tables: Mapping[str, Any]) -> dict[str, Any]:
 
 def upgrade_format_1(tables: Mapping[str, Any]) -> dict[str, Any]:
     """Return the tables of a run's own `config.toml` up to 0.5.0, with the defaults of then."""
-    match tables.get("method"):
-        case {"inner_steps": int()} as method if count := former_fragments_in(method):
-            return {**tables, "method": {**method, FRAGMENTS: count}}
-    return dict(tables)
+    method = tables.get("method")
+    if not isinstance(method, dict) or not isinstance(method.get("inner_steps"), int):
+        return dict(tables)
+    count = former_fragments_in(method)
+    return {**tables, "method": method | ({FRAGMENTS: count} if count else {})}
 
 
 def upgrade_keys(tables: Mapping[str, Any]) -> dict[str, Any]:

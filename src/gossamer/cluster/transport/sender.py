@@ -330,7 +330,10 @@ class Sending:
         """Send a bare letter in one call, which costs both ends much less than a stream."""
         frame, counters = pack_header(header), self._sender.counters
         self._sender.limiter.charge(len(frame), self._attempted_at)
-        call: aio.UnaryUnaryCall[bytes, bytes] = channel.unary_unary(f"/{SERVICE}/{BARE}")(frame)
+        method: aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
+            f"/{SERVICE}/{BARE}"
+        )
+        call = method(frame)
         counters.bytes_sent += len(frame)
         if channel.get_state() is grpc.ChannelConnectivity.READY:
             self._note_written()
