@@ -43,6 +43,7 @@ SYSTEMS = (
     "GlobalM1:codec=int8",
     "decoupled_diloco",
     "decoupled_diloco:codec=int8,codec_down=int8",
+    "recommended",
     "decoupled_diloco@4",
     "decoupled_diloco@2@10",
     "torchft",
@@ -75,7 +76,7 @@ class System(NamedTuple):
 
 def warm_rounds(system: System) -> int:
     """Return the rounds that open connections and fill new memory; a syncer then catches up."""
-    return 1 + system.method.startswith("decoupled")
+    return 1 + system.method.startswith(("decoupled", "recommended"))
 
 
 def commands(system: System, folder: Path, arguments: argparse.Namespace) -> list[list[str]]:
