@@ -79,16 +79,20 @@ def warm_rounds(system: System) -> int:
     return 1 + system.method.startswith(("decoupled", "recommended"))
 
 
+def torchft_commands(python: str, workers: int, worker: list[str]) -> list[list[str]]:
+    server = f"127.0.0.1:{free_port()}"
+    setup = contender_worker.Setup("torchft", 0, workers)
+    parts = (json.dumps(asdict(x)) for x in (setup, contender_worker.Place(server, "")))
+    places = (json.dumps([server, index, workers]) for index in range(workers))
+    lighthouse = [python, contender_worker.__file__, *parts]
+    return [lighthouse, *([python, *worker, place] for place in places)]
+
+
 def commands(system: System, folder: Path, arguments: argparse.Namespace) -> list[list[str]]:
     step_s = arguments.step_s * system.workers / 2  # all workers share this machine's cores
     worker = [round_worker.__file__, json.dumps([system.parameters, step_s, str(folder)])]
     if system.method == "torchft":
-        server = f"127.0.0.1:{free_port()}"
-        setup = contender_worker.Setup("torchft", 0, system.workers)
-        parts = (json.dumps(asdict(x)) for x in (setup, contender_worker.Place(server, "")))
-        places = (json.dumps([server, index, system.workers]) for index in range(system.workers))
-        lighthouse = [arguments.torchft, contender_worker.__file__, *parts]
-        return [lighthouse, *([arguments.torchft, *worker, place] for place in places)]
+        return torchft_commands(arguments.torchft, system.workers, worker)
     steps = f"{',' if ':' in system.method else ':'}inner_steps={round_worker.INNER_STEPS}"
     launch = ["-m", "gossamer", "launch", "--method", system.method + steps, "--rounds", "10000"]
     launch += ["--workers", str(system.workers), "--out", str(folder / "run")]

@@ -72,21 +72,27 @@ def with_gossamer(loop: PacedLoop) -> None:
         )
 
 
-def with_torchft(loop: PacedLoop, server: str, worker: int, workers: int) -> None:
+def with_torchft(
+    loop: PacedLoop,
+    server: str,
+    worker: int,
+    workers: int,
+    *,
+    inner_steps: int = INNER_STEPS,
+    num_fragments: int = TORCHFT_FRAGMENTS,
+) -> None:
     from torchft.local_sgd import DiLoCo
 
     tensors = list(loop.model)
-    fragments = [
-        torch.nn.ParameterList(tensors[i::TORCHFT_FRAGMENTS]) for i in range(TORCHFT_FRAGMENTS)
-    ]
+    fragments = [torch.nn.ParameterList(tensors[i::num_fragments]) for i in range(num_fragments)]
     outer = [
         torch.optim.SGD(part.parameters(), lr=OUTER_RATE, momentum=OUTER_MOMENTUM, nesterov=True)
         for part in fragments
     ]
-    delay = INNER_STEPS // TORCHFT_FRAGMENTS - 1
+    delay = inner_steps // num_fragments - 1
     with (
         torchft_manager(server, worker, workers) as manager,
-        DiLoCo(manager, fragments, loop.optimizer, outer, INNER_STEPS, fragment_sync_delay=delay),
+        DiLoCo(manager, fragments, loop.optimizer, outer, inner_steps, fragment_sync_delay=delay),
     ):
         loop.run(worker, loop.optimizer.step)
 

@@ -8,10 +8,8 @@ from typing import Any
 import pytest
 
 from gossamer.measure.settings import Measure
-from gossamer.membership.protocol import RoundSums
 from gossamer.methods import build_method
 from gossamer.plan.model import planned_model
-from gossamer.runtime.bottlenecks import BottleneckWatch
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.listener import Listener
@@ -146,20 +144,3 @@ TROUBLE = Faults(
 )
 def test_no_false_alarm(method: str, load: float, given: dict[str, Any]) -> None:
     assert run(method, load, rounds=8, **given)[0] == []
-
-
-def test_only_learners_that_lose_time_to_short_steps_are_told_of_diloco() -> None:
-    def note(name: str, rounds: int, train_s: float, blocked_s: float) -> str | None:
-        sums = RoundSums(rounds=rounds, train_s=train_s, blocked_s=blocked_s)
-        watch = BottleneckWatch(build_method(name, {"inner_steps": 30}), 2)
-        first = watch.short_steps_note(sums)
-        assert watch.short_steps_note(sums) is None
-        return first
-
-    line = note("recommended", 40, 8.0, 2.0)
-    assert line is not None and "--method diloco" in line
-    assert note("recommended", 90, 17.0, 5.0) == line  # another run is told too
-    assert note("recommended", 4, 0.8, 0.2) is None
-    assert note("recommended", 4, 8.0, 2.0) is None
-    assert note("recommended", 40, 9.8, 0.2) is None
-    assert note("diloco", 40, 8.0, 2.0) is None

@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.membership.protocol import ModelSize, RoundSums
-from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method
 from gossamer.runtime import remedies
 from gossamer.utils.units import format_duration, format_megabits
@@ -23,8 +22,6 @@ _PERIOD_SHARE = 0.1  # of the rounds so far: in a long run, chance would fill th
 _STRAGGLER = 1.3  # a round takes this many times as long as the others need
 _SLOW_LINK = 2.5  # the other links are this many times as fast
 _WASTED = 0.15  # of a learner's work, or of its merges
-_SHORT_STEP_S = 0.03  # a learner's messages and checks take several milliseconds in each step
-_SETTLED_S = 5.0  # of a process's rounds, after which its start no longer distorts their mean
 
 Rates = Mapping[tuple[int, int], float]  # bytes/s while under way, by source and destination
 
@@ -88,23 +85,6 @@ class BottleneckWatch:
                 self._said.add(key[0])
                 lines.append(line)
         return lines
-
-    def short_steps_note(self, sums: RoundSums) -> str | None:
-        """Return a line, once, if a learner loses much time to the fixed costs of its steps.
-
-        It is no finding of `look`, as only real processes have these costs.
-        """
-        method, time_s = self._method, sums.train_s + sums.blocked_s
-        if not (remedies.merges_fragments(method) and method.is_asynchronous(self._num_workers)):
-            return None
-        are_short = _SETTLED_S <= time_s < _SHORT_STEP_S * sums.rounds * method.inner_steps
-        if "steps" in self._said or not are_short or sums.blocked_s < _WASTED * time_s:
-            return None
-        self._said.add("steps")
-        return (
-            "the steps are so short that the messages to the syncer slow the training down; with "
-            f"equal sites on fast links, a new run is faster with --method {WITHOUT_SYNCER}"
-        )
 
     def _end_period(self, sums: Mapping[int, RoundSums]) -> dict[int, _Round]:
         """Return each worker's mean round since the last period; nothing if it is too early."""

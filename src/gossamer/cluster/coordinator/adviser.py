@@ -43,8 +43,6 @@ class Adviser:
         """Keep the measurements of a report, and compare its learning rates."""
         self._sums[report.worker] = report.sums
         self._size = report.size or self._size
-        if self._watch is not None and (line := self._watch.short_steps_note(report.sums)):
-            notify("short_steps", line, severity="info")
         if generation != self._learning_rates.generation:
             self._learning_rates = RateComparison(generation)
         if line := self._learning_rates.warning(report.worker, report.learning_rates):
