@@ -31,3 +31,11 @@ def total(result: SimulationResult, name: str) -> float:
 
 def mean(result: SimulationResult, name: str) -> float:
     return float(result.summary["records"][name]["mean"])
+
+
+def while_training(result: SimulationResult, name: str = "utilization") -> float:
+    """Return the utilization or goodput without the waits for last merges."""
+    summary = result.summary
+    time_s = summary["train_time_s"] + summary["blocked_time_s"]
+    waited_s = mean(result, "last_merge_s") if "last_merge_s" in summary["records"] else 0.0
+    return float(summary[name] * time_s / (time_s - waited_s))

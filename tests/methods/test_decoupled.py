@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ from gossamer.sim.simulate import SimulationResult
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
-from harnesses.decoupled_runs import mean, run, total
+from harnesses.decoupled_runs import mean, run, total, while_training
 from harnesses.listeners import Warnings
 from harnesses.tiers import by_tier
 
@@ -105,8 +106,12 @@ def test_unequal_learners_with_a_quorum_of_all_one_and_one_with_grace() -> None:
     all_, one, grace = results = [run(method, timing=UNEQUAL, rounds=3) for method in methods]
     assert mean(all_, "merged_learners") == 4
     assert mean(one, "merged_learners") < 1.5
-    assert mean(grace, "merged_learners") > 3.5
-    assert one.summary["utilization"] == grace.summary["utilization"] == 1.0
+    first_end_s = 3 * 24 * UNEQUAL.step_time / max(UNEQUAL.speeds or (1,))
+    merges = Counter(
+        (s.fragment, s.version) for s in methods[2].accounts.shares if s.at_s < first_end_s
+    )
+    assert merges.total() / len(merges) > 3.5
+    assert one.summary["utilization"] == 1.0 == pytest.approx(while_training(grace), abs=1e-3)
     assert 0.8 < all_.summary["utilization"] < 0.95
     for method, result in zip(methods, results, strict=True):
         method.accounts.check(result)
@@ -115,7 +120,7 @@ def test_unequal_learners_with_a_quorum_of_all_one_and_one_with_grace() -> None:
 @pytest.mark.parametrize("syncers", [1, 3])
 def test_shards_share_the_fragments(syncers: int) -> None:
     result = timed(DecoupledDiLoCo(inner_steps=8, fragments=4, syncers=syncers), rounds=6)
-    assert total(result, "merged_learners") == pytest.approx(4 * 24, abs=8)
+    assert total(result, "merged_learners") == 4 * (24 + 3)  # three fragments need a last merge
     check_conserved(result, 4)
     senders = {e.sender for e in result.ledger.entries() if e.kind == "update"}
     assert senders == set(range(4, 4 + syncers))
@@ -261,8 +266,8 @@ def test_every_codec_runs_and_all_hold_the_same_bits(codec: str) -> None:
 
 
 def test_it_runs_without_numerics() -> None:
-    result = timed(DecoupledDiLoCo(inner_steps=8, codec="int4"), timing=UNEQUAL)
-    assert result.summary["utilization"] == 1.0
+    result = timed(DecoupledDiLoCo(inner_steps=8, codec="int4"), timing=UNEQUAL, rounds=20)
+    assert while_training(result) == pytest.approx(1.0, abs=1e-3)
     assert mean(result, "merged_learners") > 3
 
 
@@ -330,7 +335,9 @@ def test_a_learner_of_which_nothing_is_merged_says_so_once() -> None:
         on_slow_links(fragment_s, rounds=50, faults=faults, listener=heard)
         advice = [line for line in heard.said if "links cannot carry" in line]
         assert len(advice) == (fragment_s == 300)
-        heard.said = [line for line in heard.said if line not in advice]
+        heard.said = [
+            line for line in heard.said if line not in advice and "last merge" not in line
+        ]
         said = [line for line in heard.said if "without a merge from" not in line]
         assert len(said) == warnings
         assert not warnings or "nothing of worker 1 was merged" in said[-1]

@@ -9,7 +9,7 @@ from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import CrashAt, Faults, Hang, Outage
 from gossamer.sim.network.links import Network, WorkerLink
-from harnesses.decoupled_runs import mean, run, total
+from harnesses.decoupled_runs import mean, run, total, while_training
 from harnesses.goodput_cases import LoadedLinks, marked_steps
 from harnesses.tiers import scheduled
 
@@ -31,7 +31,7 @@ AVERAGING = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge": "averag
 )
 def test_half_busy_links_waste_little_and_merge_in_each_round(case: LoadedLinks) -> None:
     result = case.run(numerics="none")
-    assert result.summary["goodput"] >= 0.9
+    assert while_training(result, "goodput") >= 0.9
     merges = total(result, "merged_learners") / case.workers / case.tensors
     assert merges >= case.rounds - 1
 
@@ -94,6 +94,6 @@ def test_a_syncer_that_is_back_waits_for_more_than_the_first_report(faults: Faul
 def test_each_step_is_in_the_model_once_though_the_syncer_dies_during_merges() -> None:
     away = Faults(crashes=(CrashAt(worker=2, start=38.5, return_after=30),))
     result = LoadedLinks(workers=2, rounds=5, tensors=2).run(AVERAGING, faults=away)
-    assert result.summary["utilization"] == pytest.approx(1.0, abs=0.01)
+    assert while_training(result) == pytest.approx(1.0, abs=0.01)
     for tensor in result.averaged.values():
         torch.testing.assert_close(tensor[tensor != 0], torch.full((2 * 5 * 24,), 1 / 2))

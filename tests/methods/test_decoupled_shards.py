@@ -74,7 +74,7 @@ def test_without_a_codec_it_is_the_one_syncer_bit_for_bit(
     assert torch.equal(many.parameters, one.parameters)
     for name in ("merged_tokens", "discarded_tokens", "pending_tokens"):
         assert total(many, name) == total(one, name)
-        assert (total(one, name) > 0) == (overwrites or name != "discarded_tokens")
+        assert (total(one, name) > 0) == (overwrites or name == "merged_tokens")
 
 
 @pytest.mark.parametrize("due_steps", [None, 2])
@@ -85,7 +85,7 @@ def test_int4_goes_both_ways_between_syncers_and_nowhere_else(due_steps: int | N
     kinds, size = result.summary["bytes_by_kind"], result.summary["parameters"]
     merges = result.summary["records"]["merged_learners"]["count"]
     cycles = merges / 4  # fragments
-    for kind, numbers in (("share", 5), ("merged", 1 + M)):
+    for kind, numbers in (("share", 5), ("merged", 2 + M)):
         # Half a byte a value, a scale of 2 bytes and the note for each fragment.
         whole = (M - 1) * cycles * (size / 2 + 4 * (2 + 8 * numbers))
         assert kinds[kind] == pytest.approx(whole, rel=0.1)
@@ -117,8 +117,8 @@ def test_a_syncer_that_is_gone_for_good_is_replaced() -> None:
 
 
 def test_lost_results_are_asked_for() -> None:
-    """Syncer 2 hears nothing of the others for two cycles, and merges what it can alone."""
-    cut = Faults(outages=(Outage(worker=M + 2, start=9.5, duration=2.0 * H),))
+    """Syncer 2 hears nothing of the others for four cycles, and merges what it can alone."""
+    cut = Faults(outages=(Outage(worker=M + 2, start=9.5, duration=4.0 * H),))
     method = Copied(**SHARDED, fragments=4)
     result = sharded(method, rounds=8, faults=cut)
     method.check_copies()

@@ -224,7 +224,7 @@ def test_a_run_of_one_round_is_spoilt_if_nothing_was_merged(method: Method) -> N
 def test_a_run_that_ends_within_a_deadline_and_before_its_first_merge_only_warns() -> None:
     heard = Warnings()
     simulate(
-        method=DecoupledDiLoCo(inner_steps=4),
+        method=DecoupledDiLoCo(inner_steps=4, due_steps=2),
         task=TinyMLP(),
         workers=WORKERS,
         rounds=1,

@@ -23,10 +23,15 @@ from gossamer.cluster.net.revocations import read_editions
 from gossamer.cluster.storage.abandoned import newest_record
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.folder_settings import settings_in
+from gossamer.comm.rules import Rules
+from gossamer.comm.syncers.paper_learner import PaperLearner
 from gossamer.deployment import coordinator_of, job_of
+from gossamer.methods import DecoupledDiLoCo
 from gossamer.recipe.loading import load_recipe
+from gossamer.replay import stepwise_learners
 from gossamer.replay.tapes import read_tapes
 from gossamer.report.followed import stored_history
+from gossamer.runtime.context import WorkerContext
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
 from harnesses.notices import Notices
@@ -55,13 +60,32 @@ PAUSED = ("dc24eb6f", "train-decoupled")  # its later checkpoints changed the ru
 
 
 @pytest.mark.parametrize(("release", "name"), sorted(SIMULATIONS - {PAUSED}))
-def test_a_simulation_goes_on(release: str, name: str, tmp_path: Path) -> None:
+def test_a_simulation_goes_on(
+    release: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    today = None
+    if "decoupled" in name or "default" in name:
+        # Today's learner goes on from the state too, but only the release's ends with its bits.
+        today = copy(release, name, tmp_path / "today")
+        assert cli.run(["train", "--resume", str(today), "--set", "train.rounds=5"]) == 0
+        learner = {True: stepwise_learners._SmallLearner, False: PaperLearner}
+        monkeypatch.setattr(
+            DecoupledDiLoCo,
+            "_stepwise_learner",
+            lambda _, __, rule: learner[rule.due_steps is None],
+        )
+        monkeypatch.setattr(
+            WorkerContext, "rules", Rules(trains_in_turns=False, ends_with_merge=False)
+        )
     run = copy(release, name, tmp_path)
     assert cli.run(["train", "--resume", str(run), "--set", "train.rounds=5"]) == 0
     parameters = load_file(run / "workers.safetensors")["parameters"]
     torch.testing.assert_close(parameters, expected(release, name))
     events = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
     assert [event["round"] for event in events if event["kind"] == "round"] == [1, 2, 3, 4, 5]
+    if today is not None:
+        now, then = (json.loads((at / "summary.json").read_text()) for at in (today, run))
+        assert now["samples"] == then["samples"] and now["eval_loss"] < 1.1 * then["eval_loss"]
 
 
 @pytest.mark.parametrize("method", ["gossip", "gasloc", "decoupled"])

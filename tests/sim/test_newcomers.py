@@ -24,6 +24,7 @@ from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
 from harnesses.decoupled_cases import random_case, with_newcomers
+from harnesses.decoupled_runs import while_training
 
 H, M = 4, 4
 BATCH = 16  # the task's
@@ -63,8 +64,9 @@ def test_five_join_and_three_leave_and_no_merge_waits_for_them() -> None:
     method, result = run(Faults(joins=FIVE_JOIN, leaves=leaves))
     assert result.workers == (0, 2, 3, 7, 8, 9)
     assert result.summary["time_s"] == pytest.approx(alone.summary["time_s"], abs=0.01)
-    assert result.summary["utilization"] == pytest.approx(1.0)
-    assert longest_pause_s(method) <= longest_pause_s(quiet) + 1e-3
+    assert while_training(result) == pytest.approx(1.0, abs=0.01)
+    # A last merge takes all fragments, so the next that is due has to wait for a new step.
+    assert longest_pause_s(method) <= longest_pause_s(quiet) + 1 + 1e-3
     # A newcomer begins with its donor's next round, and who leaves ends with a round of its own.
     rounds = {0: 12, 1: 6, 2: 12, 3: 12, 5: 7 - 2, 6: 8 - 3, 7: 12 - 3, 8: 12 - 4, 9: 12 - 4}
     assert result.summary["samples"] == sum(rounds.values()) * H * BATCH

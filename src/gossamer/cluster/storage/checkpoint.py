@@ -84,7 +84,8 @@ KEPT_VERSION = 3  # of a worker's with kept tensors, which a reader of version 1
 USER_VERSION = 4  # of a worker's with the user's state, likewise
 CODEC_VERSION = 5  # of a state with the optional fields of a codec's differences
 ORDER_VERSION = 6  # of a worker's with its account of the data order
-VERSIONS = tuple(range(SCHEMA_VERSION, ORDER_VERSION + 1))
+MERGES_VERSION = 7  # of a learner's with merges of buffers, and a syncer's with kinds of merges
+VERSIONS = tuple(range(SCHEMA_VERSION, MERGES_VERSION + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
 REMAINDER_STEM = "learner-"
@@ -126,6 +127,8 @@ class Snapshot(NamedTuple):
             document["schema_version"] = CODEC_VERSION
         if ORDER in replica.schedule:
             document["schema_version"] = ORDER_VERSION
+        if "buffers_sent" in document["state"]:
+            document["schema_version"] = MERGES_VERSION
         return cls(state.rounds_completed, tensors, document)
 
     @classmethod
@@ -445,7 +448,7 @@ class WorkerCheckpoints(Checkpoints):
     digits = 6
     file = "worker.safetensors"
     kept = CHECKPOINTS_KEPT
-    versions = (SCHEMA_VERSION, KEPT_VERSION, USER_VERSION, CODEC_VERSION, ORDER_VERSION)
+    versions = tuple(version for version in VERSIONS if version != SHARE_VERSION)
 
     def save(self, replica: Replica, state: MethodState, left_out: Sequence[int] = ()) -> Path:
         """Write the boundary before round `state.rounds_completed`; see `Offer` for `left_out`.
@@ -547,7 +550,7 @@ class SyncerCheckpoints(Checkpoints):
     digits = 9
     file = "syncer.safetensors"
     kept = 2
-    versions = (SCHEMA_VERSION, SHARE_VERSION, CODEC_VERSION)
+    versions = (SCHEMA_VERSION, SHARE_VERSION, CODEC_VERSION, MERGES_VERSION)
     remainder: Remainder | None = None  # the newest, which is saved with each merge
 
     def save(
@@ -585,6 +588,8 @@ class SyncerCheckpoints(Checkpoints):
             document |= {"schema_version": SHARE_VERSION, "share": _bounds(share)}
         if has_optional_fields(state):
             document["schema_version"] = CODEC_VERSION
+        if "exchanges" in document["state"].get("reports", ()):
+            document["schema_version"] = MERGES_VERSION
         if (remainder := self.remainder) is not None:
             files[remainder.file] = {"content": remainder.content}
             document["remainder"] = [remainder.round, remainder.file]

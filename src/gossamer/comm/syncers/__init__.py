@@ -4,6 +4,7 @@
 - `learner`, `syncer`: the two sides of Decoupled DiLoCo's letters, with their `notes` and `rule`.
 - `default_learner`: the learner of the default rule; `paper_learner`, `background`: the paper's.
 - `overlap`: when a merge stops waiting, and whom it asks; `quorum`, `reports`: by the paper's rule.
+- `outer_step`: a merge's step on the weights; `buffer_merges`: the same for buffers.
 - `shards`: several syncers that divide the fragments or the learners.
 - `share`: the part of the model that one syncer process holds.
 - `token_budget`: runs that end after a number of tokens.

@@ -23,6 +23,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from gossamer.comm.shown import check_finite
+from gossamer.comm.syncers.buffer_merges import LearnerBuffers
 from gossamer.comm.syncers.learner import SENT, Learner, LearnerState, Take
 from gossamer.comm.syncers.letters import COUNTS, NOTHING, Letter, LetterContext, newest
 from gossamer.comm.syncers.notes import AnswerNote, UpdateNote
@@ -92,10 +93,13 @@ class DefaultLearner(Learner):
         self._is_idle = False  # it waits for its last merge
         self._steps_here = 0  # since the method began
         self._has_work = asyncio.Event()
+        self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
+        self._has_buffers = False  # to receive
         self._turn = Turn()
         self._turn_began = 0  # `state.step` at its start
 
     async def train(self, round_index: int) -> None:
+        await self._buffers.send()
         await self._train_round()
         await self._merge_rest(round_index + 1)
         while self.length.steps_left():  # its data order has examples again, of overwritten steps
@@ -103,6 +107,7 @@ class DefaultLearner(Learner):
             await self._merge_rest(round_index + 1)
 
     async def _train_round(self) -> None:
+        self._has_buffers = self._buffers.have_come()
         async with self.ctx.task_group() as tasks:
             beside = tasks.start(self._listen()), tasks.start(self._work())
             while self.length.steps_left() and not any(task.done() for task in beside):
@@ -110,6 +115,9 @@ class DefaultLearner(Learner):
                     async with self.lock:
                         await self._finish_work()
                     self._has_work.set()
+                if self._has_buffers:
+                    await self._buffers.receive()
+                    self._has_buffers = self._buffers.have_come()
                 await self._take_turn(self.length.steps_left())
             async with self.lock:  # work that was begun is finished
                 for task in beside:
@@ -233,7 +241,7 @@ class DefaultLearner(Learner):
     def _limit_turn(self) -> None:
         """Let the turn end as soon as an update or a pull needs the model."""
         steps = min(self._steps_to_answers().values(), default=self._turn.limit)
-        if self._updates or self._has_suspect or not self.length.steps_left():
+        if self._updates or self._has_suspect or self._has_buffers or not self.length.steps_left():
             steps = 0
         self._turn.limit = min(self._turn.limit, max(1, self.state.step - self._turn_began + steps))
 
@@ -274,6 +282,7 @@ class DefaultLearner(Learner):
                 self._has_work.clear()
                 await self._send_answers()
                 await self._read_letters(is_training=True)
+                self._has_buffers = self._buffers.have_come()
                 self._limit_turn()
 
     async def _read_letters(self, *, is_training: bool) -> None:
@@ -392,6 +401,7 @@ class DefaultLearner(Learner):
             name, settled = str(p), update.settled
             if settled is None:
                 self.ctx.record(OVERWRITTEN_STEPS, float(state.steps[p]))
+                self._buffers.note_stale()
                 settled = [int(state.steps[p]), int(state.tokens[p]), state.train_s]
             steps, tokens, until_s = settled
             self._settle(self.fragments[p], update.merged, int(steps), int(tokens), until_s)

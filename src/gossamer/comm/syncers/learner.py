@@ -62,6 +62,7 @@ class LearnerState(MethodState):
         sent: by fragment, `steps`, `tokens` and `train_s` at the answer whose update is awaited.
         carried: by fragment, the steps that were kept when its last update came.
         lacking: by fragment, the global step of an update for which exact values are needed.
+        buffers_sent: by chunk of the buffers, what `LearnerBuffers` knows of its last letter.
     """
 
     update_base: ClassVar[str] = "anchor"
@@ -84,6 +85,7 @@ class LearnerState(MethodState):
     sent: dict[str, list[float]] = field(default_factory=dict)
     carried: dict[str, int] = field(default_factory=dict)
     lacking: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
+    buffers_sent: dict[str, dict[str, int]] = field(default_factory=dict, metadata=OPTIONAL)
 
 
 class Learner(ABC):

@@ -241,6 +241,10 @@ class OverlappedPulls(Reports):
             steps = min(steps, _ROUNDS_MOVING * self._schedule.period)
         return max(steps, _JITTER_STEPS, _JITTER_S / fastest_s)
 
+    def reporting(self) -> list[int]:
+        """Return the learners that train, as far as their reports show."""
+        return [learner for learner in self._reached if self._is_reporting(learner)]
+
     def _is_reporting(self, learner: int) -> bool:
         if learner not in self._reached:
             return False

@@ -18,6 +18,7 @@ from gossamer.comm.coding import Coding
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.state import make_room
 from gossamer.comm.syncers.block_merge import difference_readers, merge_by_blocks, payload_readers
+from gossamer.comm.syncers.buffer_merges import merge_buffers
 from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.letters import (
     LOST,
@@ -138,6 +139,8 @@ class SyncerFragments:
             self._reports.warn_if_ahead(self._state.step, self._rule.schedule.period)
         if self._tally is not None:
             self._tally.update()
+        if isinstance(self._reports, OverlappedPulls) and self._ctx.rules.trains_in_turns:
+            await merge_buffers(self._ctx, self._reports.reporting)
 
     async def repeat_broadcasts(self) -> None:
         """At the start: send the merge that was saved last; after a crash, all that may be lost."""

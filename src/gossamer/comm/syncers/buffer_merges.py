@@ -1,0 +1,120 @@
+"""Merges of a model's buffers through a syncer, once in a round; see `gossamer.comm.buffers`.
+
+At a boundary a learner sends the chunks of its buffers that have changed. The syncer answers with
+their mean, or for integers their maximum, and keeps nothing. That replaces the learner's values as
+soon as it comes. Adding their change since, as for parameters, would keep codebooks apart, and
+could make a variance negative.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from gossamer.comm.checks import checksum
+from gossamer.comm.syncers.learner import LearnerState
+from gossamer.comm.syncers.letters import Letter, LetterContext
+from gossamer.comm.syncers.shards import in_charge
+from gossamer.comm.traffic import CONTROL
+from gossamer.mixing.merge import weighted_average
+from gossamer.utils.tensors import is_finite
+
+_KIND = "buffers"
+_SENT = "buffers."  # in `residuals`: a chunk as it was sent
+_CHUNK_VALUES, _CHUNKS_MAX = 1 << 16, 64
+_ROUNDS_AWAITED = 4  # after which an answer counts as lost
+_KEPT_RATIO = 3  # the fewest steps whose changes are sent, for each that an answer has replaced
+
+
+class LearnerBuffers:
+    """A learner's side."""
+
+    def __init__(self, ctx: LetterContext, state: LearnerState, round_steps: int) -> None:
+        self._round_steps = round_steps
+        self._ctx = ctx
+        self._state = state
+        self._chunks = [
+            chunk
+            for vector in (ctx.replica.buffers, ctx.replica.counters)
+            if vector.numel() and not vector.is_meta
+            for chunk in torch.split(vector, max(_CHUNK_VALUES, -(-len(vector) // _CHUNKS_MAX)))
+        ]
+        if not ctx.continues:
+            state.buffers_sent = {}
+            for index in range(len(self._chunks)):
+                state.residuals.pop(f"{_SENT}{index}", None)
+
+    def note_stale(self) -> None:
+        """Leave the buffers out of the next means, as they are as old as overwritten steps."""
+        for known in self._state.buffers_sent.values():
+            known.update(counts=0, step=-1, next=0)
+
+    async def send(self) -> None:
+        """Send the chunks that have changed; at a round's start."""
+        ctx, state, step = self._ctx, self._state, self._state.step
+        for index, chunk in enumerate(self._chunks):
+            mark = await ctx.compute(checksum, chunk)
+            first = {"mark": mark, "counts": 1, "step": -1, "next": 0}
+            known = state.buffers_sent.setdefault(str(index), first)
+            if mark != known["mark"] and step >= known["next"]:
+                known.update(mark=mark, step=step, next=step + _ROUNDS_AWAITED * self._round_steps)
+                sent = state.residuals[f"{_SENT}{index}"] = await ctx.compute(chunk.clone)
+                syncer, note = in_charge(ctx, 0), (known["counts"],)
+                ctx.post(syncer, _KIND, sent, step=step, part=index, note=note, traffic=CONTROL)
+
+    def have_come(self) -> bool:
+        """Return whether `receive` has work."""
+        return bool(self._chunks) and any(kind == _KIND for _, kind, _ in self._ctx.arrived())
+
+    async def receive(self) -> None:
+        """Apply the means that have come; between turns."""
+        ctx, state = self._ctx, self._state
+        await ctx.refresh_parameters(())  # the buffers come with any slices
+        for syncer, kind, index in ctx.arrived():
+            mean = ctx.poll(syncer, kind, index) if kind == _KIND else None
+            known = state.buffers_sent.get(str(index))
+            if mean and known and mean.step == known["step"] and _fits(mean, self._chunks[index]):
+                sent = state.residuals.pop(f"{_SENT}{index}")
+                await ctx.compute(_apply, self._chunks[index], mean.payload, sent)
+                next_step = state.step + _KEPT_RATIO * (state.step - mean.step)
+                known.update(counts=1, step=-1, next=next_step)
+
+
+def _fits(letter: Letter, like: Tensor) -> bool:
+    values = letter.payload
+    is_alike = (values.shape, values.dtype) == (like.shape, like.dtype)
+    return is_alike and (not values.is_floating_point() or is_finite(values))
+
+
+def _apply(own: Tensor, mean: Tensor, sent: Tensor) -> None:
+    mean = mean.to(own.device)
+    new = mean if own.is_floating_point() else torch.maximum(own, mean)
+    # Where the learners agreed, a later change stays, such as a mask that the program has set.
+    own.copy_(torch.where(mean == sent.to(own.device), own, new))
+
+
+async def merge_buffers(ctx: LetterContext, awaited: Callable[[], list[int]]) -> None:
+    """Answer for each chunk that all `awaited` learners have sent; a syncer's side."""
+    senders: dict[int, set[int]] = {}
+    for learner, kind, index in ctx.arrived():
+        if kind == _KIND:
+            senders.setdefault(index, set()).add(learner)
+    for index, learners in sorted(senders.items()):
+        if not learners.issuperset(awaited()):
+            continue
+        letters = [own for m in sorted(learners) if (own := ctx.poll(m, _KIND, index))]
+        if (mean := await ctx.compute(_merged, letters, ctx.data_weights)) is not None:
+            for letter in letters:
+                ctx.post(letter.src, _KIND, mean, step=letter.step, part=index, traffic=CONTROL)
+
+
+def _merged(letters: list[Letter], shares: tuple[float, ...] | None) -> Tensor | None:
+    sound = [own for own in letters if _fits(own, letters[0].payload)]
+    counted = [own for own in sound if any(own.note) and (not shares or shares[own.src])] or sound
+    if not (vectors := [own.payload for own in counted]):
+        return None
+    if not vectors[0].is_floating_point():
+        return torch.stack(vectors).amax(0)
+    return weighted_average(vectors, [shares[own.src] or 1.0 if shares else 1.0 for own in counted])

@@ -1,0 +1,92 @@
+"""The default rule's merges at a learner's end, after an outage, and of buffers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from gossamer.methods import DecoupledDiLoCo
+from gossamer.metrics import OVERWRITTEN_STEPS
+from gossamer.sim.compute import Timing
+from gossamer.sim.faults.settings import CrashAt, Faults, Hang, LeaveAt
+from gossamer.sim.simulate import simulate
+from harnesses.decoupled_runs import FAST, QUIET, total
+from harnesses.goodput_cases import LoadedLinks, marked_steps
+
+H = 8
+CASE = LoadedLinks(workers=2, inner_steps=H, rounds=4, tensors=2, busy=0.1)
+AVERAGING = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge": "average"}
+SHARDED = {"syncers": 2, "syncers_divide": "learners"}
+
+
+@pytest.mark.parametrize("settings", [{}, SHARDED, {"codec": "int8", "codec_down": "int8"}])
+def test_learners_that_end_together_have_the_same_model(settings: dict[str, Any]) -> None:
+    result = CASE.run(settings)
+    assert torch.equal(*result.parameters)
+    assert total(result, "merged_steps") == CASE.tensors * 2 * 4 * H
+
+
+def test_a_drained_learners_last_steps_are_in_the_model() -> None:
+    result = CASE.run(AVERAGING, faults=Faults(leaves=(LeaveAt(worker=1, start=H + 1.5),)))
+    assert result.workers == (0,)
+    assert marked_steps(result) == result.summary["samples"]
+
+
+@pytest.mark.parametrize("settings", [{}, SHARDED])
+def test_the_steps_of_an_outage_get_no_momentum(settings: dict[str, Any]) -> None:
+    syncers = range(2, 2 + settings.get("syncers", 1))
+    away = Faults(crashes=[CrashAt(worker=s, start=H + 7, return_after=5 * H) for s in syncers])
+    case = LoadedLinks(workers=2, inner_steps=H, rounds=10, tensors=2, busy=0.1)
+    for marks in case.run({"merge": "average", **settings}, faults=away).averaged.values():
+        assert marks[1] > 1 / 2
+        torch.testing.assert_close(marks[2 * 3 * H : 2 * 6 * H], torch.full((2 * 3 * H,), 1 / 2))
+
+
+def test_steps_from_before_a_long_pause_are_not_added() -> None:
+    case = LoadedLinks(workers=2, inner_steps=H, rounds=9, tensors=1, busy=0.1)
+    result = case.run(faults=Faults(hangs=(Hang(worker=1, start=H + 5.5, duration=7 * H),)))
+    assert 2 * 9 * H - marked_steps(result) == total(result, OVERWRITTEN_STEPS) > 0
+
+
+class Drifting:
+    """Worker m adds m to one buffer in each step, and 1 to another; a large third is constant."""
+
+    def __init__(self) -> None:
+        self.seen: dict[int, tuple[float, float]] = {}
+
+    def build(self) -> nn.Module:
+        model = nn.Linear(1, 1)
+        for name, size in (("own", 1), ("common", 1), ("table", 1 << 20)):
+            model.register_buffer(name, torch.zeros(size))
+        return model
+
+    def train_batch(self, worker: int, step: int) -> Tensor:
+        return torch.tensor([float(worker)])
+
+    def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
+        if model.training:
+            self.seen[int(batch)] = float(model.own.add_(batch)), float(model.common.add_(1))
+        return model(batch).square().sum()
+
+    def eval_batches(self) -> list[Tensor]:
+        return [torch.zeros(1)]
+
+
+def test_changing_buffers_are_merged_in_each_round() -> None:
+    task, rounds = Drifting(), 4
+    result = simulate(
+        method=DecoupledDiLoCo(inner_steps=H),
+        task=task,
+        workers=2,
+        rounds=rounds,
+        network=FAST,
+        timing=Timing(step_time=1.0),
+        measure=QUIET,
+    )
+    # Each mean arrives one step after its boundary, and replaces that step's change.
+    mean = (H + (rounds - 2) * (H - 1)) / 2
+    assert task.seen == {0: (mean, rounds * H), 1: (mean + H - 1, rounds * H)}
+    assert result.summary["bytes_by_kind"]["buffers"] < 4 << 20
