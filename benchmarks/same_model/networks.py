@@ -1,0 +1,123 @@
+"""The networks of the benchmark: the upper layers of pretrained models, and small new ones.
+
+None has dropout, so that a run depends only on its first weights and its batches.
+"""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+
+
+def attend(query: Tensor, key: Tensor, value: Tensor, heads: int, mask: Tensor | None) -> Tensor:
+    """Return the attention of [batch, tokens, width] tensors; causal if there is no mask."""
+    query, key, value = (x.unflatten(-1, (heads, -1)).transpose(1, 2) for x in (query, key, value))
+    mixed = functional.scaled_dot_product_attention(query, key, value, mask, is_causal=mask is None)
+    return mixed.transpose(1, 2).flatten(2)
+
+
+class Classifier(nn.Module):
+    """A BERT's last layers and a new head, on the activations below them; padding is all zeros."""
+
+    def __init__(self, bert: Any, layers: int, classes: int) -> None:
+        super().__init__()
+        self.heads = bert.config.num_attention_heads
+        self.layers = copy.deepcopy(bert.encoder.layer[-layers:])
+        self.head = nn.Linear(bert.config.hidden_size, classes)
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        mask = hidden[:, None, None, :, 0] != 0
+        for layer in self.layers:
+            # The head reads only the first token, so the last layer need not compute the others.
+            wanted = hidden[:, :1].contiguous() if layer is self.layers[-1] else hidden
+            maps = layer.attention.self
+            key, value = maps.key(hidden), maps.value(hidden)
+            mixed = attend(maps.query(wanted), key, value, self.heads, mask)
+            hidden = layer.attention.output(mixed, wanted)
+            hidden = layer.output(layer.intermediate(hidden), hidden)
+        return self.head(hidden[:, 0])
+
+
+class Decoder(nn.Module):
+    """A GPT-NeoX's last layers, on the activations below them, with the logits of `tokens`."""
+
+    def __init__(self, neox: Any, layers: int, tokens: Tensor, length: int) -> None:
+        super().__init__()
+        body = neox.gpt_neox
+        self.layers = copy.deepcopy(body.layers[-layers:])
+        self.norm = copy.deepcopy(body.final_layer_norm)
+        rows = neox.get_output_embeddings().weight.detach()[tokens]
+        self.head = nn.Parameter(rows, requires_grad=False)
+        self.rotation = body.rotary_emb(rows, torch.arange(length)[None])
+        self.mask = torch.full((1, 1, length, length), -torch.inf).triu(1)
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        for layer in self.layers:
+            output = layer(hidden, attention_mask=self.mask, position_embeddings=self.rotation)
+            hidden = output[0] if isinstance(output, tuple) else output
+        return functional.linear(self.norm(hidden), self.head)
+
+
+class LoRA(nn.Module):
+    """A linear layer plus an adapter of rank 8 with alpha = 16, which starts at zero."""
+
+    def __init__(self, base: nn.Linear) -> None:
+        super().__init__()
+        self.base = base
+        self.down = nn.Linear(base.in_features, 8, bias=False)
+        self.up = nn.Linear(8, base.out_features, bias=False)
+        nn.init.zeros_(self.up.weight)
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        return torch.add(self.base(hidden), self.up(self.down(hidden)), alpha=2)
+
+
+def add_adapters(network: nn.Module, *names: str) -> None:
+    """Freeze a network, and give an adapter to each linear layer that has one of the names."""
+    network.requires_grad_(False)
+    for parent in list(network.modules()):
+        for name in names:
+            if hasattr(parent, name):
+                setattr(parent, name, LoRA(getattr(parent, name)))
+
+
+class Transformer(nn.Module):
+    """A causal transformer of one layer."""
+
+    def __init__(self, vocabulary: int, width: int, length: int) -> None:
+        super().__init__()
+        self.tokens = nn.Embedding(vocabulary, width)
+        self.positions = nn.Embedding(length, width)
+        for table in self.tokens, self.positions:
+            nn.init.normal_(table.weight, std=0.1)
+        self.before = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 3 * width, bias=False))
+        self.after = nn.Linear(width, width, bias=False)
+        self.mlp = nn.Sequential(
+            nn.LayerNorm(width),
+            nn.Linear(width, 3 * width, bias=False),
+            nn.ReLU(),
+            nn.Linear(3 * width, width, bias=False),
+        )
+        self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, vocabulary))
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        hidden = self.tokens(tokens) + self.positions.weight
+        query, key, value = self.before(hidden).chunk(3, dim=-1)
+        hidden = hidden + self.after(attend(query, key, value, 2, None))
+        return self.head(hidden + self.mlp(hidden))
+
+
+def cnn() -> nn.Module:
+    """Return two convolutions and a head, for grey images of 14 x 14 pixels in ten classes."""
+    return nn.Sequential(
+        nn.Conv2d(1, 16, 4, stride=2),
+        nn.ReLU(),
+        nn.Conv2d(16, 32, 2, stride=2),
+        nn.ReLU(),
+        nn.Flatten(),
+        nn.Linear(288, 10),
+    )

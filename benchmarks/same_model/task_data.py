@@ -1,0 +1,146 @@
+"""The data of the benchmark, with the activations of frozen layers computed once.
+
+`SAME_MODEL_DATA` names a folder with train.csv and test.csv of Banking77 (Casanueva et al. 2020,
+CC BY 4.0; in the GitHub repository PolyAI-LDN/task-specific-datasets). Activations are kept there.
+"""
+
+from __future__ import annotations
+
+import csv
+import lzma
+import os
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from safetensors.torch import load_file, save_file
+from torch import Tensor
+from torch.nn import functional
+from torch.utils.data import TensorDataset
+
+from gossamer.tasks.data.image_files import find_images
+from gossamer.tasks.text import shipped_text
+
+BERT = "google/bert_uncased_L-2_H-128_A-2"
+MINILM = "sentence-transformers/all-MiniLM-L6-v2"
+PYTHIA = "EleutherAI/pythia-14m"
+LENGTH = 16  # tokens of an example
+INTENTS = 77
+CHARACTERS = 96
+IGNORED = -100  # a target that the loss leaves out
+
+
+class Data(NamedTuple):
+    """Pairs of inputs and targets."""
+
+    train: TensorDataset
+    held_out: TensorDataset
+
+
+@cache
+def pretrained(name: str) -> Any:
+    """Return a model of the Hugging Face hub, in fp32 and without dropout."""
+    from transformers import AutoModel, AutoModelForCausalLM
+
+    if name == PYTHIA:
+        return AutoModelForCausalLM.from_pretrained(name).float()
+    return AutoModel.from_pretrained(name, hidden_dropout_prob=0.0).float()
+
+
+def _tokenizer(name: str) -> Any:
+    from transformers import AutoTokenizer
+
+    return AutoTokenizer.from_pretrained(name)
+
+
+def _folder() -> Path:
+    folder = Path(os.environ.get("SAME_MODEL_DATA", "."))
+    if not all((folder / name).exists() for name in ("train.csv", "test.csv")):
+        raise SystemExit(
+            f"{folder.resolve()} lacks train.csv or test.csv of Banking77; "
+            "set SAME_MODEL_DATA to the folder that has them"
+        )
+    return folder
+
+
+def _shuffled(count: int) -> Tensor:
+    return torch.randperm(count, generator=torch.Generator().manual_seed(0))
+
+
+def _queries(part: str) -> list[list[str]]:
+    with (_folder() / f"{part}.csv").open(encoding="utf-8", newline="") as file:
+        rows = list(csv.reader(file))[1:]
+    return [rows[index] for index in _shuffled(len(rows)).tolist()]
+
+
+def _shakespeare() -> bytes:
+    return b" ".join(lzma.decompress(shipped_text().read_bytes()).split())
+
+
+def _split(inputs: Tensor, targets: Tensor, count: int) -> Data:
+    train = TensorDataset(inputs[:count], targets[:count])
+    return Data(train, TensorDataset(inputs[count:], targets[count:]))
+
+
+@torch.no_grad()
+def _activations(name: str, layers: int, tokens: Tensor) -> Tensor:
+    """Return the inputs of a model's last `layers` layers; zeros for the padding token, 0."""
+    path = _folder() / f"{Path(name).name}-{layers}-{int(tokens.sum())}.safetensors"
+    if not path.exists():
+        body, parts = pretrained(name).base_model, []
+        for batch in tokens.split(64):
+            output = body(batch, attention_mask=batch != 0, output_hidden_states=True)
+            parts.append(output.hidden_states[-1 - layers] * (batch != 0)[..., None])
+        unfinished = path.with_suffix(f".{os.getpid()}")
+        save_file({"hidden": torch.cat(parts)}, unfinished)
+        unfinished.replace(path)
+    return load_file(path)["hidden"]
+
+
+@cache
+def intents(name: str, layers: int, count: int) -> Data:
+    """Return `count` queries of Banking77 with their intents, and 1000 of its test set."""
+    texts, labels = zip(*_queries("train")[:count], *_queries("test")[:1000], strict=True)
+    encoded = _tokenizer(name)(list(texts), max_length=LENGTH, truncation=True, padding=True)
+    classes = sorted(set(labels))
+    targets = torch.tensor([classes.index(label) for label in labels])
+    return _split(_activations(name, layers, torch.tensor(encoded.input_ids)), targets, count)
+
+
+@cache
+def next_tokens(source: str, layers: int, count: int) -> tuple[Data, Tensor]:
+    """Return pieces of "queries" or "plays" for Pythia, and the tokens that the targets index.
+
+    Only the 512 commonest tokens are predicted: all logits would take most of the time.
+    """
+    if source == "queries":
+        text = "\n".join(query for query, _ in _queries("train"))
+    else:
+        text = _shakespeare()[:400_000].decode()
+    rows = torch.tensor(_tokenizer(PYTHIA)(text).input_ids).unfold(0, LENGTH + 1, LENGTH + 1)
+    rows = rows[_shuffled(len(rows))[: count + 500]]
+    counts = rows.flatten().bincount()
+    common = counts.argsort(descending=True, stable=True)[:512]
+    index = torch.full_like(counts, IGNORED)
+    index[common] = torch.arange(len(common))
+    return _split(_activations(PYTHIA, layers, rows[:, :-1]), index[rows[:, 1:]], count), common
+
+
+@cache
+def characters(count: int) -> Data:
+    """Return `count` pieces of Shakespeare with their next characters, and 2000 other pieces."""
+    codes = torch.frombuffer(bytearray(_shakespeare()), dtype=torch.uint8)
+    rows = codes.unfold(0, LENGTH + 1, LENGTH + 1)
+    rows = (rows[_shuffled(len(rows))[: count + 2000]].long() - ord(" ")).clamp(0, CHARACTERS - 1)
+    return _split(rows[:, :-1], rows[:, 1:], count)
+
+
+@cache
+def clothes(count: int) -> Data:
+    """Return `count` images of Fashion-MNIST and its test set, at half their resolution."""
+    train, held_out = (
+        TensorDataset(functional.avg_pool2d((part.pixels - 73.0) / 90, 2), part.labels)
+        for part in find_images("fashion-mnist").load()
+    )
+    return Data(TensorDataset(*train[:count]), held_out)
