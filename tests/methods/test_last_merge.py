@@ -15,6 +15,7 @@ from gossamer.sim.faults.settings import CrashAt, Faults, Hang, LeaveAt
 from gossamer.sim.simulate import simulate
 from harnesses.decoupled_runs import FAST, QUIET, total
 from harnesses.goodput_cases import LoadedLinks, marked_steps
+from harnesses.listeners import Warnings
 
 H = 8
 CASE = LoadedLinks(workers=2, inner_steps=H, rounds=4, tensors=2, busy=0.1)
@@ -43,6 +44,16 @@ def test_the_steps_of_an_outage_get_no_momentum(settings: dict[str, Any]) -> Non
     for marks in case.run({"merge": "average", **settings}, faults=away).averaged.values():
         assert marks[1] > 1 / 2
         torch.testing.assert_close(marks[2 * 3 * H : 2 * 6 * H], torch.full((2 * 3 * H,), 1 / 2))
+
+
+def test_replicas_that_have_moved_apart_are_not_averaged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossamer.comm.syncers.syncer.APART_STEPS", 4 * H)
+    away, heard = Faults(crashes=[CrashAt(worker=2, start=2, return_after=5 * H)]), Warnings()
+    case = LoadedLinks(workers=2, inner_steps=H, rounds=8, tensors=2, busy=0.1)
+    first, second = case.run(AVERAGING, faults=away, listener=heard).averaged.values()
+    kept = [marks[1 : 1 + 2 * 5 * H] > 0.9 for marks in (first, second)]  # marks are orthogonal
+    assert torch.equal(*kept) and kept[0].sum() == 5 * H
+    assert any("too far apart" in line for line in heard.said)
 
 
 def test_steps_from_before_a_long_pause_are_not_added() -> None:

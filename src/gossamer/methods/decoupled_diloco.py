@@ -14,6 +14,7 @@ Update      The default rule, without `due_steps` (`gossamer.comm.syncers.overla
                                   Delta_p = Merge({Theta_p - theta_m,p}, {c_tokens^2 / c_steps})
                                   v_p     <- mu v_p + Delta_p
                                   Theta_p <- Theta_p - lr (Delta_p + mu v_p);  broadcast Theta_p
+            A learner's last merge, and the first after an outage: Theta_p <- Theta_p - Delta_p
 
             The paper's rule, with `due_steps`, has the same merge and outer step:
             syncer:               wait for K reports, then for a grace window; pull from those M_t
@@ -59,7 +60,7 @@ Reduces to  diloco     when K = M, P = 1, tau = 0 and merge = "average", at equa
 Cost        sent per learner and cycle: its P values, encoded, and 9 bytes a report to each syncer;
             by the syncers to each learner and cycle: P values, encoded, and 9 or 17 bytes a pull
             among S syncers that divide M learners, in each cycle: (M - M/S + S - 1) P values
-            extra memory: learner P (anchor; of a small model a copy too), syncer 2 P (Theta, v);
+            extra memory: learner P (anchor; paper's rule: perhaps a copy), syncer 2 P (Theta, v);
             2 P / S where S syncer processes divide the fragments; without `due_steps` also the
             fragments that are under way: a learner its own, a syncer the answers
 

@@ -8,7 +8,7 @@ Here it is a tensor or a row of one. For long fragments see `gossamer.comm.synce
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -19,6 +19,10 @@ from gossamer.training.layout import BLOCK_VALUES, blocks_of, converted, new_lik
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
+APART_STEPS = 500
+"""Steps without a merge after which replicas may be in different basins."""
+
+_ALIKE_COSINE, _APART_COSINE, _APART_SHARE = 0.75, 0.6, 0.1
 CANCELLED = 1e-6
 """A mean direction shorter than this has none: the weighted average is taken instead."""
 
@@ -210,3 +214,19 @@ def relative_weights(vectors: Sequence[object], weights: Sequence[float]) -> lis
     if not all(0 <= weight < math.inf for weight in weights) or largest == 0:
         raise ConfigError(f"weights are 0 or more, finite, and not all 0; got {list(weights)}")
     return [weight / largest for weight in weights]
+
+
+def weights_if_apart(weights: Sequence[float], replica: Callable[[int], Tensor]) -> list[float]:
+    """Return the weights of a merge, less for the replicas that are far from a leading one.
+
+    Below a cosine of about 0.7, the mean of two replicas has a higher loss than either.
+    """
+    # Not the largest: with equal speeds, each fragment would have another.
+    leader = next(index for index, own in enumerate(weights) if own >= 0.6 * max(weights))
+    leading, least = replica(leader), _APART_SHARE / len(weights)
+
+    def factor(index: int) -> float:
+        cosine = round(float(torch.cosine_similarity(leading, replica(index), 0)), 2)
+        return min(1.0, max(least, (cosine - _APART_COSINE) / (_ALIKE_COSINE - _APART_COSINE)))
+
+    return [own if index == leader else own * factor(index) for index, own in enumerate(weights)]

@@ -40,9 +40,9 @@ from gossamer.comm.syncers.shards import (
 )
 from gossamer.comm.syncers.token_budget import Tally, budget_of
 from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.merge import merge_fragment
+from gossamer.mixing.merge import APART_STEPS, merge_fragment, weights_if_apart
 from gossamer.outer.rule import OuterValues
-from gossamer.training.layout import has_blocks, new_like
+from gossamer.training.layout import gather, has_blocks, new_like
 from gossamer.utils.host_memory import keeping_blocks
 
 _KEPT_BYTES_MAX = 1 << 29
@@ -99,6 +99,7 @@ class SyncerFragments:
         self._fragments = fragments
         self._codec = ctx.encoding.codec_across if rule.beside else ctx.encoding.codec  # of answers
         outer = self._outer = OuterStep(state.point, state.momentum, values, portable=rule.beside)
+        self._may_be_apart = self._are_apart = False  # its replicas; see `weights_if_apart`
         self._share = 1.0  # of the merge under way; see `_share_of`
         self._updates = UpdateSender(ctx, state, fragments, outer)
         follow = self._updates.take_step
@@ -217,6 +218,9 @@ class SyncerFragments:
         # Work on an older version would undo the merges since.
         given = [answer for answer in given if not self._is_behind(answer, pulled.part)]
         self._outer.kind = pulled.kind
+        is_long = any(AnswerNote.of(answer).steps > APART_STEPS for answer in given)
+        has_shared_data = self._ctx.data_weights is None
+        self._may_be_apart = is_long and has_shared_data and pulled.kind == MergeKind.OVERDUE
         self._share = self._share_of(given, pulled.part) if pulled.kind == MergeKind.LAST else 1.0
         return given
 
@@ -262,6 +266,10 @@ class SyncerFragments:
     ) -> None:
         """Merge payloads of `outer_gradients` as `merge_fragment` does, and take the outer step."""
         like = self._state.point[: part.numel]
+        if self._may_be_apart and not like.is_meta:
+            given = list(weights)
+            weights = weights_if_apart(given, lambda index: self._replica_of(part, payloads[index]))
+            self._are_apart = weights != given
         if self._goes_by_blocks(part):
             readers = (
                 difference_readers(self._state.point, part.slices, payloads)
@@ -277,12 +285,24 @@ class SyncerFragments:
             delta = delta * self._share
         self._updates.take_step(part, self.shards.agree(part, delta))
 
+    def _replica_of(self, part: Fragment, payload: Tensor) -> Tensor:
+        if self._subtracts_in_merge(part):
+            return payload
+        values = gather(self._state.point, part.slices)
+        return values.sub_(Coding(self._codec).of(values).values_of(payload))
+
     def conclude(self, pulled: Pulled, merged: list[tuple[int, int]]) -> bool:
         """Record a merge of these tokens and steps; return whether its result is to be sent now."""
         self._ctx.record("merged_learners", float(len(merged)))
         for tokens, steps in merged:
             self._ctx.record("merged_tokens", float(tokens))
             self._ctx.record("merged_steps", float(steps))
+        if self._are_apart:
+            self._ctx.warn_once(
+                "replicas apart",
+                "without merges the sites' models have moved too far apart to be averaged: the run "
+                "continues mostly from one of them, and the others' steps since count little",
+            )
         lacks = any(self._is_behind(answer, pulled.part) for answer in pulled.answers)
         pulled.answers.clear()  # or they would take up memory beside those of the next merge
         return self._reports.may_tell(pulled.part.index, repeats=lacks and not merged)
