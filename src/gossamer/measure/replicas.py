@@ -36,9 +36,10 @@ def averaged_state(
     engine: Engine,
     vectors: Sequence[tuple[Tensor, Tensor, Tensor]],
     weights: Sequence[float] | None = None,
+    model: tuple[Tensor, Tensor, Tensor] | None = None,
 ) -> dict[str, Tensor]:
     """Return the state dict of the averaged model, as `measure_replicas` evaluates it."""
-    return engine.state_dict(*engine.renewed(*average(vectors, weights)))
+    return engine.state_dict(*engine.renewed(*(model or average(vectors, weights))))
 
 
 def is_measured_first(task: Task) -> bool:

@@ -21,6 +21,7 @@ from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.migrations import names
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
+from gossamer.mixing.final_model import Anchored
 from gossamer.notices import notify_once
 from gossamer.settings import Scope, Settings
 from gossamer.training.layout import ParameterLayout
@@ -385,6 +386,12 @@ class Method(Settings):
     def unmerged_steps(self, state: MethodState) -> int:
         """Return a worker's newest steps that would be lost with it, at a boundary."""
         return 0
+
+    def anchored(
+        self, state: MethodState, layout: ParameterLayout, num_workers: int
+    ) -> Anchored | None:
+        """Return what the final model needs of a state; None if that is the replicas' mean."""
+        return None
 
     def reaches_all(self, num_members: int) -> bool:
         """Return whether all members have a part of each one's update by the end of its round."""

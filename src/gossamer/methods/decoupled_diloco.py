@@ -110,6 +110,7 @@ from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.migrations.defaults import has_fragments_by_size, with_fragments_marked
+from gossamer.mixing.final_model import Anchored, MergeRecord
 from gossamer.mixing.fragments import (
     PAPER_FRAGMENTS,
     Fragment,
@@ -254,6 +255,16 @@ class DecoupledDiLoCo(OuterMethod):
 
     def unmerged_steps(self, state: MethodState) -> int:
         return int(state_of(LearnerState, state).steps.max())  # until all fragments have them
+
+    def anchored(
+        self, state: MethodState, layout: ParameterLayout, num_workers: int
+    ) -> Anchored | None:
+        if self._due_steps(num_workers) is not None:
+            return None
+        own = state_of(LearnerState, state)
+        ranges = [[(s.start, s.stop) for s in part.slices] for part in self.cut(layout)]
+        counts = own.versions.tolist(), own.steps.tolist(), own.tokens.tolist()
+        return Anchored(MergeRecord(ranges, self.inner_steps, *counts, own.stale_steps), own.anchor)
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         count = len(self.cut(layout))

@@ -22,6 +22,7 @@ from gossamer.measure.consensus import l2_consensus
 from gossamer.measure.replicas import average, measure_replicas
 from gossamer.membership.protocol import BestRound
 from gossamer.mixing.data_weights import shares_among
+from gossamer.mixing.final_model import Vectors, final_model
 from gossamer.runtime.context import WorkerContext
 from gossamer.sim.best_model import read_best, write_best
 from gossamer.sim.checkpoint import Content, Saved
@@ -29,8 +30,6 @@ from gossamer.sim.ending import Ending
 from gossamer.sim.run_state import RunState
 from gossamer.sim.snapshots import Snapshots
 from gossamer.training.replica import Replica
-
-Vectors = tuple[Tensor, Tensor, Tensor]  # parameters, buffers, counters
 
 
 @dataclass(eq=False)
@@ -70,7 +69,11 @@ class Boundaries:
 
     def pass_boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Record that a worker is at the boundary before round `state.rounds_completed`."""
-        index = state.rounds_completed
+        run, index = self._run, state.rounds_completed
+        if index >= run.num_rounds:
+            run.anchored[ctx.worker] = run.method.anchored(
+                state, run.engine.layout, run.num_workers
+            )
         is_to_save = self._ending.reach(index)
         is_complete = not self._snapshots.is_resuming and self._note_passing(ctx, index)
         written = self._snapshots.pass_boundary(ctx.worker, state, begins=is_to_save)
@@ -160,22 +163,27 @@ class Boundaries:
         self._run.warn_of_bottlenecks()
 
     def _measure(self, boundary: Boundary, inner: dict[int, Tensor]) -> None:
-        vectors = [self._vectors(boundary, worker) for worker in sorted(boundary.passed_ns)]
-        weights = shares_among(self._run.engine.data_weights, sorted(boundary.passed_ns))
+        workers, model = tuple(sorted(boundary.passed_ns)), None
+        vectors = [self._vectors(boundary, worker) for worker in workers]
+        weights = shares_among(self._run.engine.data_weights, workers)
+        if boundary.round_index >= self._run.num_rounds:
+            model = final_model(vectors, [self._run.anchored.get(w) for w in workers], weights)
         fields: dict[str, Any] = {
             "round": boundary.round_index,
             "time_s": max(boundary.passed_ns.values()) / 1e9,
-            **measure_replicas(self._run.engine, vectors, self._run.measure, weights),
+            **measure_replicas(self._run.engine, vectors, self._run.measure, weights, model),
         }
         if len(inner) > 1:
             fields["consensus_l2_inner"] = l2_consensus([inner[w] for w in sorted(inner)])
         self._run.emit("measure", fields)
         path, loss, engine = self._run.best_file, fields["eval_loss"], self._run.engine
         if path is not None and math.isfinite(loss) and not fields.get("missing"):
-            best, workers = read_best(path)[0], tuple(sorted(boundary.passed_ns))
+            best = read_best(path)[0]
             if best is None or loss <= best.loss:
                 best = BestRound(round=boundary.round_index, loss=loss, workers=workers)
-                write_best(path, best, engine, engine.renewed(*average(vectors, weights)))
+                write_best(
+                    path, best, engine, engine.renewed(*(model or average(vectors, weights)))
+                )
 
     def _vectors(self, boundary: Boundary, worker: int) -> Vectors:
         replica = self._run.replicas[worker]

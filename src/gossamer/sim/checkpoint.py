@@ -170,6 +170,10 @@ class CheckpointWriter:
             tensors |= {f"state.{name}": tensor for name, tensor in named.items()}
         else:
             tensors |= tensors_by_name(replica, named) | moments_of(replica)
+            anchored = run.anchored.get(peer_id)
+            if state is not None:
+                anchored = run.method.anchored(state, replica.layout, run.num_workers)
+            tensors |= anchored.tensors() if anchored else {}
         self._write(_name_of(peer_id, is_syncer=is_syncer), tensors)
         absence = (run.syncer_absences if is_syncer else run.absences).get(peer_id)
         self.processes[peer_id] = {

@@ -25,6 +25,7 @@ from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
 from gossamer.methods.base import Method
+from gossamer.mixing.final_model import Anchored
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.bottlenecks import BottleneckWatch
@@ -191,6 +192,7 @@ class RunState:
         self.finished: set[int] = set()  # workers that have done the last round
         self.finishing: set[int] = set()  # those of them whose result has no verdict yet
         self.absences: dict[int, Absence] = {}  # of workers without a process
+        self.anchored: dict[int, Anchored | None] = {}  # by worker, at its last boundary
         self.syncer_states: dict[int, MethodState] = {}  # as at the last merge of each
         self.syncer_absences: dict[int, Absence] = {}
         self.num_joins = 0

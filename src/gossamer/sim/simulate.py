@@ -24,6 +24,7 @@ from gossamer.methods.base import Method, training_of
 from gossamer.migrations.defaults import with_former_defaults
 from gossamer.migrations.tasks import tell_of_revision
 from gossamer.mixing.data_weights import shares_among
+from gossamer.mixing.final_model import final_model
 from gossamer.outer.rule import outer_values_in
 from gossamer.runtime.identity.description import describe_task
 from gossamer.runtime.memory import MemoryPlan, activation_bytes, free_bytes, plan_memory
@@ -397,10 +398,11 @@ def _result(run: RunState) -> SimulationResult:
             (r.parameters, r.buffers, r.counters) for r in (run.replicas[w] for w in finished)
         ]
         weights = shares_among(run.engine.data_weights, finished)
-        averaged = averaged_state(run.engine, vectors, weights)
+        model = final_model(vectors, [run.anchored.get(w) for w in finished], weights)
+        averaged = averaged_state(run.engine, vectors, weights, model)
         measured = {event["round"] for event in run.history if event["kind"] == "measure"}
         if run.num_rounds not in measured:  # a run that was resumed only to end where it was
-            figures = measure_replicas(run.engine, vectors, run.measure, weights)
+            figures = measure_replicas(run.engine, vectors, run.measure, weights, model)
             run.emit("measure", {"round": run.num_rounds, "time_s": _ended_s(run), **figures})
     return SimulationResult(
         parameters=to_host(run.rows).contiguous(),

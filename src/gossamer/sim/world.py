@@ -19,6 +19,7 @@ from gossamer.errors import (
     WorkerFaulty,
 )
 from gossamer.membership.views import note_of
+from gossamer.mixing.final_model import ANCHOR, RECORD, Anchored, MergeRecord
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import Saved
 from gossamer.sim.clock import sleep_until_ns, to_ns
@@ -255,6 +256,9 @@ class Simulation:
                 self._syncers.restore(peer_id, own)
             else:
                 put_back(run.replicas[peer_id], own.tensors, own.progress)
+                if own.scalars is None and RECORD in own.tensors:
+                    record = MergeRecord.decoded(own.tensors[RECORD])
+                    run.anchored[peer_id] = Anchored(record, own.tensors[ANCHOR])
                 if own.absence is not None:
                     run.absences[peer_id] = own.absence
             run.disks[peer_id].refill(own.disk, below("disk.", own.tensors))

@@ -32,6 +32,7 @@ from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import post_answer
 from gossamer.comm.traffic import CONTROL
 from gossamer.metrics import OVERWRITTEN_STEPS
+from gossamer.mixing.final_model import ROUNDS_KEPT_MAX
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather
 from gossamer.training.replica import TrainReport
@@ -39,8 +40,6 @@ from gossamer.training.turn import Turn, Write
 
 _REPORT_S = 0.3  # between two reports; a syncer takes a second's silence for jitter
 _COUNTS_PER_ROUND = 8  # at least, where the run's tokens set the learning rate and the end
-# Older work beside the others' merges repeats their progress, so adding it would overshoot.
-_ROUNDS_KEPT_MAX = 4
 
 
 class Pull(NamedTuple):
@@ -373,7 +372,7 @@ class DefaultLearner(Learner):
             # The steps are kept for the next merge. After a restart the update may have some of
             # them already, which then count twice.
             age = max(steps, note.version - int(state.versions[p]))  # as after a pause
-            is_kept = age <= _ROUNDS_KEPT_MAX * self.rule.schedule.period
+            is_kept = age <= ROUNDS_KEPT_MAX * self.rule.schedule.period
             sent, settled = None, [0, 0, state.settled_s[p]] if is_kept else None
         replaces = settled is None or not (is_training or self.rule.blend or steps > settled[0])
         write = await self.ctx.compute(self._move_anchor, part, update.payload, sent, replaces)
@@ -402,6 +401,7 @@ class DefaultLearner(Learner):
             if settled is None:
                 self.ctx.record(OVERWRITTEN_STEPS, float(state.steps[p]))
                 self._buffers.note_stale()
+                state.stale_steps = self.rule.schedule.period
                 settled = [int(state.steps[p]), int(state.tokens[p]), state.train_s]
             steps, tokens, until_s = settled
             self._settle(self.fragments[p], update.merged, int(steps), int(tokens), until_s)

@@ -62,6 +62,7 @@ class LearnerState(MethodState):
         sent: by fragment, `steps`, `tokens` and `train_s` at the answer whose update is awaited.
         carried: by fragment, the steps that were kept when its last update came.
         lacking: by fragment, the global step of an update for which exact values are needed.
+        stale_steps: steps until its buffers count in a final model, after overwritten work.
         buffers_sent: by chunk of the buffers, what `LearnerBuffers` knows of its last letter.
     """
 
@@ -85,6 +86,7 @@ class LearnerState(MethodState):
     sent: dict[str, list[float]] = field(default_factory=dict)
     carried: dict[str, int] = field(default_factory=dict)
     lacking: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
+    stale_steps: int = field(default=0, metadata=OPTIONAL)
     buffers_sent: dict[str, dict[str, int]] = field(default_factory=dict, metadata=OPTIONAL)
 
 
@@ -165,6 +167,7 @@ class Learner(ABC):
         # No more can be discarded than was counted as useful.
         state.train_s += seconds if report.useful_s is None else report.useful_s
         state.step += report.num_steps
+        state.stale_steps = max(0, state.stale_steps - report.num_steps)
         state.steps += report.num_steps
         state.tokens += report.num_samples
 
