@@ -85,7 +85,7 @@ def test_int4_goes_both_ways_between_syncers_and_nowhere_else(due_steps: int | N
     kinds, size = result.summary["bytes_by_kind"], result.summary["parameters"]
     merges = result.summary["records"]["merged_learners"]["count"]
     cycles = merges / 4  # fragments
-    for kind, numbers in (("share", 5), ("merged", 2 + M)):
+    for kind, numbers in (("share", 5), ("merged", 4 + M)):
         # Half a byte a value, a scale of 2 bytes and the note for each fragment.
         whole = (M - 1) * cycles * (size / 2 + 4 * (2 + 8 * numbers))
         assert kinds[kind] == pytest.approx(whole, rel=0.1)

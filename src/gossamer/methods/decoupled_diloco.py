@@ -119,6 +119,7 @@ from gossamer.mixing.fragments import (
     fragments_of,
     most_fragments,
 )
+from gossamer.mixing.interval import MERGES_PER_RUN
 from gossamer.mixing.merge import token_weight
 from gossamer.mixing.schedule import Schedule
 from gossamer.notices import notify_once
@@ -135,10 +136,21 @@ class DecoupledDiLoCo(OuterMethod):
     """Decoupled DiLoCo (arXiv:2604.21428)."""
 
     name: ClassVar[str] = "decoupled_diloco"
-    since_later: ClassVar[tuple[str, ...]] = (*Method.since_later, "merge_norm", "syncers_divide")
+    since_later: ClassVar[tuple[str, ...]] = (
+        *Method.since_later,
+        "merge_every",
+        "merge_norm",
+        "syncers_divide",
+    )
 
     outer_learning_rate: float = outer_learning_rate()
     outer_momentum: float = outer_momentum()
+    merge_every: Annotated[Literal["round", "auto"], Scope.CHANGEABLE] = Field(
+        "round",
+        description='"round": every `inner_steps` steps; "auto": as often as suits the run\'s '
+        "length, the link and the cost of a merge; with outer momentum or the paper's rule, that "
+        "is once in a round too",
+    )
     fragments: int | None = Field(
         None,
         ge=1,
@@ -319,7 +331,20 @@ class DecoupledDiLoCo(OuterMethod):
             blend=self.blend,
             in_step=not self.is_asynchronous(ctx.num_workers),
             beside=self.syncers_divide == "learners",
+            is_frequent=self.merges_often(ctx.num_workers),
         )
+
+    def merges_often(self, num_workers: int) -> bool:
+        """Return whether merges come by `gossamer.mixing.interval`, once `outer` is resolved."""
+        return self._may_merge_often(num_workers) and not self.outer_momentum
+
+    def _may_merge_often(self, num_workers: int) -> bool:
+        return self.merge_every == "auto" and self._due_steps(num_workers) is None
+
+    def outer_for(self, num_workers: int, num_rounds: int) -> OuterValues:
+        if self._may_merge_often(num_workers) and num_rounds < MERGES_PER_RUN:
+            return OuterValues(1.0, 0.0)  # see `OuterStep`
+        return super().outer_for(num_workers, num_rounds)
 
     def init(self, replica: Replica) -> LearnerState:
         zeros = torch.zeros(len(self.cut(replica.layout)), dtype=torch.int64, device="cpu")

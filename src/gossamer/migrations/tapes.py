@@ -40,6 +40,7 @@ _UNTIL_0_4_0: dict[str, Any] = {
 _UNTIL_0_5_0: dict[str, Any] = {
     "trains_in_turns": False,
     "ends_with_merge": False,
+    "trains_on_cpu": False,
 }
 
 

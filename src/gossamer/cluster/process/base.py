@@ -867,6 +867,7 @@ class Process(Participant):
             answers_between_steps=self._trainer.has_costly_copies,
             works_beside_steps=self._trainer.has_costly_copies and self._is_large,
             takes_means_early=True,
+            trains_on_cpu=(self._replica.model_device or self._device).type == "cpu",
             overlaps_slow_links=not waits_for_slow_links(job.method),
         )
         ctx.needed_ahead = self._transport.bytes_ahead

@@ -26,7 +26,7 @@ from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
 from gossamer.comm.syncers.learner import SENT, Learner, LearnerState, Take
 from gossamer.comm.syncers.letters import COUNTS, NOTHING, Letter, LetterContext, newest
-from gossamer.comm.syncers.notes import AnswerNote, UpdateNote
+from gossamer.comm.syncers.notes import WHOLE_RUN, AnswerNote, PaceNote, UpdateNote
 from gossamer.comm.syncers.reports import StepTimes, send_report
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import post_answer
@@ -34,6 +34,8 @@ from gossamer.comm.traffic import CONTROL
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.mixing.final_model import ROUNDS_KEPT_MAX
 from gossamer.mixing.fragments import Fragment
+from gossamer.mixing.interval import merge_cost_s, merge_interval
+from gossamer.mixing.schedule import Schedule
 from gossamer.training.layout import gather
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write
@@ -94,6 +96,9 @@ class DefaultLearner(Learner):
         self._has_work = asyncio.Event()
         self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
         self._has_buffers = False  # to receive
+        self._merge_s = merge_cost_s(
+            state.anchor.numel(), len(fragments), is_on_cpu=ctx.rules.trains_on_cpu
+        )
         self._turn = Turn()
         self._turn_began = 0  # `state.step` at its start
 
@@ -151,7 +156,7 @@ class DefaultLearner(Learner):
         ctx, state = self.ctx, self.state
         if not ctx.ends_at(boundary):
             return
-        step_s = max(1e-6, self.times.median_ns() / 1e9) if state.step_times else _REPORT_S
+        step_s = self._step_s
         idle_steps = math.ceil(_REPORT_S / step_s)
         patience_s = ctx.deadline + 3 * max(
             self.merges.longest_s, self.rule.schedule.period * step_s
@@ -174,9 +179,7 @@ class DefaultLearner(Learner):
                 ctx.warn_once("last merge", f"{text}: a syncer, or the link to it, is slow")
             if now_s >= report_at_s:  # a syncer's timeouts go by the steps in reports
                 state.step += idle_steps
-                send_report(
-                    ctx, state.step, self.times if state.step_times else StepTimes([step_s])
-                )
+                self._report()
                 asked, report_at_s = {}, now_s + idle_steps * step_s
             self._ask_for_merges(sorted(unmerged.items() - asked.items()))
             asked = unmerged
@@ -251,20 +254,43 @@ class DefaultLearner(Learner):
         self._count(report, seconds)
         self._steps_here += report.num_steps
         self.merges.step(report.num_steps)
+        if self.rule.is_frequent:
+            intervals = int(self.state.steps.max()) / (2 * self._interval)
+            self.ctx.replica.update_scale = math.sqrt(max(1.0, intervals))
         if is_report_due:
-            send_report(self.ctx, self.state.step, self.times)
+            self._report()
         self.length.add(report.num_steps, report.num_samples)
         self._turn.tell_at = self.state.step - self._turn_began + self._steps_to_report()
         self._limit_turn()
 
+    @property
+    def _step_s(self) -> float:
+        return max(1e-6, self.times.median_ns() / 1e9) if self.state.step_times else _REPORT_S
+
+    @property
+    def _interval(self) -> int:
+        """The steps between two merges of a fragment, if the links allow it."""
+        period = self.rule.schedule.period
+        if not self.rule.is_frequent:
+            return period
+        return merge_interval(period, self.ctx.num_rounds, self._merge_s / self._step_s)
+
+    def _report(self) -> None:
+        ctx, pace = self.ctx, tuple[int, ...]()
+        if self.rule.is_frequent:
+            run_steps = ctx.num_rounds * self.rule.schedule.period
+            share = ctx.replica.share_of_run or ctx.replica.steps_completed / run_steps
+            pace = PaceNote(self._interval, round(share * WHOLE_RUN))
+        send_report(ctx, self.state.step, StepTimes([self._step_s]), *pace)
+
     def _steps_to_report(self) -> int:
         """Return the steps until the next report: by time, or as a fragment falls due."""
-        step, schedule = self.state.step, self.rule.schedule
+        step, schedule = self.state.step, Schedule(len(self.fragments), self._interval)
         if not self.state.step_times:
             return 1
-        every = math.ceil(_REPORT_S * 1e9 / max(1, self.times.median_ns()))
+        every = math.ceil(_REPORT_S / self._step_s)
         if self.length.is_counted:
-            every = max(1, min(every, schedule.period // _COUNTS_PER_ROUND))
+            every = max(1, min(every, self.rule.schedule.period // _COUNTS_PER_ROUND))
         return min(every - step % every, schedule.steps_to_next(step))
 
     # ----------------------------------------------------------------------------- beside the steps

@@ -43,3 +43,14 @@ class RestoreNote(NamedTuple):
 
     version: int
     trained: int
+
+
+WHOLE_RUN = 1_000_000
+"""The `progress` at a run's end."""
+
+
+class PaceNote(NamedTuple):
+    """The rest of a report where merges are frequent: the learner's interval, and its progress."""
+
+    interval: int
+    progress: int

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import NamedTuple
 
 from torch import Tensor
 
+from gossamer.comm.syncers.notes import WHOLE_RUN
+from gossamer.outer.fused import fused_add_
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.outer.rule import OuterValues
-from gossamer.training.layout import pieces_in
+from gossamer.training.layout import blocks_of, pieces_in
+from gossamer.utils.tensors import as_one_call
+
+_TREND_SHARE = 0.15  # of the run, that the trend remembers
 
 
 class MergeKind(IntEnum):
@@ -21,33 +28,63 @@ class MergeKind(IntEnum):
     OVERDUE = 2  # after an outage; the momentum is out of date, and is cleared
 
 
+class Occasion(NamedTuple):
+    """A merge's `MergeKind`, the most steps of a learner in it, and the run's progress."""
+
+    kind: int = 0
+    steps: int = 0
+    progress: int = 0
+
+
 @dataclass
 class OuterStep:
-    """Takes the step of the merge under way, which is of this `kind`, on slices of the vectors.
+    """Takes the step of the merge under way, on slices of the vectors.
+
+    Frequent merges arrive late by most of their interval, and Nesterov's momentum then overshoots.
+    They add the *trend* instead, a slow EMA of the pseudo-gradient per step, and ever more of it as
+    the run goes on. With h steps in a merge, at step t of n:
+
+        v <- v + (1 - exp(-h / (0.15 n))) (Delta / h - v);   Theta <- Theta - lr (Delta + h v t / n)
 
     Args:
+        run_steps: n; None unless merges are frequent.
         portable: see `nesterov_step_`.
     """
 
     point: Tensor
     momentum: Tensor
     values: OuterValues
+    run_steps: int | None
     portable: bool
-    kind: MergeKind = MergeKind.USUAL
+    occasion: Occasion = field(default_factory=Occasion)
 
     def __call__(self, slices: Sequence[slice], delta: Tensor) -> None:
-        if self.kind == MergeKind.USUAL or self.point.is_meta:
-            nesterov_step_on_(
-                self.point,
-                self.momentum,
-                slices,
-                delta,
-                learning_rate=self.values.outer_learning_rate,
-                momentum=self.values.outer_momentum,
-                portable=self.portable,
-            )
+        if self.point.is_meta:
             return
+        if self.occasion.kind != MergeKind.USUAL:
+            self._average(slices, delta)
+        elif self.run_steps is not None:
+            self._follow_trend(slices, delta, self.run_steps)
+        else:
+            rate, momentum = self.values
+            vectors = self.point, self.momentum, slices, delta
+            nesterov_step_on_(
+                *vectors, learning_rate=rate, momentum=momentum, portable=self.portable
+            )
+
+    def _average(self, slices: Sequence[slice], delta: Tensor) -> None:
         for piece, part in pieces_in(slices, delta):
             self.point[piece].sub_(part)
-            if self.kind == MergeKind.OVERDUE:
+            if self.occasion.kind == MergeKind.OVERDUE:
                 self.momentum[piece].zero_()
+
+    @as_one_call
+    def _follow_trend(self, slices: Sequence[slice], delta: Tensor, run_steps: int) -> None:
+        steps, rate = max(1, self.occasion.steps), self.values.outer_learning_rate
+        new = -math.expm1(-steps / (_TREND_SHARE * run_steps))
+        ahead = steps * min(1.0, self.occasion.progress / WHOLE_RUN)
+        for piece, part in pieces_in(slices, delta):
+            for point, trend, block in blocks_of(self.point[piece], self.momentum[piece], part):
+                fused_add_(trend.mul_(1 - new), block, new / steps)
+                fused_add_(point, block, -rate)
+                fused_add_(point, trend, -rate * ahead)

@@ -25,9 +25,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gossamer.comm.syncers.letters import NOTHING, Letter, LetterContext, newest
-from gossamer.comm.syncers.notes import AnswerNote
-from gossamer.comm.syncers.outer_step import MergeKind
+from gossamer.comm.syncers.notes import AnswerNote, PaceNote
+from gossamer.comm.syncers.outer_step import MergeKind, Occasion
 from gossamer.comm.syncers.reports import Pulled, Reports
+from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import ByFragment
 from gossamer.comm.traffic import CONTROL
 from gossamer.mixing.fragments import Fragment
@@ -96,18 +97,19 @@ class OverlappedPulls(Reports):
         ctx: LetterContext,
         shards: ByFragment,
         fragments: Sequence[Fragment],
-        schedule: Schedule,
+        rule: MergeRule,
         *,
-        minimum: int,
         meanwhile: Callable[[], Awaitable[None]],
         known: Mapping[str, Any],
     ) -> None:
         super().__init__(
-            ctx, minimum=minimum, in_step=False, due_steps=0, meanwhile=meanwhile, known=known
+            ctx, minimum=rule.quorum, in_step=False, due_steps=0, meanwhile=meanwhile, known=known
         )
         self._shards = shards
         self._fragments = fragments
-        self._schedule = schedule
+        self._schedule = rule.schedule
+        self._is_frequent = rule.is_frequent
+        self._paces = {m: PaceNote(*note) for m, *note in known.get("paces", ())}
         self._now: int = known.get("now", 0)
         # Until then pulls wait for the learners that have yet to report for the first time.
         self._early_until: float | None = known.get("early_until")
@@ -122,6 +124,7 @@ class OverlappedPulls(Reports):
             "now": self._now,
             "early_until": self._early_until,
             "gap_ended": self._gap_ended,
+            "paces": [[m, *note] for m, note in self._paces.items()],
             "due": list(self._due),
             "reached": [list(item) for item in self._reached.items()],
             "exchanges": [exchange.plain() for exchange in self._exchanges],
@@ -161,6 +164,20 @@ class OverlappedPulls(Reports):
                 self._early_until = self._now + self._schedule.period + self._jitter()
         return self._now <= self._early_until and len(self._reached) < len(self._connected)
 
+    def _report_of(self, learner: int) -> Letter | None:
+        if not self._is_frequent:
+            return super()._report_of(learner)
+        letter = newest(self._ctx, learner, "report", numbers=1 + len(PaceNote._fields))
+        if letter is not None:
+            self._paces[learner] = PaceNote(*letter.note[1:])
+        return letter
+
+    def _pace_of_all(self) -> PaceNote:
+        """Return the longest interval that a learner asks for, and the furthest progress."""
+        notes = [self._paces[m] for m in self._reached if m in self._paces]
+        interval = max((note.interval for note in notes), default=0) or self._schedule.period
+        return PaceNote(interval, max((note.progress for note in notes), default=0))
+
     def _advance(self) -> None:
         """Advance the global step by the new reports, and note the fragments that fall due."""
         before, steps_before = self._now, dict(self._steps)
@@ -184,8 +201,9 @@ class OverlappedPulls(Reports):
             self._now = max(self._now, before + 1)  # a fragment's pulls need different steps
         if self._now - before > self._jitter():
             self._gap_ended = self._now  # the syncer was cut off, so the others were not silent
+        schedule = Schedule(len(self._fragments), self._pace_of_all().interval)
         for step in range(before + 1, self._now + 1)[-self._schedule.period :]:
-            for p in self._schedule.all_due(step):
+            for p in schedule.all_due(step):
                 if p not in self._due and self._shards.merges(self._fragments[p]):
                     self._due.append(p)
 
@@ -304,17 +322,18 @@ class OverlappedPulls(Reports):
                 if missed < _STRAGGLER_MISSES and self._is_moving(learner, part):
                     self._note_straggler(learner, part)
         letters = list(answers.values())
-        return Pulled(part, step, tuple(exchange.asked), letters, self._kind_of(exchange, letters))
+        return Pulled(part, step, tuple(exchange.asked), letters, self._occasion(exchange, letters))
 
-    def _kind_of(self, exchange: _Exchange, answers: Sequence[Letter]) -> MergeKind:
+    def _occasion(self, exchange: _Exchange, answers: Sequence[Letter]) -> Occasion:
         if not self._ctx.rules.ends_with_merge:
-            return MergeKind.USUAL
+            return Occasion()
         steps = max((AnswerNote.of(answer).steps for answer in answers), default=0)
         most = _OVERDUE_RATIO * max(self._schedule.period, exchange.usual_steps, _JITTER_STEPS)
         # By doubling, so that overloaded links become usual, and a second outage does not.
         exchange.usual_steps = min(steps, most) or exchange.usual_steps
         is_last, exchange.is_last = exchange.is_last, False
-        return MergeKind.OVERDUE if steps > most else MergeKind.LAST if is_last else MergeKind.USUAL
+        kind = MergeKind.OVERDUE if steps > most else MergeKind.LAST if is_last else MergeKind.USUAL
+        return Occasion(int(kind), steps, self._pace_of_all().progress)
 
     def _note_straggler(self, learner: int, part: Fragment) -> None:
         """Wait no more for a learner's fragments of about this size or larger."""

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from gossamer.comm.syncers import quorum
 from gossamer.comm.syncers.letters import NOTHING, Letter, LetterContext, newest, next_doublings
-from gossamer.comm.syncers.outer_step import MergeKind
+from gossamer.comm.syncers.outer_step import Occasion
 from gossamer.comm.syncers.quorum import Estimate, Quorum, QuorumEvent
 from gossamer.comm.traffic import CONTROL
 from gossamer.mixing.fragments import Fragment
@@ -34,7 +34,7 @@ class Pulled(NamedTuple):
     step: int
     learners: tuple[int, ...]
     answers: list[Letter]
-    kind: MergeKind = MergeKind.USUAL
+    occasion: Occasion = Occasion()
 
 
 class StepTimes:
@@ -57,10 +57,11 @@ class StepTimes:
         return round(statistics.median(self._recent) * 1e9)
 
 
-def send_report(ctx: LetterContext, step: int, times: StepTimes) -> None:
+def send_report(ctx: LetterContext, step: int, times: StepTimes, *more: int) -> None:
     """Report to every syncer that this learner has done its step number `step`."""
+    note = (times.median_ns(), *more)
     for syncer in ctx.syncers:
-        ctx.post(syncer, "report", NOTHING, step=step, note=(times.median_ns(),), traffic=CONTROL)
+        ctx.post(syncer, "report", NOTHING, step=step, note=note, traffic=CONTROL)
 
 
 def warn_of_restoring(ctx: LetterContext, learner: int) -> None:
@@ -293,11 +294,14 @@ class Reports:
                 self._counted.pop(learner, None)
                 self._steps.pop(learner, None)
                 self._events.append(QuorumEvent("joined", learner))
-            letter = newest(ctx, learner, "report", numbers=1)
+            letter = self._report_of(learner)
             if letter is not None:
                 self._steps[learner] = letter.step
                 self._step_s[learner] = letter.note[0] / 1e9
                 self._events.append(QuorumEvent("ready", learner))
+
+    def _report_of(self, learner: int) -> Letter | None:
+        return newest(self._ctx, learner, "report", numbers=1)
 
     def _has_reported(self, learner: int, step: int) -> bool:
         done = self._steps.get(learner, 0)

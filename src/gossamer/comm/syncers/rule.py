@@ -15,6 +15,7 @@ class MergeRule:
         due_steps: tau; None: as long as the transfers take (`gossamer.comm.syncers.overlap`).
         in_step: learners wait for an update that is late.
         beside: each syncer is at the site of its own learners.
+        is_frequent: merges come by `merge_interval`, and not once in the period of `schedule`.
     """
 
     schedule: Schedule
@@ -24,6 +25,7 @@ class MergeRule:
     blend: float
     in_step: bool
     beside: bool
+    is_frequent: bool = False
 
     def answer_part(self, fragment: int, learner: int = 0) -> int:
         """Return the `part` of an answer's letter, such that no awaited one replaces another.

@@ -41,7 +41,7 @@ from gossamer.comm.syncers.letters import (
     newest_vector,
 )
 from gossamer.comm.syncers.notes import AnswerNote, RestoreNote, ShareNote
-from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
+from gossamer.comm.syncers.outer_step import Occasion, OuterStep
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import EncodingError
@@ -412,7 +412,7 @@ class ByLearner(ByFragment):
         (before, payload), self._result = self._result, None
         merged_tokens = state.merged_tokens[p] * (state.merged_in[p] == step)
         for syncer in self._others():
-            note = (before, int(self._outer.kind), *merged_tokens.tolist())
+            note = (before, *self._outer.occasion, *merged_tokens.tolist())
             self._ctx.post(syncer, "merged", payload, step=step, part=p, note=note)
 
     # ------------------------------------------------------------------------- what others wait for
@@ -444,20 +444,21 @@ class ByLearner(ByFragment):
         state = self._state
         p = part.index
         like = self._state.point[: part.numel]
-        numbers = 2 + state.merged_in.shape[1]
+        first = 1 + len(Occasion._fields)
+        numbers = first + state.merged_in.shape[1]
         merged = await newest_vector(
             self._ctx, syncer, "merged", numbers=numbers, like=like, part=p, coding=self._coding
         )
         if merged is None or merged.step <= self.version(part):
             return
-        before, kind, *tokens = merged.note
+        (before, *occasion), tokens = merged.note[:first], merged.note[first:]
         for learner, count in enumerate(tokens):
             self._encoding.settle(f"{learner}.{p}", is_merged=count > 0)
-        if kind >= len(MergeKind) or before != await self._computed_mark(part):
+        if before != await self._computed_mark(part):
             self._ask(part, [syncer])
             return
         if any(tokens):
-            self._outer.kind = MergeKind(kind)
+            self._outer.occasion = Occasion(*occasion)
             await self._ctx.compute(self._take_step, part, merged.payload)
             is_in = torch.tensor(tokens, device="cpu") > 0
             state.merged_in[p, is_in] = state.versions[p] = merged.step

@@ -98,7 +98,10 @@ class SyncerFragments:
         self._rule = rule
         self._fragments = fragments
         self._codec = ctx.encoding.codec_across if rule.beside else ctx.encoding.codec  # of answers
-        outer = self._outer = OuterStep(state.point, state.momentum, values, portable=rule.beside)
+        run_steps = ctx.num_rounds * rule.schedule.period if rule.is_frequent else None
+        outer = self._outer = OuterStep(
+            state.point, state.momentum, values, run_steps, portable=rule.beside
+        )
         self._may_be_apart = self._are_apart = False  # its replicas; see `weights_if_apart`
         self._share = 1.0  # of the merge under way; see `_share_of`
         self._updates = UpdateSender(ctx, state, fragments, outer)
@@ -117,8 +120,7 @@ class SyncerFragments:
                 ctx,
                 self.shards,
                 fragments,
-                rule.schedule,
-                minimum=rule.quorum,
+                rule,
                 meanwhile=self._meanwhile,
                 known=known,
             )
@@ -217,11 +219,10 @@ class SyncerFragments:
             return given
         # Work on an older version would undo the merges since.
         given = [answer for answer in given if not self._is_behind(answer, pulled.part)]
-        self._outer.kind = pulled.kind
-        is_long = any(AnswerNote.of(answer).steps > APART_STEPS for answer in given)
+        kind, steps, _ = self._outer.occasion = pulled.occasion
         has_shared_data = self._ctx.data_weights is None
-        self._may_be_apart = is_long and has_shared_data and pulled.kind == MergeKind.OVERDUE
-        self._share = self._share_of(given, pulled.part) if pulled.kind == MergeKind.LAST else 1.0
+        self._may_be_apart = steps > APART_STEPS and has_shared_data and kind == MergeKind.OVERDUE
+        self._share = self._share_of(given, pulled.part) if kind == MergeKind.LAST else 1.0
         return given
 
     def _share_of(self, answers: Sequence[Letter], part: Fragment) -> float:

@@ -225,7 +225,7 @@ class UpdateGuard:
 
     async def _rejects(self, measure: Callable[[], float], weights: Tensor) -> int:
         assert self._judge is not None
-        norm = await self._ctx.compute_untaped(measure)
+        norm = await self._ctx.compute_untaped(measure) / self._replica.update_scale
         if math.isnan(norm):  # the trainer's check ends the worker, or else the method's
             if self._parts is not None:
                 await self._parts.check_finite()
@@ -235,7 +235,7 @@ class UpdateGuard:
     async def _suspects(self, measure: Callable[[], float], numel: int, base: Tensor) -> int:
         """Return whether the update of `numel` values is not finite, or may be an outlier."""
         assert self._judge is not None
-        norm = await self._ctx.compute_untaped(measure)
+        norm = await self._ctx.compute_untaped(measure) / self._replica.update_scale
         if math.isnan(norm) or not numel:
             return int(numel > 0)
         if_all_alike = norm * math.sqrt(base.numel() / numel)
