@@ -24,6 +24,7 @@ from gossamer.sim.faults.chaos import Chaos, Stops, elastic
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.network.links import Network
 from gossamer.sim.simulate import simulate
+from harnesses.decoupled_runs import while_training
 
 
 def test_the_closed_form_with_the_fitted_times_is_near_every_cell() -> None:
@@ -79,7 +80,7 @@ def test_learners_lose_nothing_but_their_own_stops() -> None:
     assert result.summary["train_time_s"] == pytest.approx(4 * 24 * 10, abs=1e-6)
     assert result.summary["blocked_time_s"] > 0  # the stops
     quiet = simulate(method=method, task=Shapes(24), timing=timing, network=network, **kept)
-    assert quiet.summary["utilization"] == 1.0
+    assert while_training(quiet) == pytest.approx(1.0)
 
 
 def test_the_command_prints_one_json_object(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,51 @@
+"""`merge_every = "auto"`: the interval that occurs, and the outer step for it."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+import torch
+
+from gossamer.comm.syncers.notes import WHOLE_RUN
+from gossamer.comm.syncers.outer_step import Occasion, OuterStep
+from gossamer.methods import DecoupledDiLoCo
+from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.mixing.interval import merge_interval
+from gossamer.outer.rule import OuterValues
+from gossamer.sim.compute import Timing
+from harnesses.decoupled_runs import mean, run
+from harnesses.goodput_cases import LoadedLinks, marked_steps
+
+AUTO = {"merge_every": "auto", "outer": "auto", "merge": "average"}
+
+
+@pytest.mark.parametrize(("step_s", "steps"), [(1.0, 3), (0.0125, 10), (0.001, 30)])
+def test_merges_take_a_twentieth_of_the_loops_time_at_most(step_s: float, steps: int) -> None:
+    method = DecoupledDiLoCo(inner_steps=30, **AUTO)
+    result = run(method, workers=2, numerics="none", timing=Timing(step_time=step_s))
+    assert mean(result, EFFECTIVE_STEPS) == pytest.approx(steps, rel=0.1)
+
+
+def test_a_slower_link_makes_them_rarer_and_loses_no_step() -> None:
+    result = LoadedLinks(workers=2, tensors=2, rounds=5, busy=0.25).run(AUTO)
+    # The model takes 6 steps each way, and an answer waits for half as many new ones at most.
+    assert 6 <= mean(result, EFFECTIVE_STEPS) <= 1.5 * 2 * 6
+    assert marked_steps(result) == 2 * 24 * 5
+
+
+def test_a_long_run_merges_less_often_and_at_last_as_diloco_does() -> None:
+    assert [merge_interval(30, rounds, 0.0) for rounds in (10, 500, 5000)] == [3, 15, 30]
+    assert DecoupledDiLoCo(inner_steps=30, **AUTO).outer_for(4, 5000) == (0.7, 0.9)
+
+
+@pytest.mark.parametrize("interval", [2, 10])
+def test_a_steady_gradient_moves_the_weights_as_far_at_any_interval(interval: int) -> None:
+    point, steps, memory = torch.zeros(1), 1000, 0.15
+    step = OuterStep(point, torch.zeros(1), OuterValues(1.0, 0.0), steps, portable=False)
+    for done in range(interval, steps + 1, interval):
+        step.occasion = Occasion(steps=interval, progress=WHOLE_RUN * done // steps)
+        step([slice(0, 1)], torch.tensor([-interval / steps]))
+    # The integral of 1 + x (1 - exp(-x / memory)) from 0 to 1.
+    expected = 1.5 - memory**2 + memory * (1 + memory) * math.exp(-1 / memory)
+    assert float(point) == pytest.approx(expected, rel=0.01)
