@@ -7,11 +7,9 @@ import random
 from collections import Counter
 from dataclasses import replace
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 
-from gossamer.cluster.process.position import Position
 from gossamer.order.account import Account, stored_order
 from gossamer.order.cursor import Cursor
 from gossamer.order.division import Batching
@@ -68,7 +66,7 @@ class World:
         account, there = self.accounts[site], self.incarnations
         if self.ledger is None:
             return wish and account.grant_alone(wish)
-        claim = replace(account.claim, wish=wish)
+        claim = account.next_claim(wish)
         sites = Sites(there, there, there, lambda index: self.members.get(index, [*there]))
         account.take(self.ledger.answer(site, claim, sites))
         return account.answer.grant
@@ -86,7 +84,11 @@ class World:
                     queue.num_drawn = max(queue.num_drawn, drawn + 1 + bool(queue.peek(drawn + 1)))
             self.steps.setdefault((index, site), []).append(queue.step % H)
             self.unsaved[site] += queue.peek(0).places
+            if self.is_asynchronous:
+                queue.run_step = self.accounts[site].run_step()
             queue.advance()
+            if self.is_asynchronous:
+                self.accounts[site].add_step(queue.end_round()[0])
 
     def round(self, slow=None):
         """Do a round, in which the site `slow` does a third of its steps."""
@@ -102,6 +104,7 @@ class World:
             if not self.is_asynchronous:
                 queue.skip_to(ends[site])
             index = self.accounts[site].claim.round + 1
+            self.accounts[site].settle(self.accounts[site].num_steps)
             self.accounts[site].complete_round(index, queue.step, *queue.end_round())
             self.model.append((index, site, self.unsaved[site]))
             self.unsaved[site] = []
@@ -275,8 +278,8 @@ def test_a_fast_asynchronous_site_does_more():
     assert world.queues[0].step == pytest.approx((fast + slow) / 8, abs=2 * H)
 
 
-@pytest.mark.parametrize(("slowdown", "expected"), [(1, [0, 1, 2]), (100, [0, 2])])
-def test_an_asynchronous_site_gets_each_short_epoch_and_a_straggler_the_last(slowdown, expected):
+@pytest.mark.parametrize("slowdown", [1, 100])
+def test_an_asynchronous_site_gets_each_short_epoch(slowdown):
     world = World(Batching(examples=12, sizes=(1, 1, 1)), is_asynchronous=True)
     for site, queue in world.queues.items():
         settings = replace(queue.settings, inner_steps=30)
@@ -289,7 +292,7 @@ def test_an_asynchronous_site_gets_each_short_epoch_and_a_straggler_the_last(slo
         if tick % slowdown == 0 and not world.queues[2].is_over:
             epochs.add(world.queues[2].peek(0).epoch)
             world.step(2)
-    assert sorted(epochs) == expected
+    assert sorted(epochs) == [0, 1, 2]
     assert sorted(place for own in world.unsaved.values() for place in own) == list(range(36))
 
 
@@ -350,11 +353,9 @@ def test_a_cursor_counts_on_and_a_resized_stream_shares_what_was_read():
     assert Cursor(3, 4, 1).position(done) == 30 and Cursor(3, 4, 1).is_estimated(done)
 
 
-def test_unmerged_rounds_are_not_done_and_an_absent_sites_shard_is_missed():
+def test_an_absent_sites_shard_is_missed():
     world = World(Batching(600, (4, 2)))
-    account, rounds = world.accounts[0], [Ranges.between(n, n + 1) for n in range(4)]
-    merged = [list(account.merged(rounds[n], n * H, upto)) for n, upto in enumerate([3, 3, 3, 12])]
-    assert merged == [[0], [], [], [1, 2]]
+    account = world.accounts[0]
     world.kill(1)
     world.ledger = None
     world.round()
@@ -383,29 +384,3 @@ def test_ranges_behave_as_sets():
         left, right = (Ranges.of((n, n + 1) for n in own) for own in (a, b))
         assert (list(left - right), list(left | right)) == (sorted(a - b), sorted(a | b))
         assert list(left.part(2, 7)) == sorted(a)[2:7]
-
-
-@pytest.mark.parametrize("slowdown", [1, 3, 10, 40])
-def test_a_run_ends_with_all_examples_although_a_straggler_loses_every_round(slowdown):
-    world = World(Batching(200, (2, 2)), is_asynchronous=True)
-    rounds = world.last_step // H
-    course = SimpleNamespace(shares_data=True, is_asynchronous=True, cursor=None)
-    for tick in range(10_000):
-        for site in (0,) if tick % slowdown else (0, 1):
-            queue, account = world.queues[site], world.accounts[site]
-            position = Position(course, lambda told: told())
-            position.claims = SimpleNamespace(account=account)
-            world.step(site)
-            for index in range(account.claim.round + 1, queue.step // H + 1):
-                places = position._end_round(queue, 0, has_lost_steps=site == 1 and index < rounds)
-                account.complete_round(index, queue.step, *places)
-                world.ask(site, None)
-        if all(queue.is_over for queue in world.queues.values()):
-            break
-    else:
-        pytest.fail("the run does not end")
-    world.ask(0, None)
-    assert world.accounts[0].answer.overdue == 0
-    merged, lost = world.unsaved.values()
-    assert len(merged) == len(set(merged)) and len({*merged, *lost}) == EPOCHS * 200
-    assert slowdown > 3 or set(merged) & set(lost)

@@ -14,7 +14,8 @@ out the places that are due, and that no site holds or has done. A round is thus
 data: while a site is away the others do more steps in each round, with newcomers all do fewer
 (`shares`), and the run keeps its number of rounds and its learning-rate schedule. *Asynchronous*
 sites, the learners of Decoupled DiLoCo, ask for all of their places, so that fast ones do more, and
-use their shards only without a coordinator.
+use shares only without a coordinator. Their places are done as soon as a syncer has merged their
+step, and the ledger derives the run's step from the places that all of them have trained.
 
 With streams and a site's own data the places only count steps, and a `cursor` has the position.
 """

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from dataclasses import asdict, replace
+from itertools import chain
 from typing import Any
 
 from pydantic import TypeAdapter
@@ -13,6 +15,7 @@ from gossamer.order.cursor import cursors_in
 from gossamer.order.division import Batching, Division
 from gossamer.order.messages import Answer, Claim, Grant, Wish
 from gossamer.order.ranges import NONE, Ranges
+from gossamer.order.shares import share
 
 division_from_json = TypeAdapter(Division).validate_python
 
@@ -36,23 +39,37 @@ def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, R
 class Account:
     """The account of one worker, from its entry into the run on.
 
+    The loop's thread may call `add_step` and `run_step`, while another calls the rest.
+
     Attributes:
-        claim: what the coordinator is told, without a wish.
+        claim: what the coordinator is told; see `next_claim`.
         answer: the coordinator's newest.
+        num_steps: that an asynchronous site has trained.
     """
 
     def __init__(self, worker: int, claim: Claim) -> None:
         self._worker = worker
         self.claim = claim
         self.answer = Answer()
-        self._due = 0  # of the newest grant
-        self._unmerged: deque[tuple[int, Ranges]] = deque()  # rounds, with the steps they need
+        self.num_steps = self._num_settled = self._num_claimed = 0
+        self._new: deque[Ranges] = deque()  # the places of each step that is not in `claim` yet
+        self._unmerged: deque[Ranges] = deque()  # and of each in `claim.unmerged`
+        self._count = claim.step, 0  # the run's step as last heard, and `num_steps` then
+        self._due = 0  # of the coordinator's furthest grant
+        self._lost = NONE  # given up since its last grant
+        self._lane: Iterator[Grant] | None = None  # what is left to train without it
         self._unspread = NONE  # the last round's places, if only some sites have its update
 
     def state(self) -> dict[str, Any]:
         """Return what a checkpoint or a joiner needs, as JSON."""
         done = Ranges(self.claim.done) | self._unspread
         return {"division": asdict(self.claim.division), "done": done.spans}
+
+    def next_claim(self, wish: Wish | None = None) -> Claim:
+        """Return the claim to send now."""
+        self._enter_steps()
+        self._num_claimed = self._num_settled + len(self._unmerged)
+        return replace(self.claim, wish=wish)
 
     def take(self, answer: Answer) -> None:
         """Enter the coordinator's answer."""
@@ -67,29 +84,50 @@ class Account:
             batching=division.batching,
             step=claim.step if division == claim.division else division.first_step,
             done=done.spans,
+            merged=(Ranges.of(claim.merged + answer.merged) - done).spans,
+        ).holding(answer.grant)
+        if answer.has_all:
+            self._count, self._lane = (answer.step, self._num_claimed), None
+        if answer.grant.places:
+            self._due, self._lost = max(self._due, answer.grant.due), NONE
+
+    def add_step(self, places: Ranges) -> None:
+        """Count an asynchronous site's step, whose places stay held until they are settled."""
+        self._new.append(places)
+        self.num_steps += 1
+
+    def run_step(self) -> int:
+        """Return the run's step, as if all sites had kept this one's pace since the last answer."""
+        (step, then), planned = self._count, len(self.claim.batching.sizes)
+        return step + (self.num_steps - then) * (len(self.answer.sites) or planned) // planned
+
+    def settle(self, num_steps: int, *, are_lost: bool = False) -> bool:
+        """Count the first steps as merged, or free their places; return whether any is new."""
+        self._enter_steps()
+        if (count := min(num_steps - self._num_settled, len(self._unmerged))) <= 0:
+            return False
+        self._num_settled += count
+        claim, places = self.claim, Ranges.union(self._unmerged.popleft() for _ in range(count))
+        self._lost |= places if are_lost else NONE
+        self.claim = replace(
+            claim,
+            merged=claim.merged if are_lost else (Ranges(claim.merged) | places).spans,
+            held=(Ranges(claim.held) - places).spans,
+            unmerged=(Ranges(claim.unmerged) - places).spans,
         )
-        self._hold(answer.grant)
+        return True
 
-    def merged(self, trained: Ranges, needed_steps: int, merged_steps: int) -> Ranges:
-        """Add an asynchronous site's round, and return those that its syncer has merged.
-
-        The others stay held, so that they are granted again if the site is lost.
-
-        Args:
-            needed_steps: the `merged_steps` from which the round counts, in the site's own steps.
-        """
-        self._unmerged.append((needed_steps, trained))
-        count = sum(needed <= merged_steps for needed, _ in self._unmerged)
-        return Ranges.union(self._unmerged.popleft()[1] for _ in range(count))
-
-    def give_up_unmerged(self) -> Ranges:
-        """Return the places of the rounds that wait for a merge, and wait for it no more."""
-        rounds, self._unmerged = self._unmerged, deque()
-        return Ranges.union(places for _, places in rounds)
+    def _enter_steps(self) -> None:
+        if new := [self._new.popleft() for _ in range(len(self._new))]:
+            self._unmerged += new
+            unmerged = Ranges.union([Ranges(self.claim.unmerged), *new])
+            self.claim = replace(self.claim, unmerged=unmerged.spans)
 
     def missed(self, absent: Collection[int]) -> int:
         """Return the places of absent sites that were due and are not known to be trained."""
         claim, division = self.claim, self.claim.division
+        if claim.is_asynchronous:  # the shards of sites that were lost earlier are dealt out
+            absent = {*absent} & {*self._sites()}
         due = Ranges.union(division.shard(site, 0, claim.step) for site in absent)
         return len(due - Ranges.of(claim.done + self.answer.taken))
 
@@ -102,7 +140,8 @@ class Account:
             is_spread: all sites have the round's update. Otherwise its places stay held for one
                 more round, as the site may be lost together with its partners.
         """
-        done = Ranges(self.claim.done) | self._unspread | (trained if is_spread else NONE)
+        done = Ranges.of(self.claim.done + self.claim.merged) | self._unspread
+        done |= trained if is_spread else NONE
         self._unspread = trained - done
         held = (Ranges(self.claim.held) - done - skipped) | self._unspread
         self.claim = replace(
@@ -110,27 +149,49 @@ class Account:
             round=index,
             step=step,
             done=done.spans,
+            merged=(),
             held=held.spans,
             is_behind=bool(skipped),
         )
 
     def grant_alone(self, wish: Wish) -> Grant:
-        """Return the next places of an asynchronous site's shard, as the coordinator is away."""
+        """Return an asynchronous site's next places, as the coordinator does not answer."""
         claim, division = self.claim, self.claim.division
         if not claim.is_asynchronous:
             return Grant()
-        taken = Ranges.of(claim.done + claim.held + self.answer.taken)
-        site, places = self._worker % len(division.batching.sizes), NONE
-        due = max(self._due - 1, division.first_step) if self._due else claim.step
-        while not places and due < wish.until:
-            start, epoch = due, division.epoch_at(due)
-            due = min(wish.until, due + (wish.steps or 1), division.end_of(epoch))
-            places = division.shard(site, min(start, division.end_of(epoch - 1)), due) - taken
-        grant = Grant(places.spans, due)
-        self._hold(grant)
+        self._lane = self._lane or self._own_lane(wish)
+        for epoch, places in division.by_epoch(self._lost):
+            self._lost -= places
+            if lost := places - division.dropped(epoch):
+                grant = Grant(lost.spans, division.end_of(epoch))
+                break
+        else:
+            grant = next(self._lane, Grant())
+        self.claim = claim.holding(grant)
         return grant
 
-    def _hold(self, grant: Grant) -> None:
-        if grant.places:
-            self._due = grant.due
-            self.claim = replace(self.claim, held=Ranges.of(self.claim.held + grant.places).spans)
+    def _sites(self) -> tuple[int, ...]:
+        planned = range(len(self.claim.batching.sizes))
+        return tuple(sorted({self._worker, *(self.answer.sites or planned)}))
+
+    def _own_lane(self, wish: Wish) -> Iterator[Grant]:
+        """Yield the free places of the site's share of each round, among the sites last heard of.
+
+        Those of the next round come last in their epoch: the others may have been granted them
+        since, or may still reach the coordinator.
+        """
+        claim, division, among = self.claim, self.claim.division, self._sites()
+        taken = Ranges.of(claim.done + claim.merged + claim.held + self.answer.taken)
+        length = max(claim.inner_steps, len(among))
+        ahead = max(self._due, claim.step) + max(length, 2 * (wish.steps or 1))
+        for epoch, places in division.by_epoch(division.due_by(wish.until) - taken):
+            end, free = min(wish.until, division.end_of(epoch)), places - division.dropped(epoch)
+            starts = range(division.end_of(epoch - 1), end, length)
+            near = bisect_left(starts, ahead)
+            for start in chain(starts[near:], reversed(starts[:near])):
+                stop = min(end, start + length)
+                if not free & division.due_by(stop) and start < ahead:
+                    break
+                own = share(division, self._worker, among, start, stop) & free
+                for part in own.chunks((wish.steps or 1) * wish.size):
+                    yield Grant(part.spans, stop)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
+from itertools import groupby
 
 from gossamer.order.ranges import NONE, Ranges, Spans
 
@@ -81,8 +83,33 @@ class Division:
         beyond = step - self.end_of(self.first_epoch)
         return self.first_epoch + max(0, 1 + beyond // self.batching.epoch_steps)
 
+    def step_after(self, count: int) -> int:
+        """Return the run's step when so many places are trained, whichever they are."""
+        epoch = max(self.first_epoch, count // self.batching.examples)
+        before = (epoch + 1) * self.batching.examples - len(self._places(epoch))
+        return self.end_of(epoch - 1) + max(0, count - before) // sum(self.batching.sizes)
+
+    def by_epoch(self, places: Ranges) -> Iterator[tuple[int, Ranges]]:
+        """Yield each epoch that has some of these places, with them."""
+        examples = self.batching.examples
+
+        def cut() -> Iterator[tuple[int, int, int]]:
+            for start, stop in places.spans:
+                for epoch in range(start // examples, (stop - 1) // examples + 1):
+                    first = epoch * examples
+                    yield (
+                        max(epoch, self.first_epoch),
+                        max(start, first),
+                        min(stop, first + examples),
+                    )
+
+        for epoch, spans in groupby(cut(), key=lambda own: own[0]):
+            yield epoch, Ranges.of(own[1:] for own in spans)
+
     def dropped(self, epoch: int) -> Ranges:
         """Return the places of an epoch that are in no shard, because of `drops_last`."""
+        if not self.batching.drops_last:
+            return NONE
         places = self._places(epoch)
         used = self.batching.steps_for(len(places)) * sum(self.batching.sizes)
         return places.part(used, len(places))

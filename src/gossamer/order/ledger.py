@@ -6,6 +6,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from gossamer.order.cursor import cursors_in
 from gossamer.order.division import Division
 from gossamer.order.messages import Answer, Claim, Grant, Wish
 from gossamer.order.ranges import NONE, Ranges
@@ -40,6 +41,7 @@ class DataLedger:
         self._incarnations: dict[int, int] = {}
         self._served: dict[int, int] = {}  # by worker: the step up to which it has had its share
         self._done: dict[int, Ranges] = {}  # by round
+        self._step = 0  # the run's; it stands still while lost places are trained again
 
     def answer(self, worker: int, claim: Claim, sites: Sites) -> Answer:
         """Enter a worker's claim, and grant its wish as far as places are free."""
@@ -57,23 +59,40 @@ class DataLedger:
         self._division = division = self._division or self._divided(claim, has_all=has_all)
         if division is None:
             return Answer()
+        claims = self._claims.values()
         taken = Ranges.union(self._done.values()) | division.due_by(division.first_step)
-        taken |= Ranges.union(Ranges.of(other.held) for other in self._claims.values())
+        if claim.is_asynchronous:
+            trained = Ranges.union([taken, *(Ranges(own.unmerged) for own in claims)])
+            self._step = max(self._step, division.step_after(len(trained - cursors_in(trained))))
+        taken |= Ranges.union(Ranges.of(own.held) for own in claims)
         grant = Grant()
         if has_all and claim.wish is not None:
             grant = self._grant(worker, claim.wish, taken, sites)
-            self._claims[worker] = replace(claim, held=claim.held + grant.places)
+            self._claims[worker] = claim.holding(grant)
             taken |= Ranges(grant.places)
         done = Ranges.union(own for index, own in self._done.items() if index <= claim.round)
+        merged = self._done[claim.round + 1] - done if claim.is_asynchronous else NONE
+        will_be_asked_for = claim.is_asynchronous and self._other_askers(worker, sites)
         return Answer(
             division=division,
             done=done.spans,
+            merged=merged.spans,
             taken=taken.spans,
             grant=grant,
-            overdue=len(self._free(claim, claim.step, taken, sites)),
+            overdue=0 if will_be_asked_for else len(self._free(claim, claim.step, taken, sites)),
+            step=self._step,
+            sites=tuple(sorted(sites.running)),
             has_all=has_all,
-            is_settled=has_all and all(own.round >= claim.round for own in self._claims.values()),
+            is_settled=has_all and all(own.round >= claim.round for own in claims),
         )
+
+    def _other_askers(self, worker: int, sites: Sites) -> dict[int, Claim]:
+        """Return the claims of the other sites that have yet to reach the run's end."""
+        others = self._claims.keys() & {*sites.running} - {worker}
+        each = self._claims.items()
+        return {
+            site: own for site, own in each if site in others and not 0 < own.last_step <= own.step
+        }
 
     def _forget_lost(self, sites: Sites) -> None:
         for other, incarnation in list(self._incarnations.items()):
@@ -85,10 +104,11 @@ class DataLedger:
         if not self._claims:  # the run begins again, without what was trained after this state
             last = claim.round if claim.division == self._division else -1
             self._done = {index: own for index, own in self._done.items() if index <= last}
-            self._division = None
+            self._division, self._step = None, 0
         self._claims[worker] = claim
         self._incarnations[worker] = sites.incarnations[worker]
-        self._done[claim.round] = self._done.get(claim.round, NONE) | Ranges.of(claim.done)
+        for index, spans in enumerate((claim.done, claim.merged), claim.round):
+            self._done[index] = self._done.get(index, NONE) | Ranges.of(spans)
         oldest = min(other.round for other in self._claims.values()) - _ROUNDS_KEPT
         old = [self._done.pop(index) for index in list(self._done) if index <= oldest]
         self._done[oldest] = Ranges.union(old)
@@ -127,20 +147,38 @@ class DataLedger:
         claim, division = self._claims[worker], self._division
         assert division is not None
 
-        def free(until: int) -> Ranges:
-            return self._free(claim, until, taken, sites)
-
+        free = self._free(claim, wish.until, taken, sites)
         if wish.steps is None:
             self._served[worker] = wish.until
             claims = self._claims.items()
             able = [site for site, own in claims if not own.is_behind] or [*self._claims]
             takers = 1 + sum(self._served.get(site, 0) < wish.until for site in able)
-            steps = -(-len(free(wish.until)) // (wish.size * takers)) if worker in able else 0
-            return Grant(free(wish.until).part(0, steps * wish.size).spans, wish.until)
-        # The earliest places, of one epoch, so that all shards advance together.
-        count = wish.steps * wish.size
-        first = bisect_left(range(wish.until), 1, key=lambda step: len(free(step)))
-        end = min(wish.until, division.end_of(division.epoch_at(first - 1)))
-        due = bisect_left(range(end), count, lo=first, key=lambda step: len(free(step)))
-        earlier = free(due - 1)
-        return Grant((earlier | (free(due) - earlier).part(0, count - len(earlier))).spans, due)
+            steps = -(-len(free) // (wish.size * takers)) if worker in able else 0
+            return Grant(free.part(0, steps * wish.size).spans, wish.until)
+        # Programs act in certain epochs, so a step of each is kept for every site that counts them.
+        others = (
+            self._other_askers(worker, sites) if claim.is_asynchronous and claim.rescales else {}
+        )
+        for epoch, places in division.by_epoch(free):
+            left = places - division.dropped(epoch)
+            kept = sum(
+                own.batching.size_of(site) for site, own in others.items() if own.epoch < epoch
+            )
+            spare = (len(left) - kept) // wish.size if kept else wish.steps
+            steps = min(wish.steps, max(spare, int(claim.epoch < epoch)))
+            if left and steps:
+                return _earliest(division, epoch, left, steps * wish.size)
+        return Grant()
+
+
+def _earliest(division: Division, epoch: int, free: Ranges, count: int) -> Grant:
+    """Return so many of an epoch's free places, in a way that all shards advance together."""
+    due = bisect_left(
+        range(division.end_of(epoch)),
+        min(count, len(free)),
+        lo=division.end_of(epoch - 1),
+        key=lambda step: len(free & division.due_by(step)),
+    )
+    earlier = free & division.due_by(due - 1)
+    last = (free & division.due_by(due)) - earlier
+    return Grant((earlier | last.part(0, count - len(earlier))).spans, due)

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gossamer.order.division import Batching, Division
-from gossamer.order.ranges import Spans
+from gossamer.order.ranges import Ranges, Spans
 
 
 @dataclass(frozen=True)
@@ -15,11 +15,13 @@ class Wish:
     Args:
         size: examples in one of the site's steps.
         steps: how many it wants; None: an even share, beside the sites that have yet to ask.
+        steps_max: up to which `steps` may be raised, if they would last too short a time.
     """
 
     until: int
     size: int
     steps: int | None = None
+    steps_max: int = 0
 
 
 @dataclass(frozen=True)
@@ -40,7 +42,10 @@ class Claim:
         round, step: of the site's last boundary. Its own share is reserved for it from there on.
         inner_steps, last_step: the steps of a round and of the run; 0 until the site has entered.
         done: the places that it knows to be trained, by any site, up to that round.
-        held: the places that it was granted, and that are not done.
+        merged: those that it knows to be merged in the round after, which a rollback undoes.
+        held: the places that it was granted, and that are neither.
+        unmerged: those of them that it has trained.
+        epoch: the newest of which it was granted places.
         is_behind: its method has skipped steps in that round, so it wants no others' places.
     """
 
@@ -54,9 +59,19 @@ class Claim:
     inner_steps: int = 0
     last_step: int = 0
     done: Spans
+    merged: Spans = ()
     held: Spans = ()
+    unmerged: Spans = ()
+    epoch: int = -1
     is_behind: bool = False
     wish: Wish | None = None
+
+    def holding(self, grant: Grant) -> Claim:
+        """Return the claim of a site that has received a grant."""
+        if not grant.places:
+            return self
+        epoch = max(self.epoch, self.division.epoch_at(grant.due - 1))
+        return replace(self, held=Ranges.of(self.held + grant.places).spans, epoch=epoch)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,17 +80,22 @@ class Answer:
 
     Args:
         division: the run's; None until it is decided.
-        done: as in `Claim`, up to the claim's round.
+        done, merged: as in `Claim`, for the claim's round.
         taken: the places that are done in any round, or that a site holds.
         overdue: the number of places that were due by the claim's step, and that nobody has.
+        step: the run's, from the examples that all asynchronous sites have trained.
+        sites: those that train.
         has_all: every site that trains has sent a claim; nothing is granted before.
         is_settled: they have all completed the claim's round.
     """
 
     division: Division | None = None
     done: Spans = ()
+    merged: Spans = ()
     taken: Spans = ()
     grant: Grant = Grant()
     overdue: int = 0
+    step: int = 0
+    sites: tuple[int, ...] = ()
     has_all: bool = False
     is_settled: bool = False

@@ -17,6 +17,8 @@ from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share, sharers
 
 GRANT_STEPS_MAX = 16  # more would keep the others waiting for a slow site at the end
+_PARTS_LEAST = 32  # into which grants that are raised for their time cut the rest of a run
+SLACK_LEAST = 4  # steps by which a site may differ from the run's count
 
 
 @dataclass(eq=False)
@@ -131,6 +133,7 @@ class StepQueue:
         """Count the first queued step as trained."""
         self.top_up(0)
         due = self._queued[0].due
+        self._exact += (due - self._exact) / self._count_to(due)
         self._pop()
         if self.sharers and self._count_to(due) == 1:  # programs act at a stretch's last step
             self._exact = max(self._exact, Fraction(due - 1))
@@ -158,7 +161,6 @@ class StepQueue:
 
     def _pop(self) -> None:
         head = self._queued[0]
-        self._exact += (head.due - self._exact) / self._count_to(head.due)
         self.trained |= head.places | self.settings.division.dropped(head.epoch)
         self.num_drawn = max(0, self.num_drawn - 1)
         del self._queued[0]
@@ -205,9 +207,20 @@ class StepQueue:
 
 
 class AsynchronousQueue(StepQueue):
-    """The queue of a site that asks for all of its places; the run's step follows their `due`."""
+    """The queue of a site that asks for all of its places, and keeps near the run's step.
 
-    _epoch = 0
+    Its epoch rises by at most one in a step, from that of its state on.
+
+    Attributes:
+        run_step: see `Account.run_step`; it is counted on until it is set again.
+    """
+
+    def __init__(self, settings: QueueSettings, ask: Callable[[Wish], Grant]) -> None:
+        super().__init__(settings, ask)
+        self.run_step = self.step
+        self._epoch = settings.division.epoch_at(self.step - 1) if self.step else -1
+        self._slack = SLACK_LEAST
+        self._has_more = True  # the newest grant was not empty
 
     @property
     def is_regular(self) -> bool:
@@ -220,17 +233,23 @@ class AsynchronousQueue(StepQueue):
                 self.step = self.settings.last_step
 
     def top_up(self, index: int) -> None:
-        if self._closed_epoch < 0 and index + 1 == len(self._queued):
+        if self._has_more and index + 1 == len(self._queued):
             self._fill(index + 1)
 
     def advance(self) -> None:
         self._pop()
+        self.run_step += 1
         self._fill(self.num_drawn)
         # Programs act at certain steps, so none is left out or repeated for a mere jitter, and the
         # site's last step is the run's last.
-        exact, slack, last = math.floor(self._exact), 2 * self._grant_steps, self.settings.last_step
+        exact, slack, last = self.run_step, self._slack, self.settings.last_step
         near = min(max(self.step + 1, exact - slack), exact + slack, last - 2)
         self.step = max(self.step, near if self._queued[1:] else last - len(self._queued))
+
+    def skip_to(self, step: int) -> None:
+        """Go on to the run's step at an entry, or back from the end for places that were lost."""
+        if step > self.step or self.is_over:
+            self.step = min(step, self.settings.last_step)
 
     def _queue_shard(self) -> bool:
         return False
@@ -238,22 +257,30 @@ class AsynchronousQueue(StepQueue):
     def _fill(self, beyond: int) -> None:
         """Ask for places, until the loader has enough after the first `beyond` queued steps."""
         run = self.settings
-        # Programs act at the end of each epoch, so one site must not take all of a short one.
-        steps = min(self._grant_steps, max(1, run.division.batching.epoch_steps // 3))
+        most = max(1, run.division.batching.epoch_steps // 3)  # so that sites share a short epoch
+        steps, steps_max = (
+            min(most, self._grant_steps),
+            min(most, (run.last_step - self.step) // _PARTS_LEAST),
+        )
         # Once nothing was left, only a lost site frees places: that is asked before the end.
-        while len(self._queued) < beyond + (2 + run.prefetched if self._closed_epoch < 0 else 1):
-            grant = self._ask(Wish(run.last_step, run.size, steps))
-            self._closed_epoch = -1 if grant.places else self._epoch
+        while len(self._queued) < beyond + (2 + run.prefetched if self._has_more else 1):
+            grant = self._ask(Wish(run.last_step, run.size, steps, steps_max))
+            self._has_more = bool(grant.places)
             if not grant.places:
                 self._end_in_last_epoch()
                 return
-            self._queued_to = due = max(self._queued_to, grant.due)
-            self._epoch = max(self._epoch, run.division.epoch_at(grant.due - 1))
             parts = Ranges.of(grant.places).chunks(run.size)
-            self._queued += [QueuedStep(part, self._epoch, due) for part in parts]
+            # The others' steps are known about as late as a grant lasts.
+            self._slack = max(
+                SLACK_LEAST, min(max(steps, len(parts)), run.last_step // _PARTS_LEAST)
+            )
+            epoch = run.division.epoch_at(grant.due - 1)
+            for part in parts:
+                self._epoch += self._epoch < epoch
+                self._queued.append(QueuedStep(part, self._epoch, grant.due))
 
     def _end_in_last_epoch(self) -> None:
-        """Count a straggler's last step to the run's last epoch, after which programs save."""
+        """Count the site's last step to the run's last epoch, after which programs save."""
         last = self.settings.division.epoch_at(self.settings.last_step - 1)
         if self._epoch < last and len(self._queued) > self.num_drawn:
             self._epoch = last

@@ -58,6 +58,9 @@ class Ranges:
             kept.append((start, stop))
         return Ranges.of(kept)
 
+    def __and__(self, other: Ranges) -> Ranges:
+        return self - (self - other)
+
     def part(self, first: int, end: int) -> Ranges:
         """Return the members that `sorted(self)[first:end]` has."""
         kept, passed = [], 0

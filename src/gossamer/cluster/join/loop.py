@@ -137,7 +137,7 @@ class Loops(ABC):
 
         An epoch is one pass of all sites together over the prepared loader's dataset. Between
         two epochs the other sites wait up to an hour for the program's own work. With
-        Decoupled DiLoCo a straggler may skip an epoch that the others have done, but not the last.
+        Decoupled DiLoCo a site that falls behind gets as little as one step of an epoch.
 
         Args:
             accumulate: batches that the loop draws for each `step`.

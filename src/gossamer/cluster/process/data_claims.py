@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
+import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
@@ -13,10 +13,14 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.membership.protocol import View
 from gossamer.order.account import Account
 from gossamer.order.messages import Answer, Grant, Wish
+from gossamer.order.queue import SLACK_LEAST
 
 REPEAT_S = 1.0  # between claims, from which a restarted coordinator rebuilds its ledger
 PATIENCE_S = 5.0  # for the other sites' claims, where training can go on without them
 _POLL_S = 0.05
+_PAUSE_S = 0.1  # at least, between a learner's claims; a grant should last for two
+_SILENCE_S = 1.0  # beyond the round trips, after which a learner takes its places alone
+_ROUND_TRIPS = 3  # that an answer may take
 
 
 class DataClaims:
@@ -45,6 +49,11 @@ class DataClaims:
         self._view = view
         self._on_wait = on_wait
         self._turn = asyncio.Lock()
+        self._answered_s = self._asked_s = -math.inf
+        self._round_trip_s = 0.0  # the longest of late
+        self._repeat_s = REPEAT_S
+        self._steps = 0  # of the newest wish
+        self._is_alone = False  # a wish was not granted in time, and none could have been since
 
     def is_calm(self, sharers: Sequence[int]) -> bool:
         """Return whether each site trains its shard or share, so asking would only cost time."""
@@ -72,9 +81,11 @@ class DataClaims:
     async def repeat(self) -> None:
         """Send the account whenever it has news, and regularly; until cancelled."""
         while True:
-            timer = self._loop.call_later(REPEAT_S, self.has_news.set)
+            timer = self._loop.call_later(self._repeat_s, self.has_news.set)
             await self.has_news.wait()
             timer.cancel()
+            if self.account.claim.is_asynchronous:
+                await asyncio.sleep(max(0.0, self._answered_s + _PAUSE_S - self._loop.time()))
             self.has_news.clear()
             await self.send()
 
@@ -96,23 +107,57 @@ class DataClaims:
 
     async def _ask(self, wish: Wish) -> Grant:
         """Return places from the coordinator, or what the site may train without it."""
+        account = self.account
+        if account.claim.is_asynchronous and account.num_steps:
+            wish = self._lasting(wish)
+            with suppress(TimeoutError):  # the next claim frees a grant that comes too late
+                async with asyncio.timeout(_SILENCE_S + _ROUND_TRIPS * self._round_trip_s):
+                    if not self._is_alone:
+                        return await self._await_grant(wish)
+            self._is_alone = True
+            if (grant := account.grant_alone(wish)).places:
+                return grant
+        return await self._await_grant(wish)
+
+    async def _await_grant(self, wish: Wish) -> Grant:
         answer = await self.send(wish, until=lambda answer: answer.has_all)
         return self.account.grant_alone(wish) if answer is None else answer.grant
+
+    def _lasting(self, wish: Wish) -> Wish:
+        """Return a wish for so many steps that the next grant comes before they are trained."""
+        lasted_s, self._asked_s = self._loop.time() - self._asked_s, self._loop.time()
+        wanted_s = 2 * _PAUSE_S + _ROUND_TRIPS * self._round_trip_s
+        steps = round(self._steps * wanted_s / max(lasted_s, wanted_s / 2))
+        self._steps = max(wish.steps or 1, min(steps, wish.steps_max))
+        return replace(wish, steps=self._steps)
+
+    def _take(self, answer: Answer, sent_s: float) -> None:
+        """Enter an answer. A site that has misjudged the run's step asks again sooner."""
+        now_s, expected = self._loop.time(), self.account.run_step()
+        self.account.take(answer)
+        if self.account.claim.is_asynchronous:
+            error = max(1, abs(self.account.run_step() - expected)) / max(SLACK_LEAST, self._steps)
+            self._repeat_s = min(REPEAT_S, max(_PAUSE_S, (now_s - self._answered_s) / error))
+        # An answer that was held up by an outage says nothing of the link.
+        self._round_trip_s = max(0.8 * self._round_trip_s, min(now_s - sent_s, _SILENCE_S))
+        self._answered_s = now_s
+        self._is_alone &= not answer.has_all
 
     async def send(
         self, wish: Wish | None = None, *, until: Callable[[Answer], bool] = lambda _: True
     ) -> Answer | None:
         """Send the account until an answer suffices; return None if none does in time."""
-        until_s = time.monotonic() + PATIENCE_S
+        until_s = self._loop.time() + PATIENCE_S
         while self._client.connected and not self.is_closed:
             async with self._turn:
-                answer = await self._client.claim_data(replace(self.account.claim, wish=wish))
+                sent_s = self._loop.time()
+                answer = await self._client.claim_data(self.account.next_claim(wish))
                 if answer is None:
                     break
-                self.account.take(answer)
+                self._take(answer, sent_s)
             if until(answer):
                 return answer
-            if time.monotonic() > until_s:
+            if self._loop.time() > until_s:
                 break
             self._on_wait()
             await asyncio.sleep(_POLL_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any
 
 from gossamer.cluster.process.data_claims import DataClaims
@@ -13,11 +14,11 @@ from gossamer.errors import ConfigError
 from gossamer.membership.length import ends_at_multiples
 from gossamer.notices import notify
 from gossamer.order.account import Account, division_from_json, stored_order
-from gossamer.order.cursor import Cursor
+from gossamer.order.cursor import Cursor, cursors_in
 from gossamer.order.division import Batching
 from gossamer.order.messages import Claim, Grant, Wish
 from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
-from gossamer.order.ranges import Ranges
+from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share
 from gossamer.training.replica import Replica
 
@@ -36,6 +37,7 @@ class Course:
         is_by_epochs: `steps` are a number of epochs, and so depend on the sites' batches.
         shares_data: places stand for examples that any site can train; otherwise only for steps.
         cursor: of a loader whose examples only this site reads.
+        has_ranks: the site has several processes.
     """
 
     batching: Batching
@@ -49,6 +51,7 @@ class Course:
     shares_data: bool
     cursor: Cursor | None = None
     keeps_steps: bool = False
+    has_ranks: bool = False
 
 
 class Position:
@@ -67,7 +70,8 @@ class Position:
         self._broadcast = broadcast
         self._entry: dict[str, Any] | None = None  # that the ranks have yet to be told
         self._next_grant: Future[Grant] | None = None
-        self._turn_end = self._own_steps = self._boundary_steps = 0
+        self._account: Account | None = None  # of `queue`, on rank 0 of an asynchronous site
+        self._turn_end = 0
         self._has_skipped = False
         self._origin = 0, 0  # the round and the step from which an asynchronous site counts rounds
         self._round: int | None = None  # whose members the queue knows
@@ -103,6 +107,7 @@ class Position:
             step=replica.steps_completed,
             done=done.spans,
         )
+        self._account = None
         claims = self.claims = connect(Account(replica.worker, claim))
         await claims.enter()
         claim = claims.account.claim
@@ -118,6 +123,11 @@ class Position:
         offset = 0 if course.is_asynchronous else claim.step - round_index * course.inner_steps
         last_step = course.steps or course.rounds * course.inner_steps + offset
         claims.account.claim = replace(claim, inner_steps=course.inner_steps, last_step=last_step)
+        if course.is_asynchronous:  # the run may have gone on since this state
+            answer = claims.account.answer
+            self._done_at_entry |= cursors_in(Ranges(answer.taken))
+            replica.steps_completed = max(claim.step, min(answer.step, last_step - 1))
+            replica.on_settled = partial(self._settle, replica)
         self._next_grant = None
         self._entry = {
             "division": asdict(claim.division),
@@ -129,7 +139,7 @@ class Position:
         is_regular = ends_at_multiples(round_index, claim.step, course.inner_steps)
         self._origin = (0, 0) if is_regular else (round_index, claim.step)
         self._entry["origin"] = self._origin
-        replica.rounds_passed = self._rounds_passed(claim.step, last_step)
+        replica.rounds_passed = self._rounds_passed(replica.steps_completed, last_step)
 
     def _check_size(self, worker: int, batching: Batching) -> None:
         course, is_newcomer = self.course, worker >= len(batching.sizes)
@@ -166,24 +176,24 @@ class Position:
             )
         return cursor.position(self._done_at_entry) + skipped_steps * self.course.size
 
-    def _end_round(
-        self, queue: StepQueue, unmerged: int, *, has_lost_steps: bool
-    ) -> tuple[Ranges, Ranges]:
-        """Return the places that are done with this round, and those that the site has skipped."""
+    def _settle(self, replica: Replica, num_steps: int, are_lost: bool) -> None:
+        """See `Replica.on_settled`. A site that loses its last steps trains again."""
+        are_lost &= self.course.shares_data  # a cursor cannot go back
+        if not self.claims.account.settle(num_steps, are_lost=are_lost):
+            return
+        self.claims.has_news.set()
+        if are_lost and self.queue is not None and self.queue.is_over:
+            last_step = self.queue.settings.last_step
+            replica.steps_completed = last_step - 1
+            replica.rounds_passed = self._rounds_passed(last_step - 1, last_step)
+
+    def _take_places(self, queue: StepQueue) -> tuple[Ranges, Ranges]:
+        """Return the places that the site has trained and skipped since the last call."""
         course, (trained, skipped) = self.course, queue.end_round()
         if not (course.shares_data or course.is_asynchronous):  # nobody makes up for others' steps
             trained |= queue.settings.division.due_by(queue.step)
         if course.cursor is not None:
             trained |= course.cursor.advanced(self._done_at_entry, queue.read - queue.settings.read)
-        if course.is_asynchronous:
-            first, self._boundary_steps = self._boundary_steps, self._own_steps
-            # Lost steps are granted again, unless no site may be left to ask for them: a
-            # straggler's last step can pass several boundaries.
-            if has_lost_steps and course.shares_data and not queue.is_over:
-                return Ranges(()), skipped | trained | self.claims.account.give_up_unmerged()
-            # Others can make up for shared data, so a round of it counts when all of it is merged.
-            needed = self._own_steps if course.shares_data else first
-            trained = self.claims.account.merged(trained, needed, self._own_steps - unmerged)
         return trained, skipped
 
     async def pass_boundary(
@@ -193,7 +203,6 @@ class Position:
         *,
         is_last: bool,
         unmerged: int,
-        has_lost_steps: bool,
         reaches_all: Callable[[int], bool],
     ) -> None:
         """Enter a completed round, and leave the account in the replica, for its checkpoint.
@@ -202,14 +211,14 @@ class Position:
 
         Args:
             unmerged: see `Method.unmerged_steps`.
-            has_lost_steps: an update has overwritten such steps in this round.
             reaches_all: see `Method.reaches_all`.
         """
         claims, queue = self.claims, self.queue
         if queue is not None and self._entry is None:
             queue.skip_to(replica.steps_completed)
             replica.steps_completed = queue.step
-            places = self._end_round(queue, unmerged, has_lost_steps=has_lost_steps)
+            claims.account.settle(claims.account.num_steps - unmerged)
+            places = (NONE, NONE) if self.course.is_asynchronous else self._take_places(queue)
             is_spread = is_last or not self._num_members or reaches_all(self._num_members)
             claims.account.complete_round(round_index, queue.step, *places, is_spread=is_spread)
             claims.has_news.set()
@@ -244,15 +253,19 @@ class Position:
     # ---------------------------------------------------------------------------- the user's thread
 
     def take_entry(self) -> dict[str, Any] | None:
-        """Return a new entry for `follow`, once; on rank 0."""
+        """Return the news for `follow`: an entry, once, and the run's step; on rank 0."""
         entry, self._entry = self._entry, None
-        return entry
+        if entry is not None and self.course.is_asynchronous:
+            self._account = self.claims.account
+        if self._account is None:
+            return entry
+        return (entry or {}) | {"run_step": self._account.run_step()}
 
     def follow(self, entry: dict[str, Any] | None, step: int) -> None:
         """Take over what the network thread has done since the last turn."""
-        course = self.course
-        if entry is not None:
-            entry = dict(entry)
+        course, entry = self.course, dict(entry or {})
+        run_step = entry.pop("run_step", None)
+        if entry:
             self._origin = tuple(entry.pop("origin"))
             settings = QueueSettings(
                 **entry | {"division": division_from_json(entry["division"])},
@@ -266,6 +279,9 @@ class Position:
         elif self.queue is not None:
             self._has_skipped |= step > self._turn_end
             self.queue.skip_to(step)
+        if isinstance(self.queue, AsynchronousQueue) and run_step is not None:
+            self.queue.skip_to(step)
+            self.queue.run_step = run_step
 
     def begin_turn(self, num_steps: int, round_index: int) -> bool:
         """Begin the steps that the method has asked for; return whether any is left.
@@ -296,14 +312,26 @@ class Position:
         """Count a step of the loop; return whether the turn goes on."""
         queue = self.queue
         assert queue is not None
+        if isinstance(queue, AsynchronousQueue):
+            self._advance_learner(queue)
+            return False
         queue.advance()
-        self._own_steps += 1
         if queue.sharers:  # a step counts for several, and the method adds those that it skips
             queue.step = min(queue.step, self._turn_end)
-        if self.course.is_asynchronous or queue.is_over or queue.step >= self._turn_end:
+        if queue.is_over or queue.step >= self._turn_end:
             return False
         queue.prepare()
         return True
+
+    def _advance_learner(self, queue: AsynchronousQueue) -> None:
+        account = self._account
+        if account is not None and not self.course.has_ranks:  # they hear it in turns and grants
+            queue.run_step = account.run_step()
+        queue.advance()
+        if account is None:
+            queue.end_round()
+        else:
+            account.add_step(self._take_places(queue)[0])
 
     def show_in(self, replica: Replica) -> None:
         """Give the method the run's step."""
@@ -322,7 +350,12 @@ class Position:
     def _ask(self, wish: Wish) -> Grant:
         if not (self.course.shares_data or self.course.is_asynchronous):
             return Grant()
-        return Grant(**self._broadcast(lambda: asdict(self._granted(wish))))
+        told = self._broadcast(
+            lambda: vars(self._granted(wish)) | {"run_step": self.claims.account.run_step()}
+        )
+        if isinstance(self.queue, AsynchronousQueue):
+            self.queue.run_step = told["run_step"]
+        return Grant(told["places"], told["due"])
 
     def _granted(self, wish: Wish) -> Grant:
         assert self.queue is not None

@@ -27,7 +27,6 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.errors import Interrupted, OutOfSync
 from gossamer.membership.protocol import Entry, View
-from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.utils.run_files import FINAL
@@ -41,7 +40,6 @@ class UserWorkerProcess(WorkerProcess):
     _sending_copies: asyncio.Task[None] | None = None
     _has_small_state = True  # as far as is known: objects in `state=` that are cheap to take
     others_train_on = False  # after this worker's loop has ended
-    _overwrites = 0.0  # records of `OVERWRITTEN_STEPS` up to the last boundary
     position: Position | None = None  # of a program that has given its length or its loader
 
     @property
@@ -114,19 +112,14 @@ class UserWorkerProcess(WorkerProcess):
     async def _pass_boundary(
         self, position: Position, ctx: WorkerContext, state: MethodState
     ) -> None:
-        view, leaves = self._newest_view(), self._is_last(state)
-        is_end = state.rounds_completed >= ctx.num_rounds
-        others_go_on = {*view.running_workers()} - {self.peer_id, *view.leaving}
-        # Unmerged steps reach the final average, or a run that resumes from this checkpoint.
-        keeps = is_end or (leaves and not (others_go_on and position.course.shares_data))
-        before = self._overwrites
-        self._overwrites = self.progress.records.get(OVERWRITTEN_STEPS, [0.0])[0]
+        leaves, is_end = self._is_last(state), state.rounds_completed >= ctx.num_rounds
+        # Unmerged steps reach the final average. Own data resumes only with this checkpoint.
+        keeps = is_end or (leaves and not position.course.shares_data)
         await position.pass_boundary(
             self._replica,
             state.rounds_completed,
             is_last=leaves or is_end,
             unmerged=0 if keeps else self._method.unmerged_steps(state),
-            has_lost_steps=self._overwrites > before and not is_end,
             reaches_all=self._method.reaches_all,
         )
 
