@@ -7,7 +7,7 @@ stands for them, so that more rounds, other workers or a later rule change nothi
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal, Self, TypeGuard
+from typing import Annotated, Any, ClassVar, Literal, Self, TypeGuard
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
@@ -21,6 +21,8 @@ _FAR = 2.5  # factor between effective rates from which a run is told of the rul
 class OuterMethod(Method):
     """A method with an outer Nesterov step whose two values can be left to `outer = "auto"`."""
 
+    since_later: ClassVar[tuple[str, ...]] = (*Method.since_later, "step_factor")
+
     outer: Literal["fixed", "auto"] = Field(
         "fixed",
         description='"auto": choose outer_learning_rate and outer_momentum from the numbers of '
@@ -29,6 +31,16 @@ class OuterMethod(Method):
     )
     outer_learning_rate: Annotated[float, Scope.CHANGEABLE] = outer_learning_rate()
     outer_momentum: Annotated[float, Scope.CHANGEABLE] = outer_momentum()
+    step_factor: Annotated[Literal["off", "auto"], Scope.CHANGEABLE] = Field(
+        "off",
+        description="\"auto\": where workers divide a program's epochs or a recipe's `tokens`, and "
+        "so take fewer steps than one alone, lengthen the inner steps by up to that ratio, as far "
+        'as is safe; "off": use the learning rate as it is',
+    )
+
+    @property
+    def scales_steps(self) -> bool:
+        return self.step_factor == "auto"
 
     @model_validator(mode="after")
     def _auto_has_no_values(self) -> Self:

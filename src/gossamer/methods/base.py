@@ -417,6 +417,11 @@ class Method(Settings):
         return False
 
     @property
+    def scales_steps(self) -> bool:
+        """Return whether inner steps get the factor of `gossamer.training.step_factor`."""
+        return False
+
+    @property
     def applies_gradients(self) -> bool:
         """Return whether the method mixes between a gradient and the inner optimizer's step."""
         return False

@@ -108,7 +108,7 @@ from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.syncers.syncer import SyncerFragments, SyncerState
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
-from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.migrations.defaults import has_fragments_by_size, with_fragments_marked
 from gossamer.mixing.final_model import Anchored, MergeRecord
 from gossamer.mixing.fragments import (
@@ -137,7 +137,7 @@ class DecoupledDiLoCo(OuterMethod):
 
     name: ClassVar[str] = "decoupled_diloco"
     since_later: ClassVar[tuple[str, ...]] = (
-        *Method.since_later,
+        *OuterMethod.since_later,
         "merge_every",
         "merge_norm",
         "syncers_divide",
@@ -331,6 +331,7 @@ class DecoupledDiLoCo(OuterMethod):
             blend=self.blend,
             in_step=not self.is_asynchronous(ctx.num_workers),
             beside=self.syncers_divide == "learners",
+            tells_speedup=self.scales_steps,
             is_frequent=self.merges_often(ctx.num_workers),
         )
 

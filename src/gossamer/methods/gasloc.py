@@ -120,7 +120,7 @@ class GASLoC(OuterMethod):
     name: ClassVar[str] = "gasloc"
     is_elastic: ClassVar[bool] = True
     sends: ClassVar[Sends | None] = Sends(points=True)
-    since_later: ClassVar[tuple[str, ...]] = (*Method.since_later, "round_budget")
+    since_later: ClassVar[tuple[str, ...]] = (*OuterMethod.since_later, "round_budget")
 
     topology: TopologySetting = topology_field("random_ring")
     outer_learning_rate: float = outer_learning_rate(0.9)

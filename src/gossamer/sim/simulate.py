@@ -199,8 +199,10 @@ def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> Simulation
     run = simulation.state
     about = Start(method=run.method.name, workers=run.num_workers, seed=run.seed)
     is_new = run.engine.real and not resumes
-    if is_new and (note := outer_note(run.method, run.num_workers, run.num_rounds)):
-        about["note"] = note
+    notes = [outer_note(run.method, run.num_workers, run.num_rounds)]
+    notes += [run.engine.factor_note()] if run.method.scales_steps else []
+    if is_new and any(notes):
+        about["note"] = "; ".join(filter(None, notes))
     run.emit("start", dict(about))
     # Methods draw from `ctx.rng`; one that does not gets the same numbers in each run, too. Runs
     # that are not alone are threads, which share the generators.

@@ -46,6 +46,7 @@ from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.shared_module import SharedModuleCheck, check_viewable
+from gossamer.training.step_factor import describe_factor, safe_rate, scaled_rate, share_of_largest
 from gossamer.training.task import (
     Batch,
     Counts,
@@ -132,6 +133,8 @@ class Engine:
         self.model = self._build()
         self._is_initial = True  # it has the weights that it was built with
         self.layout = ParameterLayout.of(self.model)
+        has_headroom = real and training.tokens and training.optimizer in ("adamw", "muon")
+        self._safe_rate = safe_rate(self.model) if has_headroom else 0.0
         if real:
             check_viewable(self.model, self.layout)
             move_model(self.model, self.device)
@@ -494,11 +497,27 @@ class Engine:
         self._count(replica, 1, float("nan"))
 
     def learning_rate(self, replica: Replica) -> float:
-        """Return the scheduled learning rate of the replica's next inner step."""
+        """Return the learning rate of the replica's next inner step, with the step factor."""
         share, step = replica.share_of_run, replica.steps_completed
         if share is not None:
             step = int(share * self.total_steps)
-        return learning_rate_at(step, self.training, self.total_steps + self.step_offset)
+        rate = learning_rate_at(step, self.training, self.total_steps + self.step_offset)
+        if (cut := self._cut(replica.speedup)) <= 1:
+            return rate
+        peak = self.training.learning_rate
+        highest = rate if step < self.training.warmup_steps else peak
+        return scaled_rate(rate, highest, cut=cut, peak=peak, safe=self._safe_rate)
+
+    def _cut(self, speedup: float) -> float:
+        """Return the steps of one worker alone for each of the fastest's; rounds cut none."""
+        training = self.training
+        return speedup * share_of_largest(training.batch_sizes or [1]) if training.tokens else 1.0
+
+    def factor_note(self) -> str:
+        """Return the line about the step factor, for a method that has it."""
+        if (cut := self._cut(self.training.workers)) <= 1:
+            return "no step factor: workers take fewer steps only if they divide train.tokens"
+        return describe_factor(cut=cut, peak=self.training.learning_rate, safe=self._safe_rate)
 
     def _check_finite(self, what: str, value: Number, replica: Replica) -> None:
         """Raise `NonFiniteError` unless a number is finite, now or when `_deferred_checks` ends."""

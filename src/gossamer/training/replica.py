@@ -46,6 +46,8 @@ class Replica:
         samples_completed: tokens or samples trained on so far.
         learning_rate: the learning rate of the latest inner step.
         rate_sum: the sum of the learning rates of this round's steps; the update guard resets it.
+        step_factor: by which a program's latest step was longer than its `learning_rate` says.
+        speedup: all learners' steps for each step of the fastest; 1 unless the method scales steps.
         update_scale: how many times as long as usual an update may be, as merges are late.
         slices: (working slices, all slices); batches shrink in that proportion.
         share_of_run: position in the schedule, from 0 to 1, where all learners share the run's
@@ -94,6 +96,8 @@ class Replica:
     model_device: torch.device | None = None
     early_losses: list[Tensor | float] = field(default_factory=list)
     rate_sum: float = 0.0
+    step_factor: float = 1.0
+    speedup: float = 1.0
     update_scale: float = 1.0
     rounds_passed: int | None = None
     on_settled: Callable[[int, bool], None] = lambda steps, are_lost: None

@@ -25,7 +25,7 @@ from torch import Tensor
 from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
 from gossamer.comm.syncers.learner import SENT, Learner, LearnerState, Take
-from gossamer.comm.syncers.letters import COUNTS, NOTHING, Letter, LetterContext, newest
+from gossamer.comm.syncers.letters import COUNTS, NOTHING, Letter, LetterContext
 from gossamer.comm.syncers.notes import WHOLE_RUN, AnswerNote, PaceNote, UpdateNote
 from gossamer.comm.syncers.reports import StepTimes, send_report
 from gossamer.comm.syncers.rule import MergeRule
@@ -211,6 +211,7 @@ class DefaultLearner(Learner):
         state = self.state
         writes = self._take_writes()
         self._take_pulls()
+        self._show_speedup()
         due = [p for p, steps in self._steps_to_answers().items() if steps <= 0]
         answers = [self._begin_answer(p, Pull(*state.owed.pop(str(p)))) for p in due]
         if not (limit or writes or due):
@@ -326,7 +327,7 @@ class DefaultLearner(Learner):
             if kind == "pull":
                 # No note fits a fragment that does not exist, so its pull counts as damaged.
                 within = COUNTS if p < len(self.fragments) else range(0)
-                pull = newest(self.ctx, syncer, kind, numbers=2, part=p, within=within)
+                pull = self._newest_pull(syncer, 2, within, p)
                 if pull is not None:
                     self.state.owed[str(p)] = list(Pull(syncer, pull.step, *pull.note))
 

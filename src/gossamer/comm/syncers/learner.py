@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from torch import Tensor
@@ -63,6 +63,7 @@ class LearnerState(MethodState):
         carried: by fragment, the steps that were kept when its last update came.
         lacking: by fragment, the global step of an update for which exact values are needed.
         stale_steps: steps until its buffers count in a final model, after overwritten work.
+        speedup_percent: `Replica.speedup` in the newest pull; 0 before the first.
         buffers_sent: by chunk of the buffers, what `LearnerBuffers` knows of its last letter.
     """
 
@@ -87,6 +88,7 @@ class LearnerState(MethodState):
     carried: dict[str, int] = field(default_factory=dict)
     lacking: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
     stale_steps: int = field(default=0, metadata=OPTIONAL)
+    speedup_percent: int = field(default=0, metadata=OPTIONAL)
     buffers_sent: dict[str, dict[str, int]] = field(default_factory=dict, metadata=OPTIONAL)
 
 
@@ -161,6 +163,21 @@ class Learner(ABC):
             if is_in_round:
                 self._discard_unmerged()
             ctx.record(f"{kept}_tokens", float(self.state.tokens.sum()))
+
+    def _newest_pull(self, syncer: int, numbers: int, within: range, p: int = 0) -> Letter | None:
+        """Take a pull whose note has so many `numbers`, beside a speedup."""
+        if not self.rule.tells_speedup:
+            return newest(self.ctx, syncer, "pull", numbers=numbers, part=p, within=within)
+        pull = newest(self.ctx, syncer, "pull", numbers=numbers + 1, part=p)
+        if pull is None or pull.note[0] not in within:
+            return None
+        self.state.speedup_percent = pull.note[-1]
+        return replace(pull, note=pull.note[:-1])
+
+    def _show_speedup(self) -> None:
+        """Give the replica the newest speedup; between steps, so that a replay has the same."""
+        if self.rule.tells_speedup:
+            self.ctx.replica.speedup = max(1.0, self.state.speedup_percent / 100)
 
     def _count(self, report: TrainReport, seconds: float) -> None:
         state = self.state

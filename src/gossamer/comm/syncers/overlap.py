@@ -246,7 +246,7 @@ class OverlappedPulls(Reports):
             late = ctx.poll(*self._shards.answer_key(learner, part))
             if late is not None and self._now - late.step <= self._schedule.period + self._jitter():
                 exchange.misses.pop(str(learner), None)
-        note = (self._shards.version(part), delay_max)
+        note = self._pull_note(self._shards.version(part), delay_max)
         for learner in exchange.asked:
             ctx.post(learner, "pull", NOTHING, step=self._now, part=p, note=note, traffic=CONTROL)
 
@@ -260,7 +260,6 @@ class OverlappedPulls(Reports):
         return max(steps, _JITTER_STEPS, _JITTER_S / fastest_s)
 
     def reporting(self) -> list[int]:
-        """Return the learners that train, as far as their reports show."""
         return [learner for learner in self._reached if self._is_reporting(learner)]
 
     def _is_reporting(self, learner: int) -> bool:

@@ -11,7 +11,6 @@ from gossamer.comm.syncers.learner import Learner, LearnerState
 from gossamer.comm.syncers.letters import (
     Letter,
     LetterContext,
-    newest,
 )
 from gossamer.comm.syncers.notes import AnswerNote, UpdateNote
 from gossamer.comm.syncers.reports import (
@@ -76,6 +75,7 @@ class PaperLearner(Learner):
 
     async def _train(self) -> TrainReport:
         """Do one step, and note its time."""
+        self._show_speedup()
         began_s = self.ctx.now()
         report = await self.ctx.train(1, in_parts=self.copy is None)
         self.times.add(self.ctx.now() - began_s)
@@ -101,7 +101,7 @@ class PaperLearner(Learner):
 
     async def _answer_requests(self) -> None:
         for syncer in self.ctx.syncers:
-            pull = newest(self.ctx, syncer, "pull", numbers=1, within=range(len(self.fragments)))
+            pull = self._newest_pull(syncer, 1, range(len(self.fragments)))
             if pull is not None:
                 (p,) = pull.note
                 await self._answer(syncer, pull.step, self.fragments[p])

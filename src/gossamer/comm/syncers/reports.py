@@ -199,7 +199,12 @@ class Reports:
         due_steps: tau, steps from a request to the arrival of its result.
         meanwhile: is called before each wait.
         known: what `known` returned after the last merge; empty if that is out of date.
+
+    Attributes:
+        tells_speedup: see `MergeRule`.
     """
+
+    tells_speedup = False
 
     def __init__(
         self,
@@ -265,6 +270,16 @@ class Reports:
     def skips(self, learner: int, part: int) -> bool:
         """Return whether a learner is not to be sent the fragment's newest update."""
         return False
+
+    def reporting(self) -> list[int]:
+        """Return the learners that train, as far as their reports show."""
+        return [learner for learner in self._connected if learner in self._steps]
+
+    def _pull_note(self, *numbers: int) -> tuple[int, ...]:
+        if not self.tells_speedup:
+            return numbers
+        speeds = [1 / max(1e-9, self._step_s[learner]) for learner in self.reporting()] or [1.0]
+        return (*numbers, round(100 * sum(speeds) / max(speeds)))
 
     def estimate(self) -> Estimate:
         """Return an estimate from the slowest learner's step and the last transfer's time."""
@@ -406,7 +421,8 @@ class Reports:
         to_ask = list(learners)
         while True:
             for learner in to_ask:
-                ctx.post(learner, kind, NOTHING, step=step, note=(part,), traffic=CONTROL)
+                note = self._pull_note(part) if kind == "pull" else (part,)
+                ctx.post(learner, kind, NOTHING, step=step, note=note, traffic=CONTROL)
             asked += to_ask
             for learner in asked:
                 letter = await answer(learner)

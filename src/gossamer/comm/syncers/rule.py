@@ -16,6 +16,7 @@ class MergeRule:
         in_step: learners wait for an update that is late.
         beside: each syncer is at the site of its own learners.
         is_frequent: merges come by `merge_interval`, and not once in the period of `schedule`.
+        tells_speedup: a pull's note ends with `Replica.speedup`, in percent.
     """
 
     schedule: Schedule
@@ -26,6 +27,7 @@ class MergeRule:
     in_step: bool
     beside: bool
     is_frequent: bool = False
+    tells_speedup: bool = False
 
     def answer_part(self, fragment: int, learner: int = 0) -> int:
         """Return the `part` of an answer's letter, such that no awaited one replaces another.

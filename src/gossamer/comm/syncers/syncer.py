@@ -134,6 +134,7 @@ class SyncerFragments:
                 known=known,
             )
         )
+        self._reports.tells_speedup = rule.tells_speedup
 
     async def _meanwhile(self) -> None:
         await self.shards.serve()

@@ -1,0 +1,85 @@
+"""The rule of the step factor, and its use in simulations."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from gossamer.methods import DecoupledDiLoCo
+from gossamer.sim.compute import Timing
+from gossamer.sim.faults.settings import Faults
+from gossamer.training.optimizers import InnerOptimizer
+from gossamer.training.settings import Training
+from gossamer.training.step_factor import safe_rate, scaled_rate
+from harnesses.decoupled_runs import run
+
+RATE = 1e-6
+METHOD = {"inner_steps": 8, "step_factor": "auto", "merge_every": "auto", "outer": "auto"}
+
+
+def matrix(rows, size, *, is_trained=True, dtype=torch.float32):
+    return nn.Parameter(torch.full((rows, 10), size, dtype=dtype), requires_grad=is_trained)
+
+
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+def test_a_rate_is_raised_by_the_cut_as_far_as_is_safe(kind):
+    safe = safe_rate(nn.ParameterList([matrix(10, 0.02)]))
+
+    def factor(rate, peak, cut=4):
+        return float(scaled_rate(kind(rate), kind(rate), cut=cut, peak=peak, safe=safe)) / rate
+
+    assert factor(1e-5, 1e-5) == pytest.approx(4)
+    assert factor(5e-5, 5e-5) == pytest.approx(2)
+    assert factor(1e-6, 5e-5) == pytest.approx(2)  # the warm-up keeps its length
+    assert factor(3e-4, 3e-4) == pytest.approx(1)  # as in published pretraining
+    assert factor(3e-4, 1e-6) == pytest.approx(1)  # beyond what the program has declared
+    assert factor(1e-5, 1e-5, cut=0.5) == pytest.approx(1)
+
+
+@pytest.mark.parametrize(("size", "dtype"), [(0.01, torch.bfloat16), (100, torch.int8)])
+def test_adapters_go_by_the_frozen_weights_even_if_those_are_quantised(size, dtype):
+    model = nn.Module()
+    model.tokens = nn.Embedding.from_pretrained(torch.full((1000, 10), 0.01))
+    model.base = matrix(48, size, is_trained=False, dtype=dtype)
+    model.down, model.up = matrix(1, 0.5), matrix(1, 0.0)
+    assert safe_rate(model) == pytest.approx(5 * safe_rate(nn.ParameterList([matrix(1, 0.01)])))
+
+
+def simulated_factors(monkeypatch, settings, tokens, **more):
+    """Return the factors of all workers' steps, in order."""
+    factors = []
+    monkeypatch.setattr(InnerOptimizer, "step", lambda _, rate: factors.append(rate / RATE))
+    training = Training(learning_rate=RATE, schedule="constant", tokens=tokens)
+    run(DecoupledDiLoCo(**METHOD | settings), workers=2, training=training, **more)
+    return [round(factor, 2) for factor in factors]
+
+
+@pytest.mark.parametrize(
+    ("settings", "tokens", "speeds", "factor"),
+    [
+        ({}, 1000, (1, 0.25), 1.25),
+        ({"due_steps": 2}, 1000, (1, 1), 2),
+        ({"step_factor": "off"}, 1000, (1, 1), 1),
+        ({}, None, (1, 1), 1),
+    ],
+)
+def test_workers_that_divide_tokens_have_the_cut_of_the_fastest(
+    monkeypatch, settings, tokens, speeds, factor
+):
+    factors = simulated_factors(monkeypatch, settings, tokens, timing=Timing(speeds=speeds))
+    assert max(factors) == factor and set(factors[-30:-10]) == {factor}
+
+
+def test_the_factor_follows_workers_that_join_and_leave(monkeypatch):
+    faults = Faults(joins=[{"start": "12s"}], crashes=[{"worker": 1, "start": "45s"}])
+    factors = simulated_factors(monkeypatch, {}, 4000, timing=Timing(step_time=1), faults=faults)
+    assert (factors[15], max(factors), factors[-10]) == (2, 3, 2)
+
+
+def test_a_resumed_simulation_has_the_same_factor(tmp_path):
+    method, training = DecoupledDiLoCo(**METHOD), Training(learning_rate=RATE, tokens=1000)
+    given = {"workers": 2, "training": training, "checkpoint_every": 3}
+    whole = run(method, checkpoint_dir=tmp_path, **given)
+    resumed = run(method, resume=min(tmp_path.iterdir()), checkpoint_dir=tmp_path / "new", **given)
+    assert torch.equal(whole.parameters, resumed.parameters)
