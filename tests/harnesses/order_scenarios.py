@@ -122,7 +122,7 @@ class Sites:
         return sum(own.alive for own in self.status().workers if own.role == "worker")
 
     def pace_learners(self) -> None:
-        """Make a round longer than a merge, as a bound on repeats needs: unmerged rounds repeat."""
+        """Make a round longer than a merge, as a bound on repeats needs: unmerged steps repeat."""
         if self.has_syncer:
             (self.folder / "paced").touch()
 

@@ -204,6 +204,7 @@ class Position:
         is_last: bool,
         unmerged: int,
         reaches_all: Callable[[int], bool],
+        all_leave: bool = False,
     ) -> None:
         """Enter a completed round, and leave the account in the replica, for its checkpoint.
 
@@ -212,6 +213,7 @@ class Position:
         Args:
             unmerged: see `Method.unmerged_steps`.
             reaches_all: see `Method.reaches_all`.
+            all_leave: the whole run stops.
         """
         claims, queue = self.claims, self.queue
         if queue is not None and self._entry is None:
@@ -224,7 +226,8 @@ class Position:
             claims.has_news.set()
             has_data = self.course.shares_data or self.course.cursor is not None
             if is_last and has_data:  # the run may resume without the other sites
-                await claims.send(until=lambda own: own.is_settled or self.course.is_asynchronous)
+                waits = all_leave or not self.course.is_asynchronous
+                await claims.send(until=lambda own: own.is_settled or not waits)
         replica.schedule[ORDER] = claims.account.state()
 
     async def check_coverage(self) -> str | None:

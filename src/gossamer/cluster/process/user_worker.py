@@ -115,12 +115,14 @@ class UserWorkerProcess(WorkerProcess):
         leaves, is_end = self._is_last(state), state.rounds_completed >= ctx.num_rounds
         # Unmerged steps reach the final average. Own data resumes only with this checkpoint.
         keeps = is_end or (leaves and not position.course.shares_data)
+        view = self._newest_view()
         await position.pass_boundary(
             self._replica,
             state.rounds_completed,
             is_last=leaves or is_end,
             unmerged=0 if keeps else self._method.unmerged_steps(state),
             reaches_all=self._method.reaches_all,
+            all_leave={*view.running_workers()} <= {*view.leaving},
         )
 
     async def _continue_own_data(self, entry: Entry) -> None:
