@@ -43,6 +43,7 @@ from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.state import below
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.mixing.data_weights import shares_among
+from gossamer.mixing.final_model import RECORD
 from gossamer.mixing.merge import mean_of
 from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
 from gossamer.report.run_folder import RunFolder
@@ -354,6 +355,8 @@ def _select_simulated(checkpoint: Path, document: Mapping[str, Any]) -> Selectio
     finished = document["begun"].get("finished", ())
     done |= dict.fromkeys(finished, document["header"]["train"]["rounds"])
     newest = max(done.values())
+    if all(RECORD in StoredTensors(files[worker]) for worker in done):  # which count at any round
+        done = dict.fromkeys(done, newest)
     left_out = {
         worker: f"its model is of round {done[worker]}" if worker in done else "it was lost"
         for worker in files

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from inspect import signature
 from itertools import groupby
 from pathlib import Path
@@ -19,6 +20,7 @@ from gossamer.cluster.storage.checkpoint import SHARED_MODEL
 from gossamer.cluster.storage.selection import read_label, select_models
 from gossamer.cluster.storage.tensor_file import storable, write_tensors
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.mixing.final_model import ANCHOR, RECORD, FinalWeights, MergeRecord, sample_slices
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.notices import notify
 from gossamer.sharding import ShardedTensor, gathered
@@ -57,13 +59,17 @@ def read_vectors(path: Path, part: slice = _ALL, *, shared: bool = False) -> Vec
     """
     tensors = _stored_vectors(path)
     name = read_label(path.parent).get(SHARED_MODEL, "") if shared else ""
-    name = name if name in tensors else "parameters"  # as a delivered file calls it
+    return _read_part(tensors, name, part), tensors["buffers"], tensors["counters"]
+
+
+def _read_part(tensors: StoredTensors, name: str, part: slice) -> Tensor:
+    name = name if name in tensors else "parameters"  # a file has equal ones only once
     shape, dtype = tensors.form(name)
     start, stop, _ = part.indices(shape.numel())
     parameters = torch.empty(stop - start, dtype=dtype, device="cpu")
     with tensors.opened() as file:
         read_values(file, tensors.offset(name) + start * dtype.itemsize, parameters)
-    return parameters, tensors["buffers"], tensors["counters"]
+    return parameters
 
 
 def _stored_vectors(path: Path) -> StoredTensors:
@@ -78,21 +84,49 @@ def num_parameters_in(path: Path) -> int:
     return _stored_vectors(path).form("parameters")[0].numel()
 
 
+def has_own_rule(paths: Sequence[Path]) -> bool:
+    """Return whether `read_average` differs from the mean of the files' parameters."""
+    return any(
+        SHARED_MODEL in read_label(path.parent) or RECORD in _stored_vectors(path) for path in paths
+    )
+
+
+def _read_final_model(
+    files: Sequence[StoredTensors], part: range, shares: Sequence[float] | None
+) -> Vectors:
+    records = [MergeRecord.decoded(file[RECORD]) for file in files]
+    own = [
+        partial(_read_part, file, read_label(file.path.parent).get(SHARED_MODEL, ""))
+        for file in files
+    ]
+    slices = sample_slices(num_parameters_in(files[0].path))
+    weights = FinalWeights(records, shares, lambda m: torch.cat([own[m](s) for s in slices]))
+    return (
+        weights.parameters(own, [partial(_read_part, file, ANCHOR) for file in files], part),
+        weighted_average([file["buffers"] for file in files], weights.buffers),
+        torch.stack([file["counters"] for file in files]).amax(dim=0),
+    )
+
+
 def read_average(
     paths: Sequence[Path], part: slice = _ALL, weights: Sequence[float] | None = None
 ) -> Vectors:
     """Return the average of the workers' vectors in files; see `read_vectors`.
 
     The bits are those of `gossamer.measure.replicas.average`, but one file is read at a time: the
-    models of all workers may not fit into memory.
+    models of all workers may not fit into memory. Learners' files give their `final_model`.
     """
-    first, numel = read_vectors(paths[0], part, shared=True), num_parameters_in(paths[0])
+    files = [_stored_vectors(path) for path in paths]
+    for file in files:
+        if any(file.form(name)[0] != files[0].form(name)[0] for name in VECTORS):
+            raise CheckpointError(f"{file.path} is of another model than {paths[0]}")
+    if all(RECORD in file for file in files):
+        return _read_final_model(files, range(num_parameters_in(paths[0]))[part], weights)
+    first = read_vectors(paths[0], part, shared=True)
     differences, small = torch.zeros_like(first[0]), [first[1:]]
     shares = [weight / max(weights) for weight in weights] if weights else [1.0] * len(paths)
     for path, share in zip(paths[1:], shares[1:], strict=True):
         own = read_vectors(path, part, shared=True)
-        if num_parameters_in(path) != numel or [v.shape for v in own] != [v.shape for v in first]:
-            raise CheckpointError(f"{path} is of another model than {paths[0]}")
         differences.add_(own[0] - first[0], alpha=share)
         small.append(own[1:])
     buffers, counters = zip(*small, strict=True)
@@ -104,7 +138,7 @@ def read_average(
 def export_averaged(run: Path, job: Job, out: Path) -> Path:
     """Average the newest models of a run's workers, and write the result as one model.
 
-    They are all of one round; see `select_models`. A warning names the workers that are left out.
+    See `select_models`. A warning names the workers that are left out.
 
     Args:
         run: the folder with each worker's `worker-NNN`, those of other machines copied to it.

@@ -16,6 +16,7 @@ from gossamer.cluster.storage.results import write_final
 from gossamer.membership.settings import Interval
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
 from gossamer.methods.base import Method, training_of
+from gossamer.mixing.final_model import Anchored
 from gossamer.runtime.memory import free_bytes, plan_memory
 from gossamer.training.devices import device_name, find_device
 from gossamer.training.engine import Engine
@@ -215,7 +216,7 @@ class Work(Protocol):
     def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> Work:
         """Return the job that continues a run with this `[task]`, and give `engine` its task."""
 
-    def write_model(self, root: Path, replica: Replica) -> None:
+    def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Write the trained model to a worker's folder."""
 
 
@@ -349,9 +350,9 @@ class Job:
         self.method.validate_for(engine.layout, self.training.workers)
         return engine
 
-    def write_model(self, root: Path, replica: Replica) -> None:
+    def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Write this worker's vectors, which are still to be averaged with the other workers'."""
-        write_final(root, replica)
+        write_final(root, replica, anchored)
 
     @cached_property
     def configuration(self) -> dict[str, Any]:

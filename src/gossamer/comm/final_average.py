@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
+from itertools import count
 
 import torch
 from torch import Tensor
@@ -14,13 +15,20 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.segments import TALLY
 from gossamer.errors import RunFailed
 from gossamer.mixing.data_weights import shares_among
+from gossamer.mixing.final_model import Anchored, FinalWeights, sample_slices
+from gossamer.sharding import gathered
 from gossamer.training.layout import gather, scatter
 
 KIND = "final"
+_FIRST_FREE_STEP = 5  # in tags
 
 
 async def average_replicas(
-    ctx: Context, round_: Round, has_drifted: bool, num_peers: int | None = None
+    ctx: Context,
+    round_: Round,
+    has_drifted: bool,
+    num_peers: int | None = None,
+    anchored: Anchored | None = None,
 ) -> tuple[int, ...]:
     """Give all members the mean of their parameters and float buffers, and their largest counters.
 
@@ -30,14 +38,16 @@ async def average_replicas(
     Args:
         has_drifted: this worker has stopped mixing. Its parameters count only if all have.
         num_peers: the peer count of the run, if workers may have joined that were not planned.
+        anchored: of a learner; all then get the model of `gossamer.mixing.final_model`.
 
     Returns the workers whose parameters are in the mean. Raises as `all_reduce_until_complete`,
     and `RunFailed` if only workers that have drifted are left.
     """
-    replica = ctx.replica
-    round_, workers = await _average_parameters(
-        ctx, round_, has_drifted, num_peers or ctx.num_workers
-    )
+    replica, num_peers = ctx.replica, num_peers or ctx.num_workers
+    if anchored is None:
+        round_, workers = await _average_parameters(ctx, round_, has_drifted, num_peers)
+    else:
+        round_, workers = await _agree_on_final_model(ctx, round_, anchored, num_peers)
     await synchronise_buffers(ctx, round_, round_.members.workers)
     # A failed link leaves buffers apart there. Otherwise the averages below change no bit.
     if not buffer_marks.compares_buffers(replica):
@@ -95,3 +105,67 @@ async def _average_parameters(
     if workers != members:
         await ctx.compute(parameters.mul_, _weight_of(ctx, members, members) / weight)
     return round_, workers
+
+
+async def _agree_on_final_model(
+    ctx: Context, round_: Round, own: Anchored, num_peers: int
+) -> tuple[Round, tuple[int, ...]]:
+    """Sum the learners' terms of the final model; return as `_average_parameters` does."""
+    replica, steps = ctx.replica, count(_FIRST_FREE_STEP)
+    while True:  # the weights change if a member is lost
+        round_, weights = await _final_weights(ctx, round_, own, num_peers, next(steps))
+        members = round_.members.workers
+        index = members.index(ctx.worker)
+        terms = [
+            (replica.parameters, await ctx.compute(_term, weights, index, replica.parameters, own))
+        ]
+        if replica.buffers.numel() and not all(weights.buffers):  # else their mean follows
+            factor = len(members) * weights.buffers[index] / sum(weights.buffers)
+            terms.append((replica.buffers, replica.buffers.double() * factor))  # keeps constants
+        for _, term in terms:
+            round_ = await all_reduce_until_complete(
+                ctx, round_, _tally(ctx), term, step=next(steps)
+            )
+        if round_.members.workers == members:
+            for vector, mean in terms:
+                await ctx.compute(vector.copy_, mean)
+            return round_, members
+
+
+async def _final_weights(
+    ctx: Context, round_: Round, own: Anchored, num_peers: int, step: int
+) -> tuple[Round, FinalWeights]:
+    """Exchange the members' records and samples, as the rows of a table."""
+    record, parameters = own.record, ctx.replica.parameters
+    counts = [record.stale_steps, *record.versions, *record.steps, *record.tokens]
+    sample = await ctx.compute(
+        lambda: gathered(gather(parameters, sample_slices(len(parameters)))).tolist()
+    )
+    row = torch.tensor(counts + sample, dtype=torch.float64, device=parameters.device)
+    table = row.new_zeros(num_peers, len(row))
+    table[ctx.worker] = row
+    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), table.view(-1), step=step)
+    members = round_.members.workers
+    rows, records = table.cpu()[list(members)] * len(members), []
+    for theirs in rows[:, : len(counts)].round().long():
+        versions, steps, tokens = theirs[1:].view(3, -1).tolist()
+        records.append(
+            record._replace(
+                versions=versions, steps=steps, tokens=tokens, stale_steps=int(theirs[0])
+            )
+        )
+    shares = shares_among(ctx.data_weights, members)
+    return round_, FinalWeights(records, shares, lambda m: rows[m, len(counts) :])
+
+
+def _term(weights: FinalWeights, index: int, parameters: Tensor, own: Anchored) -> Tensor:
+    """Return a learner's vector, of which the plain mean over all learners is the final model."""
+    term, size = parameters - own.anchor, len(weights.buffers)
+    for ranges, newest, factors in zip(
+        own.record.ranges, weights.newest, weights.progress, strict=True
+    ):
+        for start, stop in ranges:
+            values = term[start:stop].mul_(size * factors[index])
+            if index in newest:
+                values.add_(own.anchor[start:stop], alpha=size / len(newest))
+    return term

@@ -211,6 +211,7 @@ def _replay(
     from gossamer.experiments.single import device_note
     from gossamer.measure.replicas import averaged_state, measure_replicas
     from gossamer.mixing.data_weights import shares_among
+    from gossamer.mixing.final_model import final_model
     from gossamer.replay.conductor import Replay
     from gossamer.replay.tapes import unlike
     from gossamer.report.run_folder import RunFolder
@@ -227,7 +228,8 @@ def _replay(
     vectors = [outcome.vectors for outcome in outcomes if outcome.completed == rounds]
     ended = [outcome.worker for outcome in outcomes if outcome.completed == rounds]
     weights = shares_among(parts[-1].about.get("data_weights") or None, ended)
-    measured = measure_replicas(engine, vectors, recipe.measure, weights)
+    model = final_model(vectors, [own.anchored for own in outcomes if own.worker in ended], weights)
+    measured = measure_replicas(engine, vectors, recipe.measure, weights, model)
     workers = [_worker_result(run, outcome, is_same=is_same) for outcome in outcomes]
     summary = {
         "run": str(run),
@@ -239,7 +241,7 @@ def _replay(
         **measured,
     }
     if folder is not None:
-        averaged = averaged_state(engine, vectors, weights)
+        averaged = averaged_state(engine, vectors, weights, model)
         folder.write_parameters(recipe, torch.stack([v[0] for v in vectors]), averaged)
         folder.export_model(engine.task, averaged)
         folder.close()

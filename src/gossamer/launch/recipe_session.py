@@ -12,10 +12,9 @@ from typing import Any, TypeVar
 import torch
 
 from gossamer.cluster.changes import step_offset
-from gossamer.cluster.export import Vectors, read_average, read_vectors
+from gossamer.cluster.export import Vectors, has_own_rule, read_average, read_vectors
 from gossamer.cluster.job import Job
 from gossamer.cluster.storage.abandoned import read_rollbacks
-from gossamer.cluster.storage.checkpoint import SHARED_MODEL
 from gossamer.cluster.storage.selection import Selection, read_label, select_models
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
@@ -193,8 +192,10 @@ class RecipeSession(Session):
         if not self._finished:
             raise RunFailed("no worker has finished; each one's log.txt says why")
         models = self._final_models()
-        vectors = [read_vectors(path) for path in models.paths.values()]
-        measured = await self._measurer.of(vectors, models.weights)
+        paths = list(models.paths.values())
+        vectors = [read_vectors(path) for path in paths]
+        model = read_average(paths, weights=models.weights) if has_own_rule(paths) else None
+        measured = await self._measurer.of(vectors, models.weights, model)
         engine = self._measurer.engine
         totals = self._fold.totals()
         rows = torch.stack([v[0] for v in vectors])
@@ -225,7 +226,7 @@ class RecipeSession(Session):
             "parameters_sha256": sha256_of(rows),
         }
         self._record("end", {"summary": summary})
-        averaged = self._measurer.averaged_state(vectors, models.weights)
+        averaged = self._measurer.averaged_state(vectors, models.weights, model)
         plan.folder.write_parameters(plan.recipe, rows, averaged)
         plan.folder.export_model(engine.task, averaged)
         plan.folder.write_summary(summary)
@@ -327,18 +328,20 @@ class Measurer:
         def work() -> dict[str, Any]:
             name = f"{round_name(rounds)}/worker.safetensors"
             paths = [worker_folder(self._folder, worker) / name for worker in workers]
-            is_shared = any(SHARED_MODEL in read_label(path.parent) for path in paths)
-            exported = read_average(paths, weights=weights) if is_shared else None
+            exported = read_average(paths, weights=weights) if has_own_rule(paths) else None
             return self._evaluate([read_vectors(path) for path in paths], weights, exported)
 
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def of(
-        self, vectors: Sequence[Vectors], weights: Sequence[float] | None = None
+        self,
+        vectors: Sequence[Vectors],
+        weights: Sequence[float] | None = None,
+        model: Vectors | None = None,
     ) -> dict[str, Any]:
         """Return the loss of the averaged model, and how far the workers are apart."""
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self._thread, self._evaluate, vectors, weights)
+        return await loop.run_in_executor(self._thread, self._evaluate, vectors, weights, model)
 
     def _evaluate(
         self,
@@ -352,10 +355,13 @@ class Measurer:
         )
 
     def averaged_state(
-        self, vectors: Sequence[Vectors], weights: Sequence[float] | None = None
+        self,
+        vectors: Sequence[Vectors],
+        weights: Sequence[float] | None = None,
+        model: Vectors | None = None,
     ) -> dict[str, torch.Tensor]:
         """Return the state dict of the averaged model, in host memory."""
-        return self._with_engine(lambda engine: averaged_state(engine, vectors, weights))
+        return self._with_engine(lambda engine: averaged_state(engine, vectors, weights, model))
 
     def close(self) -> None:
         """Cancel the pending evaluations, and end the thread."""

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from gossamer.errors import CheckpointError
 from gossamer.mixing.merge import APART_STEPS, token_weight, weighted_average, weights_if_apart
 
 ROUNDS_KEPT_MAX = 4
@@ -40,8 +41,11 @@ class MergeRecord(NamedTuple):
 
     @classmethod
     def decoded(cls, stored: Tensor) -> MergeRecord:
-        """Return the record that was `encoded`."""
-        return cls(*json.loads(bytes(stored.tolist())))
+        """Return the record that was `encoded`. Raises `CheckpointError`."""
+        try:
+            return cls(*json.loads(bytes(stored.tolist())))
+        except (TypeError, ValueError):
+            raise CheckpointError(f"the {RECORD} in a worker's file is damaged") from None
 
 
 class Anchored(NamedTuple):

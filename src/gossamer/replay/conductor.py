@@ -17,6 +17,7 @@ from gossamer.cluster.changes import MAY_CHANGE, changes_between
 from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job
 from gossamer.errors import GossamerError, RunFailed, kind_of
+from gossamer.mixing.final_model import Anchored
 from gossamer.replay.messages import MessageStore
 from gossamer.replay.player import Player, StartStates
 from gossamer.replay.tapes import TapedPart
@@ -40,6 +41,7 @@ class ReplayedWorker:
     vectors: Vectors
     has_finished: bool
     differs_at: int | None
+    anchored: Anchored | None = None
 
 
 class Replay:
@@ -174,6 +176,7 @@ class Replay:
                 worker=peer_id,
                 completed=player.completed,
                 vectors=player.vectors,
+                anchored=player.anchored,
                 has_finished=player.has_finished,
                 differs_at=self._differs_at.get(peer_id),
             )

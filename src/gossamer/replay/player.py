@@ -19,6 +19,7 @@ from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import Entry
 from gossamer.methods.gasloc_first import with_blocking_links
 from gossamer.migrations.tapes import formerly_rounded
+from gossamer.mixing.final_model import Anchored
 from gossamer.replay.messages import MessageStore, PartId, StoreEndpoint
 from gossamer.replay.replayer import TapeReplayer
 from gossamer.replay.stepwise_learners import with_stepwise_learner
@@ -280,7 +281,7 @@ class Player:
         if not self.part.rules.trains_in_turns:
             method = with_stepwise_learner(method)
         state = await self._first_state()
-        self.state = state
+        self.state, self._method = state, method
         if self.is_worker:
             settle(state, self.replica)
         self._ctx.encoding = method.encoding(state)
@@ -378,6 +379,13 @@ class Player:
     def has_finished(self) -> bool:
         """Return whether it is replayed to the end of its method."""
         return self._until is None and self.part.end == FINISHED
+
+    @property
+    def anchored(self) -> Anchored | None:
+        """Return what the final model needs beside `vectors`, if it has finished."""
+        if self.state is None or not self.has_finished:
+            return None
+        return self._method.anchored(self.state, self.replica.layout, self._job.training.workers)
 
     @property
     def vectors(self) -> Vectors:

@@ -35,6 +35,9 @@ def with_stepwise_learner(method: Method) -> Method:
 
 
 class _StepwiseDiLoCo(DecoupledDiLoCo):
+    def anchored(self, state: object, layout: object, num_workers: int) -> None:
+        """Return None, as those runs ended with the mean of their replicas."""
+
     def _stepwise_learner(self, ctx: Context, rule: MergeRule) -> type[PaperLearner] | None:
         if rule.due_steps is not None:
             return super()._stepwise_learner(ctx, rule)

@@ -18,6 +18,7 @@ from gossamer.cluster.storage.results import write_final
 from gossamer.membership.settings import Interval
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
+from gossamer.mixing.final_model import Anchored
 from gossamer.notices import notify
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
@@ -96,7 +97,7 @@ class UserJob:
         """Return this job: a user's loop has no `[task]`."""
         return self
 
-    def write_model(self, root: Path, replica: Replica) -> None:
+    def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Write the user's model by name."""
         if not self.method.workers_agree:  # no checkpoint has the final average
             write_final(root, replica)

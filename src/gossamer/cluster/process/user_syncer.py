@@ -25,6 +25,7 @@ from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import MethodState
 from gossamer.membership.spec import Moments, SharedSettings
 from gossamer.methods.base import Method
+from gossamer.mixing.final_model import Anchored
 from gossamer.notices import notify
 from gossamer.runtime.memory import free_host_bytes
 from gossamer.training.replica import Replica
@@ -70,7 +71,7 @@ class UserSyncerJob:
         """Return this job: a user's loop has no `[task]`."""
         return self
 
-    def write_model(self, root: Path, replica: Replica) -> None:
+    def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Write nothing: the learners write the model."""
 
 

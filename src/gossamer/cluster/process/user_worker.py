@@ -87,7 +87,7 @@ class UserWorkerProcess(WorkerProcess):
         if average is not None:
             await self._in_thread("loading the final average", read_final, average, self._replica)
         elif self._ends_with_average:
-            await self._run_as_member(self._average_models())
+            await self._run_as_member(self._average_models(state))
             await self._settle()
             await self._run_as_member(self._evaluator.evaluate(self._last_round, is_own=False))
 
@@ -226,8 +226,8 @@ class UserWorkerProcess(WorkerProcess):
         if self._saved_average(state) is None:
             super()._remove_stale_result(state)
 
-    async def _average_models(self) -> None:
-        """Replace this worker's model by the mean of all, as its user's program continues with it.
+    async def _average_models(self, state: MethodState) -> None:
+        """Replace this worker's model by the run's, as its user's program continues with it.
 
         The checkpoints keep the worker's own values, from which a longer run continues.
         Raises `TooLate` if the others have finished without this worker.
@@ -246,7 +246,9 @@ class UserWorkerProcess(WorkerProcess):
         last = ctx.planned_round(ctx.num_rounds)
         has_drifted = bool(self.drift)
         try:
-            workers = await average_replicas(ctx, last, has_drifted, spec_of(self.job).num_peers)
+            workers = await average_replicas(
+                ctx, last, has_drifted, spec_of(self.job).num_peers, self._anchored(state)
+            )
         except OutOfSync:
             self._check_none_finished()  # if one has, there is no run left to join again
             raise

@@ -37,7 +37,7 @@ from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.cluster.process.saving import Saver
 from gossamer.cluster.process.user_learners import answer_syncers, pieces_of
 from gossamer.cluster.progress_lines import Position, print_progress
-from gossamer.cluster.storage.checkpoint import SHARED_MODEL, Snapshot, WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_summary, write_summary
 from gossamer.cluster.storage.syncer_rounds import PASSED
@@ -66,6 +66,7 @@ from gossamer.membership.protocol import (
 )
 from gossamer.membership.records import Offer
 from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.mixing.final_model import Anchored
 from gossamer.notices import notify
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
@@ -995,8 +996,14 @@ class WorkerProcess(Process, Worker):
         else:
             await self._saver.save(take, is_last=is_last)
 
+    def _anchored(self, state: MethodState) -> Anchored | None:
+        return self._method.anchored(state, self._replica.layout, self.job.training.workers)
+
     def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
         snapshot = Snapshot.at_boundary(self._replica, state, left_out)
+        if anchored := self._anchored(state):
+            snapshot.tensors.update(anchored.tensors())
+            snapshot.document[ANCHORED] = True
         snapshot.document.update(self._schedule.label(self._checkpoint_plan))
         if self.data_weights is not None:
             last = max(0, snapshot.number - 1)
@@ -1070,7 +1077,7 @@ class WorkerProcess(Process, Worker):
         if pooled := self._client.held_out:
             summary["held_out"] = pooled[-1].model_dump(exclude={"sites"})
         if self.root is not None:
-            self.job.write_model(self.root, self._replica)
+            self.job.write_model(self.root, self._replica, self._anchored(state))
             write_summary(self.root, summary)
             if self._copies is not None:
                 self._copies.push()

@@ -87,6 +87,7 @@ ORDER_VERSION = 6  # of a worker's with its account of the data order
 MERGES_VERSION = 7  # of a learner's with merges of buffers, and a syncer's with kinds of merges
 VERSIONS = tuple(range(SCHEMA_VERSION, MERGES_VERSION + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
+ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.final_model`
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
 REMAINDER_STEM = "learner-"
 OWNER = ".owner"  # has the run and a token of the process that took the folder over last
@@ -127,7 +128,7 @@ class Snapshot(NamedTuple):
             document["schema_version"] = CODEC_VERSION
         if ORDER in replica.schedule:
             document["schema_version"] = ORDER_VERSION
-        if "buffers_sent" in document["state"]:
+        if {"buffers_sent", "stale_steps"} & document["state"].keys():
             document["schema_version"] = MERGES_VERSION
         return cls(state.rounds_completed, tensors, document)
 

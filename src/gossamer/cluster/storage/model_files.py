@@ -18,12 +18,13 @@ from gossamer.cluster.storage.abandoned import RESULTS, ROLLBACKS
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.checkpoint import SHARED_MODEL, WorkerCheckpoints
 from gossamer.membership.protocol import Counter, Index, Message, Short
+from gossamer.mixing.final_model import ANCHOR, RECORD
 from gossamer.utils.checkpoint_folders import STATE, complete
 from gossamer.utils.run_files import BEST_RECORD, ROUND_PREFIX
 
 BLOCK_BYTES = 1 << 19
 _NEWEST = 16  # checkpoints; each takes two open files
-_OF_MODEL = ("parameters", "buffers", "counters", "kept")
+_OF_MODEL = ("parameters", "buffers", "counters", "kept", RECORD)
 
 
 class FileRequest(Message):
@@ -111,7 +112,9 @@ def _model_ranges(file: BinaryIO, shared: str | None) -> list[tuple[BinaryIO, in
         stored["parameters"] = stored[shared]
     header, ranges, size = {}, [], 0
     for name, entry in stored.items():
-        if name.partition(".")[0] in _OF_MODEL:
+        if name.partition(".")[0] in _OF_MODEL or (
+            name == ANCHOR and RECORD in stored and not shared
+        ):
             start, end = entry["data_offsets"]
             ranges.append((file, file.tell() + start, end - start))
             header[name] = entry | {"data_offsets": [size, size := size + end - start]}

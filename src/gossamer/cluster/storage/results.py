@@ -14,6 +14,7 @@ from gossamer.comm.state import tensors_by_name
 from gossamer.errors import CheckpointError
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.protocol import Rollback
+from gossamer.mixing.final_model import ANCHOR, Anchored
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.files import to_json, write_atomically
@@ -57,7 +58,7 @@ def abandon_results(root: Path, rollbacks: Sequence[Rollback]) -> None:
             move_aside(root / name, rollbacks)
 
 
-def write_final(root: Path, replica: Replica) -> None:
+def write_final(root: Path, replica: Replica, anchored: Anchored | None = None) -> None:
     """Write `final.safetensors`, the worker's parameters and buffers after the last round.
 
     Raises `OSError` where the disk is full or may not be written to; nothing half-written stays.
@@ -65,8 +66,11 @@ def write_final(root: Path, replica: Replica) -> None:
     root.mkdir(parents=True, exist_ok=True)
     path = root / FINAL
     target = root / ".final.partial"
+    tensors = tensors_by_name(replica, {}) | (anchored.tensors() if anchored else {})
+    if anchored and anchored.anchor.equal(replica.parameters):  # as after a last merge
+        del tensors[ANCHOR]
     try:
-        write_tensors(target, tensors_by_name(replica, {}))
+        write_tensors(target, tensors)
         target.rename(path)
     except OSError as error:
         target.unlink(missing_ok=True)

@@ -2,8 +2,8 @@
 
 Folders keep what the run has left behind: results of workers that took no part in its later rounds,
 checkpoints from before it went back, and averages that the others have repeated. The run's model is
-the mean of the workers after one round. Only this module decides which files that means, for
-exports and for the launcher's final model.
+the mean of the workers after one round, or that of `gossamer.mixing.final_model`. Only this module
+decides which files that means, for exports and for the launcher's final model.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 from gossamer.cluster.storage.abandoned import newest_record, records_in, records_of_stores
 from gossamer.cluster.storage.best_record import best_in
-from gossamer.cluster.storage.checkpoint import SHARED_MODEL, WorkerCheckpoints
+from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, WorkerCheckpoints
 from gossamer.cluster.storage.results import read_summary
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.lineage import is_abandoned
@@ -42,6 +42,7 @@ class SavedModel:
         left_out: workers without which an average of that round was repeated.
         failure: why the worker considers its result spoilt.
         data_weights: the shares of all workers' own data by then, if the run has any.
+        is_anchored: it is a learner's checkpoint that goes with the others' of any round.
     """
 
     worker: int
@@ -53,11 +54,12 @@ class SavedModel:
     left_out: tuple[int, ...] = ()
     failure: str | None = None
     data_weights: tuple[float, ...] = ()
+    is_anchored: bool = False
 
 
 @dataclass(frozen=True)
 class Selection:
-    """The models to average, all of one round.
+    """The models to average: of one round, or each learner's newest.
 
     Args:
         rounds: None if the files do not record them.
@@ -172,7 +174,8 @@ def select_models(
                 text = f"the run went back to round {back[-1].to_round}, as {record} records"
                 notify("rolled_back", text, severity="info")
             weights = shares_among(chosen[0].data_weights or None, paths)
-            return Selection(chosen[0].rounds, chosen[0].is_final, paths, left_out, weights)
+            rounds = max(chosen, key=lambda model: model.rounds or 0).rounds
+            return Selection(rounds, chosen[0].is_final, paths, left_out, weights)
         verified.update(chosen)
         models = [model for model in models if model not in damaged]
     if abandoned:
@@ -246,6 +249,7 @@ def _saved_in(folder: Path, worker: int, result: str | None) -> list[SavedModel]
             generation=label.get("generation", 0),
             left_out=tuple(label.get("left_out", ())),
             data_weights=tuple(label.get("data_weights") or ()),
+            is_anchored=ANCHORED in label,
         )
         if label or _is_valid(model):  # which warns of the damage
             models.append(model)
@@ -322,7 +326,8 @@ def _choose(models: Sequence[SavedModel]) -> list[SavedModel]:
     records = {model.worker: MemberRecord(model.worker, "worker") for model in checkpoints}
     for model in checkpoints:
         records[model.worker].checkpoint_rounds += (model.rounds or 0,)
-    rounds = rounds_to_resume_from(records.values(), num_rounds=last, in_step=True) or {}
+    in_step = not all(model.is_anchored for model in checkpoints)
+    rounds = rounds_to_resume_from(records.values(), num_rounds=last, in_step=in_step) or {}
     return [model for model in checkpoints if rounds.get(model.worker) == model.rounds]
 
 
