@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from types import SimpleNamespace
+
 import pytest
 import torch
 
+from gossamer.cluster.export import read_average
+from gossamer.cluster.storage.results import write_final
+from gossamer.comm.final_average import average_replicas
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.mixing.final_model import final_model
 from gossamer.sim.faults.settings import Faults, SlowPhase
+from gossamer.testing import run_workers
 from harnesses.final_models import CASES, Case
 from harnesses.goodput_cases import LoadedLinks
 
@@ -16,6 +23,53 @@ from harnesses.goodput_cases import LoadedLinks
 def test_the_rule(case: Case) -> None:
     vectors, anchored = zip(*case.learners, strict=True)
     case.check(final_model(vectors, anchored, case.shares))
+
+
+@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+def test_files_give_the_same_model(tmp_path: Path, case: Case) -> None:
+    for worker, ((parameters, buffers, counters), anchored) in enumerate(case.learners):
+        replica = SimpleNamespace(parameters=parameters, buffers=buffers, counters=counters)
+        write_final(tmp_path / str(worker), replica, anchored)
+    paths = sorted(tmp_path.glob("*/final.safetensors"))
+    case.check(whole := read_average(paths, weights=case.shares))
+    assert torch.equal(read_average(paths, slice(1, 2), case.shares)[0], whole[0][1:])
+
+
+class TwoValues:
+    def build(self):
+        model = torch.nn.Linear(2, 1, bias=False)
+        model.register_buffer("mean", torch.zeros(1))
+        model.register_buffer("count", torch.zeros(1, dtype=torch.int64))
+        return model
+
+    def loss(self, model, batch):
+        return model(batch).sum()
+
+    def train_batch(self, worker, step):
+        return torch.ones(1, 2)
+
+    def eval_batches(self):
+        return [torch.ones(1, 2)]
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_programs_agree_on_the_same_model(name: str) -> None:
+    case, ended = CASES[name], []
+
+    async def work(ctx, round_):
+        (vectors, anchored), replica = case.learners[ctx.worker], ctx.replica
+        own = replica.parameters, replica.buffers, replica.counters
+        for target, values in zip(own, vectors, strict=True):
+            target.copy_(values)
+        ctx.end_method()
+        ctx.data_weights = case.shares
+        ended.append((await average_replicas(ctx, round_, False, anchored=anchored), own))
+
+    run_workers(2, work, task=TwoValues())
+    (workers, first), (_, second) = ended
+    case.check(first)
+    assert all(map(torch.equal, first, second))
+    assert workers == ((1,) if name == "cut off for long" else (0, 1))
 
 
 def test_a_simulation_ends_with_the_syncers_model(monkeypatch: pytest.MonkeyPatch) -> None:

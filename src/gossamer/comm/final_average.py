@@ -129,7 +129,7 @@ async def _agree_on_final_model(
         if round_.members.workers == members:
             for vector, mean in terms:
                 await ctx.compute(vector.copy_, mean)
-            return round_, members
+            return round_, tuple(w for m, w in enumerate(members) if not weights.lacks_work_of(m))
 
 
 async def _final_weights(

@@ -421,7 +421,7 @@ class ProgramSession(Session):
             "schema_version": SCHEMA_VERSION,
             **{key: value for key, value in figures.items() if key not in of_table},
             **(measure_fields(status.held_out.model_dump()) if status.held_out else {}),
-            "rounds": min(row.rounds_completed for row in rows if row.worker in self._finished),
+            "rounds": max(row.rounds_completed for row in rows if row.worker in self._finished),
             "goodput": status.goodput,
             **({"data_weights": list(shares)} if (shares := status.data_weights) else {}),
             "retries": max(figures["retries"], *(row.retries for row in rows)),

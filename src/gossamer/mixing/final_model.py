@@ -122,6 +122,11 @@ class FinalWeights:
             weights = weights_if_apart(weights, self._sample)
         return [scale * weight / sum(weights) for weight in weights]
 
+    def lacks_work_of(self, learner: int) -> bool:
+        """Return whether a learner has unmerged work that does not count."""
+        tokens = self._records[learner].tokens
+        return any(own and not row[learner] for own, row in zip(tokens, self.progress, strict=True))
+
     def parameters(self, own: Sequence[Read], anchors: Sequence[Read], part: range) -> Tensor:
         """Return a part of the final parameters, reading only what counts of each learner."""
         result = own[0](slice(0, 0)).new_empty(len(part))

@@ -20,7 +20,7 @@ from gossamer.cluster.process import user_worker as worker_module
 from gossamer.comm.context import Context
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.tags import STATE_KINDS, Tag
-from gossamer.errors import LinkFailed, RunFailed, TooLate
+from gossamer.errors import LinkFailed, RunFailed
 from gossamer.methods import Method, build_method
 from gossamer.runtime.context import WorkerContext
 from harnesses.joining import PATIENCE_S, coordinator
@@ -150,7 +150,7 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
     (tmp_path / "run.sqlite").unlink()  # and with it what the others have said of this worker
     *others, back = run_all(tmp_path, STREAMING)
     check_is_mean(tmp_path, [done.result() for done in others])
-    assert isinstance(back.exception(), TooLate)
+    assert torch.equal(flat(back.result()), flat(others[0].result()))
     assert not (tmp_path / "worker-002/model").exists()
 
 

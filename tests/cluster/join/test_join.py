@@ -326,7 +326,15 @@ async def wait_for_worker(address: str, worker: int, *, in_round: int = -1) -> N
         await client.close()
 
 
-def test_who_comes_too_late_gets_no_model_to_save(tmp_path: Path) -> None:
+def late_weights(address: str, method: gm.Method, **options: Any) -> torch.Tensor:
+    model = TinyMLP(num_hidden=8).build()
+    nn.init.ones_(next(model.parameters()))
+    with gm.join(address, method=method, model=model, **options) as run:
+        assert run.over and run.summary["came_late"] and run.steps_completed == 4
+    return nn.utils.parameters_to_vector(model.parameters())
+
+
+def test_who_comes_too_late_gets_the_model_from_a_worker(tmp_path: Path) -> None:
     """A change of members takes two rounds, and the run has no more."""
     method, out = gm.DiLoCo(inner_steps=2), tmp_path / "out"
     few = {"min_workers": 1, "start_timeout": 0.0}
@@ -337,14 +345,31 @@ def test_who_comes_too_late_gets_no_model_to_save(tmp_path: Path) -> None:
     ):
         with gm.join(address, method=method, model=model, worker=0, folder=out) as run:
             asyncio.run(wait_for_worker(address, 0, in_round=0))  # before that nobody is late
-            late = threads.submit(own_worker, address, method, lambda: 2, worker=1, folder=out)
+            late = threads.submit(late_weights, address, method, worker=1)
             asyncio.run(wait_for_worker(address, 1))
             while run.step():
                 pass
-        with pytest.raises(TooLate, match=r"too late.*model in the folder of worker 0 \(at 127"):
-            late.result(PATIENCE_S)
-    assert (out / "worker-000/model/model.safetensors").is_file()
-    assert not (out / "worker-001").exists()
+        final = nn.utils.parameters_to_vector(model.parameters())
+        assert torch.equal(late.result(PATIENCE_S), final)
+
+
+@pytest.mark.parametrize("has_bucket", [False, True])
+def test_who_comes_after_the_end_gets_the_model_from_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_bucket: bool
+) -> None:
+    method = gm.GASLoC(inner_steps=2) if has_bucket else gm.DiLoCo(inner_steps=2)
+    out = f"memory://{tmp_path.name}" if has_bucket else tmp_path / "out"
+    few = {"min_workers": 1, "start_timeout": 0.0, "linger_s": PATIENCE_S}
+    monkeypatch.chdir(tmp_path)
+    with coordinator(tmp_path, method, workers=2, rounds=2, **few) as address:
+        seen, _ = own_worker(address, method, lambda: 9, worker=0, folder=out)
+        assert torch.equal(late_weights(address, method, worker=1, folder=out), seen[2])
+        with (
+            noticed("too_late", match="model in the folder of worker 0"),
+            pytest.raises(SystemExit) as end,
+        ):
+            late_weights(address, method, worker=1)
+        assert end.value.code == 3
 
 
 def test_a_worker_that_comes_back_after_the_end_holds_the_final_model(tmp_path: Path) -> None:

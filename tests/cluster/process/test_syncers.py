@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from gossamer import cli
 from gossamer.cluster.net.certs import issue
@@ -328,6 +329,20 @@ def test_launch_starts_the_syncer_with_its_certificate_and_counts_what_it_sends(
     assert 0 < summary["utilization"] <= 1 and summary["samples"] == 2 * 10 * 4 * 16
     newest = max(int(path.name[-9:]) for path in (out / "syncer-000").glob("merge-*"))
     assert abs(newest - told["count"]) <= 1  # the end may come between the two
+
+
+@pytest.mark.usefixtures("warm_python")
+def test_a_recipes_model_its_export_and_its_replay_have_the_syncers_values(tmp_path: Path) -> None:
+    (tmp_path / "my.toml").write_text(RECIPE)
+    run = tmp_path / "run"
+    assert cli.run(["launch", str(tmp_path / "my.toml"), "--out", str(run)]) == 0
+    for command in ("export", "replay"):
+        assert cli.run([command, str(run), "--out", str(tmp_path / command)]) == 0
+    merge = load_file(max(run.glob("syncer-000/merge-*/syncer.safetensors")))
+    (point,) = (values for name, values in merge.items() if name.endswith("point"))
+    for name in ("run", "export", "replay"):
+        model = load_file(tmp_path / name / "model.safetensors").values()
+        assert torch.equal(torch.cat([own.flatten() for own in model]).unique(), point.unique())
 
 
 def stopped_at_round(tmp_path: Path, rounds: int, out: Path) -> None:

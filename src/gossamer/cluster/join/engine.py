@@ -490,7 +490,8 @@ class UserEngine:
                 if self.site.is_leader:
                     self.outcome = self._turns.outcome
                 self.rounds_completed = command.rounds_completed
-                self.values.take_parameters(self._behind)  # if an error has ended a round
+                if command.summary is None:  # an error may have ended a round
+                    self.values.take_parameters(self._behind)
                 self._behind = set()
                 self._written = set(self._all_slots)
                 self._load_state(command)

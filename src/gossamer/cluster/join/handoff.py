@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from gossamer.errors import GossamerError, Interrupted
+from gossamer.errors import GossamerError, Interrupted, TooLate
 from gossamer.notices import notify
 from gossamer.runtime.participant import Stopped
 
@@ -32,6 +32,12 @@ class _Drained(Interrupted, SystemExit):
     """A stop or drain. Uncaught, it ends the program as it ends a command: without a traceback."""
 
     code = 130
+
+
+class _Late(TooLate, SystemExit):
+    """An end without the run's model; likewise without a traceback."""
+
+    code = 3
 
 
 @dataclass(frozen=True)
@@ -59,6 +65,9 @@ class EndOfPart:
             message = "; ".join([str(self.error), *getattr(self.error, "__notes__", ())])
             notify("interrupted", f"interrupted: {message}", severity="info")
             raise _Drained(message) from None
+        if isinstance(self.error, TooLate):
+            notify("too_late", str(self.error), severity="error")
+            raise _Late(str(self.error)) from None
         if self.error is not None:
             raise self.error
 

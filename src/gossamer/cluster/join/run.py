@@ -22,6 +22,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from enum import Enum, auto
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -291,7 +292,7 @@ def _engine_for(
 def _own_runs() -> list[Run]:
     """Return the runs that this thread has joined and not left."""
     found = (reference() for reference in getattr(_of_thread, "runs", ()))
-    return [run for run in found if run is not None and not run._has_left]
+    return [run for run in found if run is not None and run._phase is not _Phase.LEFT]
 
 
 def _leave_abandoned(address: str) -> None:
@@ -353,6 +354,19 @@ def _uncaught() -> BaseException | None:
     return getattr(sys, "last_value", None)
 
 
+class _Phase(Enum):
+    """The state of a `Run`. Every way to end goes from `INSIDE` to `LEFT`, through `_leave`."""
+
+    NEW = auto()
+    AWAITS_LOOP = auto()  # entered without a length, so `steps` or `epochs` will start it
+    INSIDE = auto()
+    LEFT = auto()
+
+    @property
+    def has_started(self) -> bool:
+        return self in (_Phase.INSIDE, _Phase.LEFT)
+
+
 class Run(Registration):
     """A worker's connection to a run, returned by `join`.
 
@@ -361,7 +375,7 @@ class Run(Registration):
     `start` and `finish`, in their place.
     """
 
-    _awaits_loop = False  # it was entered without a length, so `steps` or `epochs` will start it
+    _phase = _Phase.NEW
     _last_loss: Tensor | float | Closure = math.nan
     _given: tuple[nn.Module | None, Optimizers, Schedulers] = None, None, None
     _has_asked_to_end = False
@@ -387,7 +401,6 @@ class Run(Registration):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._main: asyncio.Task[Any] | None = None
         self._process: UserWorkerProcess | None = None
-        self._is_inside = self._has_left = self._has_reported_end = False
         self._at_exit = contextlib.ExitStack()  # ends a started run that was not finished
         self._started_in: threading.Thread | None = None  # or has stepped in last; not of a `with`
         self._uncaught_before = id(_uncaught())  # the error itself would keep its frames alive
@@ -442,22 +455,23 @@ class Run(Registration):
             self._make_engine = partial(self._make_engine, state_on=options.state_on)
 
     def _check_new(self) -> None:
-        if self._is_inside or self._has_left:
+        if self._phase.has_started:
             raise ConfigError(
                 "this run has been entered; call `gm.join` again, and use what it returns (with a "
                 "Trainer: in a new callback). `run.prepare` and `run.use` go before `with`"
             )
 
     def _check_has_length(self) -> None:
-        if self._awaits_loop:
+        if self._phase is _Phase.AWAITS_LOOP:
             raise ConfigError(declaring.NO_LENGTH)
 
     def __enter__(self) -> Run:
         self._check_new()
         self._options.events.notices.enter()
         _ = self._own  # raises if the model is still not built
-        self._awaits_loop = self._wanted is None and not self._has_given_rounds
-        if self._awaits_loop:
+        has_length = self._wanted is not None or self._has_given_rounds
+        self._phase = _Phase.NEW if has_length else _Phase.AWAITS_LOOP
+        if not has_length:
             return self
         self._follow_state_on()
         if self._wanted is not None or self._loader is not None:
@@ -467,7 +481,7 @@ class Run(Registration):
             self._own.position = Position(self._course(), self._site.broadcast)
         self._own.own_data = self._own_data(self._state.loaders())
         self._watchdog = RankWatchdog(self._own)
-        self._is_inside = True
+        self._phase = _Phase.INSIDE
         note_loop(self)
         try:
             self._own.begin()
@@ -491,7 +505,7 @@ class Run(Registration):
                 self._note_shards()
             if not self._own.wait():
                 self._raise_failure()
-                if self._site.is_leader:
+                if self._site.is_leader and not self._came_late:
                     message = (
                         f"the run is over, and nothing is left to train: its last round is in "
                         f"{str(self._options.folder)!r}; for a new run give another `folder=`"
@@ -518,7 +532,7 @@ class Run(Registration):
         when this thread calls `gm.join` for the same coordinator again, as a notebook's cell does.
         """
         self.__enter__()
-        if self._awaits_loop:
+        if self._phase is _Phase.AWAITS_LOOP:
             return self
         self._started_in = threading.current_thread()
         self._at_exit.callback(self._finish_at_exit, os.getpid(), _uncaught())
@@ -534,13 +548,15 @@ class Run(Registration):
 
         Raises `ConfigError` before `start`.
         """
-        if self._has_left:
+        if self._phase is _Phase.LEFT:
             return
         if error is None:
             self._check_has_length()
-        elif self._awaits_loop or (self._wanted is not None and not self._is_inside):
+        elif self._phase is _Phase.AWAITS_LOOP or (
+            self._wanted is not None and self._phase is not _Phase.INSIDE
+        ):
             return  # it has not come as far as joining
-        if not self._is_inside:
+        if self._phase is not _Phase.INSIDE:
             raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
         cause = error or sys.exception()  # a program may call this in a `finally`
         try:
@@ -568,7 +584,9 @@ class Run(Registration):
         self._raise_failure()
 
     def _finish_at_exit(self, pid: int, earlier: BaseException | None) -> None:
-        if os.getpid() == pid and not self._has_left:  # a loader's forks inherit this call
+        if (
+            os.getpid() == pid and self._phase is not _Phase.LEFT
+        ):  # a loader's forks inherit this call
             error = _uncaught()
             self._finish(None if error is earlier else error)
 
@@ -582,7 +600,11 @@ class Run(Registration):
                     severity="info",
                 )
             self._leave()
-        elif not self._is_inside and self._holder and id(_uncaught()) != self._uncaught_before:
+        elif (
+            self._phase is not _Phase.INSIDE
+            and self._holder
+            and id(_uncaught()) != self._uncaught_before
+        ):
             self._holder.close()
             self._reserved = self._holder = None
 
@@ -656,7 +678,7 @@ class Run(Registration):
         num_samples = 1 if counts_steps else _known_samples(self._method, num_samples)
         if self._started_in is not None:
             self._started_in = threading.current_thread()
-        if self._is_inside:
+        if self._phase is _Phase.INSIDE:
             self._watchdog.loop_thread = threading.get_ident()
             note_loop(self)
         if self._has_reported_end:
@@ -683,7 +705,9 @@ class Run(Registration):
             self._note_epoch_end(self._epoch() != self._given_epoch)
             return True
         self._raise_failure()
-        if self._options.evaluate is not None and not (self._has_reported_end or self._has_left):
+        if self._options.evaluate is not None and not (
+            self._has_reported_end or self._phase is _Phase.LEFT
+        ):
             self._renew_held_out()
         self._has_reported_end = True
         return False
@@ -696,7 +720,7 @@ class Run(Registration):
         """
         numbers = checked_values(values)
         self._check_has_length()
-        if not (self._is_inside or self._has_left):
+        if not self._phase.has_started:
             raise ConfigError("run.log is for a run under way, inside `with gm.join(...)`")
         if self._process is None:
             return
@@ -716,7 +740,7 @@ class Run(Registration):
         """
         if self.over:
             return
-        if not self._is_inside:
+        if self._phase is not _Phase.INSIDE:
             raise ConfigError("run.end_early is for a run under way, inside `with gm.join(...)`")
         self._has_asked_to_end = True
         if self._process is not None:
@@ -728,7 +752,7 @@ class Run(Registration):
 
     def _note_held_out(self, own: Sums) -> None:
         """Record a Trainer's own evaluation, the first in each round; called on all ranks."""
-        if not self._is_inside or self.over or self._options.evaluate is not None:
+        if self._phase is not _Phase.INSIDE or self.over or self._options.evaluate is not None:
             return
         sums = self._own.over_site(own)
         if self._process is not None and sums and self._noted_round != self.rounds_completed:
@@ -771,7 +795,7 @@ class Run(Registration):
         Raises `ConfigError` for an invalid `at_most`, or outside the run's `with`.
         """
         at_most_s = allowance_s(at_most)
-        if not (self._is_inside or self._awaits_loop):
+        if self._phase in (_Phase.NEW, _Phase.LEFT):
             raise ConfigError("run.busy is for work between steps, inside `with gm.join(...)`")
         process = self._process
         busy = (
@@ -791,7 +815,7 @@ class Run(Registration):
             if position.queue is not None:
                 return position.queue.settings.last_step
             return position.course.steps or self._planned_steps
-        offset = self._own.step_offset if self._is_inside or self._has_left else None
+        offset = self._own.step_offset if self._phase.has_started else None
         if offset is None:
             return self._planned_steps
         return self.num_rounds * self._method.inner_steps + offset
@@ -826,7 +850,7 @@ class Run(Registration):
     @property
     def over(self) -> bool:
         """Return whether the run is over."""
-        return self._has_left or self._own.is_over()
+        return self._phase is _Phase.LEFT or self._own.is_over()
 
     @property
     def summary(self) -> dict[str, Any]:
@@ -840,7 +864,7 @@ class Run(Registration):
 
     @contextlib.contextmanager
     def _training(self, steps: int, epochs: float | None) -> Iterator[None]:
-        if self._is_inside or self._has_left:
+        if self._phase.has_started:
             raise ConfigError(
                 "`run.steps` and `run.epochs` start the run themselves, once, and it has been "
                 "started; write `run = gm.join(...)`, without `with` or `.start()`, and one loop"
@@ -856,7 +880,11 @@ class Run(Registration):
         self.finish()
 
     def _queue(self) -> StepQueue | None:
-        if not self._is_inside or self._own.outcome is not None or self._own.position is None:
+        if (
+            self._phase is not _Phase.INSIDE
+            or self._own.outcome is not None
+            or self._own.position is None
+        ):
             return None
         return self._own.position.queue
 
@@ -878,6 +906,10 @@ class Run(Registration):
 
     def _pass_step(self) -> None:
         self.step(self._last_loss, num_samples=0)
+
+    @property
+    def _came_late(self) -> bool:
+        return self._process is not None and self._process.summary is None
 
     def _length(self) -> RunLength:
         return RunLength(self.num_steps, self._reservation().num_workers, self.tokens)
@@ -917,15 +949,14 @@ class Run(Registration):
             notify("interrupted", f"interrupted: {self._process.stop_note()}", severity="info")
         if self._holder is not None:  # still open if the run was refused before its worker began
             self._holder.close()
-        if not self._has_left and self._site.is_leader:
+        if self._phase is not _Phase.LEFT and self._site.is_leader:
             done = self._own.outcome
             self._options.events("end", {"summary": None if done is None else done.summary})
         self._options.events.close()
         self._own.close()
         self._watchdog.leave_ranks()
         self._site.close()
-        self._is_inside = False
-        self._has_left = True
+        self._phase = _Phase.LEFT
         self._watchdog.close()
         if self._loader is not None:
             self._loader.close()

@@ -51,7 +51,7 @@ from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
 from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate
 from gossamer.events import Lost, ProcessTotals
-from gossamer.membership.protocol import Entry, ProgressReport, Status, View
+from gossamer.membership.protocol import Entry, Peer, ProgressReport, Status, View
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import FIRST_STEP_S
 from gossamer.membership.spec import NEWCOMERS_MAX
@@ -407,11 +407,15 @@ class Process(Participant):
                 raise
             task.uncancel()
 
-    def _too_late(self) -> TooLate:
+    def _finished_workers(self) -> list[Peer]:
+        """Return the workers that have ended with the run's model."""
         view = self._newest_view()
         late = {entry.worker for entry in view.entries if entry.start == "over"}
         done = [peer for peer in view.peers if peer.phase == "finished" and peer.worker not in late]
-        workers = [peer for peer in done if peer.role == "worker"]
+        return [peer for peer in done if peer.role == "worker"]
+
+    def _too_late(self) -> TooLate:
+        workers = self._finished_workers()
         names = ", ".join(f"worker {peer.worker} (at {peer.address})" for peer in workers[:8])
         where = f"{self.job.result} in the folder of {names or 'each worker that has finished'}"
         if self.root is not None and (self.root / self.job.result).exists():
@@ -823,6 +827,9 @@ class Process(Participant):
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
         self._events(kind, fields)
 
+    def _present_syncers(self) -> tuple[int, ...]:
+        return self._newest_view().running_syncers()
+
     def _learners(self) -> Callable[[], tuple[int, ...]]:
         """Return the function that tells a method which workers take part."""
         return lambda: self._newest_view().running_workers()
@@ -855,7 +862,7 @@ class Process(Participant):
             notify=notify,
             connected=self._learners(),
             joining=lambda: self._newest_view().joining_workers(),
-            present_syncers=lambda: self._newest_view().running_syncers(),
+            present_syncers=self._present_syncers,
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,
             data_weights=self.data_weights,

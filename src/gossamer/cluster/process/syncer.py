@@ -17,6 +17,7 @@ import gc
 import itertools
 import math
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -34,12 +35,14 @@ from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_
 from gossamer.cluster.process.syncer_saving import MergeSaver
 from gossamer.cluster.process.user_learners import (
     ASK,
+    ENDING,
     LAYOUT,
     REPEAT_S,
     VALUES,
     decode_layout,
     pieces_of,
 )
+from gossamer.cluster.process.worker import MERGE_SHARE
 from gossamer.cluster.progress_lines import Position, position_of
 from gossamer.cluster.storage.checkpoint import REMAINDER_STEM, Remainder, SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home
@@ -70,8 +73,10 @@ from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 from gossamer.utils.cores import granted_cores, use_share_of_cores
 from gossamer.utils.run_files import syncer_folder
+from gossamer.utils.signals import grace_period_s
 
 EVENT_EVERY_S = 1.0  # the shortest time between two events with its totals
+_NOTICE_S = 1.5  # in which learners that have got the same signal say so
 _POLL_S = 0.01
 
 
@@ -101,6 +106,7 @@ class SyncerProcess(Process):
     _model: nn.Module | None = None  # a recipe's, until its first values are taken
 
     _run_position: Position | None = None
+    _outliving: asyncio.Task[None] | None = None  # its learners, after a signal
 
     def __init__(
         self,
@@ -158,6 +164,30 @@ class SyncerProcess(Process):
         super().stop()
         if is_first and self._in_method:
             self._events("stopped", dict(self.totals()))
+
+    def end_within(self, grace_s: float, stop: Callable[[], None]) -> None:
+        if not self._in_method:
+            stop()
+        elif self._outliving is None:
+            self._outliving = asyncio.create_task(self._outlive_learners(grace_s, stop))
+
+    async def _outlive_learners(self, grace_s: float, stop: Callable[[], None]) -> None:
+        """Call `stop` when the learners that end at the same signal have had their last merge."""
+        began_s, notes = time.monotonic(), dict[int, tuple[int, ...]]()
+        while (waited_s := time.monotonic() - began_s) < MERGE_SHARE * grace_s:
+            learners = [
+                p for p in self._newest_view().peers if (p.role, p.phase) == ("worker", "running")
+            ]
+            for peer in learners:
+                if (letter := self._transport.poll(peer.worker, ENDING)) is not None:
+                    notes[peer.worker] = letter.note
+            is_needed = any(notes.get(p.worker) == (p.incarnation,) for p in learners)
+            may_be = waited_s < _NOTICE_S and any(p.worker not in notes for p in learners)
+            is_blind = not self._client.connected and waited_s > grace_period_s()
+            if is_blind or not (is_needed or may_be):
+                break
+            await asyncio.sleep(_POLL_S)
+        stop()
 
     def _take_peer_id(self, status: Status) -> None:
         name = syncer_folder(Path(), self.index).name

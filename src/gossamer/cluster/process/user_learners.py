@@ -36,6 +36,7 @@ from gossamer.training.layout import ParameterLayout, Slot
 REPEAT_S = 0.25  # between two copies of a letter
 PIECE_VALUES = 1 << 24  # in a letter of first values; each letter costs a round trip
 ASK, LAYOUT, VALUES, DONE = "ask_model", "layout", "first_values", "done"
+ENDING = "ending"  # after a signal: with the learner's incarnation until it has its last merge
 
 _DTYPES = {str(dtype): dtype for dtype in vars(torch).values() if isinstance(dtype, torch.dtype)}
 

@@ -2,7 +2,7 @@
 
 Programs with `gossamer.join` have no launcher to average their models, so unless
 `Method.workers_agree` they end with an all-reduce. It comes after the last checkpoint, and is on no
-tape. A worker that returns after another has finished saves no model.
+tape. A worker that comes too late for it gets the model as `late_sites` says, and writes no files.
 """
 
 from __future__ import annotations
@@ -13,8 +13,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Any
+
+from torch import Tensor
 
 from gossamer.cluster.job import StatefulEngine, spec_of
+from gossamer.cluster.outcome import report_outcome
+from gossamer.cluster.process import late_sites, lending
 from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.position import Position
@@ -25,7 +30,7 @@ from gossamer.cluster.storage.results import read_final, read_summary
 from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
-from gossamer.errors import Interrupted, OutOfSync
+from gossamer.errors import Interrupted, OutOfSync, TooLate
 from gossamer.membership.protocol import Entry, View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
@@ -40,6 +45,7 @@ class UserWorkerProcess(WorkerProcess):
     _sending_copies: asyncio.Task[None] | None = None
     _has_small_state = True  # as far as is known: objects in `state=` that are cheap to take
     others_train_on = False  # after this worker's loop has ended
+    _handed: tuple[Tensor, Tensor] | None = None  # the final model, while it waited
     position: Position | None = None  # of a program that has given its length or its loader
 
     @property
@@ -50,6 +56,69 @@ class UserWorkerProcess(WorkerProcess):
         view, has_saved = self._view, self._saver is not None and self._saver.saved_round > 0
         is_overdue = view is not None and self.peer_id in view.overdue
         return self._out_of_sync is not None or (is_overdue and has_saved)
+
+    async def _enter(self) -> MethodState | None:
+        receiving = asyncio.create_task(late_sites.receive(self._transport))
+        try:
+            state = await super()._enter()
+        finally:
+            handed = None if receiving.cancel() else receiving.result()
+        trains = state is not None and state.rounds_completed < self._last_round
+        self._handed = None if trains else handed
+        return state
+
+    async def _take_part_in_one_run(self) -> dict[str, Any]:
+        try:
+            return await super()._take_part_in_one_run()
+        except TooLate:
+            if not await self._in_thread("loading the final model", self._load_final_model):
+                raise
+        text = "the run has ended before this site could take part; its program has the final model"
+        notify("too_late", text, severity="info")
+        report_outcome("late", text)
+        self.progress.rounds_completed = rounds = self._last_round
+        return {
+            "worker": self.worker,
+            "run_id": self.run_id,
+            "rounds_completed": rounds,
+            "came_late": True,
+        }
+
+    def _load_final_model(self) -> bool:
+        """Give the replica the others' result, and return whether that was to be had."""
+        if self._handed is not None:
+            late_sites.load_received(self._replica, *self._handed)
+            self._handed = None
+            return True
+        workers = [peer.worker for peer in self._finished_workers()]
+        rounds = 0 if self._newest_view().early_end else self._last_round
+        return self._home is not None and late_sites.load_saved(
+            self._replica,
+            self._home,
+            self.run_id,
+            rounds,
+            workers,
+            is_averaged=self._ends_with_average,
+        )
+
+    async def _serve_late_sites(self) -> None:
+        def waiting() -> set[int]:
+            self.progress.count()  # it is not this worker that holds the run up
+            return late_sites.waiting_in(self._newest_view())
+
+        ending = [
+            *self._newest_view().running_workers(),
+            *(p.worker for p in self._finished_workers()),
+        ]
+        is_first = min(ending, default=None) == self.peer_id
+        if is_first and not (self.drift or self._lost_data()) and waiting():
+            replica, deadline_s = self._replica, self.job.settings.deadline_s
+            rest = await self._in_thread(
+                "copying buffers", lending.remainder_of, replica, MethodState()
+            )
+            await late_sites.hand_out(
+                self._transport, replica.parameters, rest, waiting, deadline_s
+            )
 
     async def _train(self, state: MethodState) -> None:
         tasks = []
@@ -65,6 +134,7 @@ class UserWorkerProcess(WorkerProcess):
             await self._evaluator.await_pooled()
             if self.position is not None:
                 self.drift = self.drift or await self.position.check_coverage()
+            await self._serve_late_sites()
         finally:
             if self.position is not None:
                 self.position.claims.is_closed = True
@@ -298,9 +368,7 @@ class UserWorkerProcess(WorkerProcess):
 
     def _check_none_finished(self) -> None:
         """Raise `TooLate` if another worker has ended with the run's model."""
-        view = self._newest_view()
-        late = {entry.worker for entry in view.entries if entry.start == "over"}
-        if any(peer.phase == "finished" and peer.worker not in late for peer in view.peers):
+        if self._finished_workers():
             raise self._too_late()
 
     def _saved_average(self, state: MethodState) -> Path | None:

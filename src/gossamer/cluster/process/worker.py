@@ -35,7 +35,7 @@ from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.norm_board import StatusNormBoard
 from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.cluster.process.saving import Saver
-from gossamer.cluster.process.user_learners import answer_syncers, pieces_of
+from gossamer.cluster.process.user_learners import ENDING, answer_syncers, pieces_of
 from gossamer.cluster.progress_lines import Position, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
@@ -73,6 +73,7 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.data_balance import DatasetSize, activity_with_work
 from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard.judge import is_guarded
+from gossamer.runtime.participant import Leaving
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, pack, share_start
 from gossamer.runtime.worker import Worker
@@ -86,6 +87,7 @@ from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
 LEARNER_GRACE_S = 10.0  # beyond two rounds, where a signal sets no limit
+MERGE_SHARE = 0.6  # of the grace period, after which no last merge is awaited
 GRACE_SHARE = 0.8  # of the grace period that a round may take; the rest is for saving and leaving
 
 
@@ -112,7 +114,6 @@ class WorkerProcess(Process, Worker):
     _rollbacks: tuple[Rollback, ...] = ()  # that have led to its generation
     _saver: Saver | None = None  # of those checkpoints
     _delivery: ModelDelivery | None = None  # of the models in its folder
-    _is_drained = False  # by the coordinator, not by a signal
     _evaluator: Evaluator  # of the method's present run
     _running_state: MethodState | None = None  # while the method runs
     _asks_to_end: str | None = None  # the reason, until the coordinator has it
@@ -155,9 +156,8 @@ class WorkerProcess(Process, Worker):
         self._warned_of_equal_work = False
         self._equal_works = 0.0, 0.0  # counts of EQUAL_WORK at the last two boundaries
         self._moments_of: int | None = None  # round of its optimizer state's checkpoint
-        self._ends_when_written = False  # at a signal: the newest round is being saved
         self._grace_s = math.inf  # since SIGTERM
-        self._is_cut_short = False  # its round does not fit into that
+        self._merges_until_s = math.inf  # then it has to save, with or without its last merge
         self._boundary_s = math.inf  # when it came to its last boundary
         self._round_s = 0.0  # from the one before; 0: unknown
 
@@ -186,12 +186,13 @@ class WorkerProcess(Process, Worker):
 
     def end_after_round(self) -> bool:
         if self._saver is not None and self._is_unsaved and not self._saves_and_ends:
-            self._saves_and_ends = True
             completed = self.progress.rounds_completed
-            self._ends_when_written = self._saver.writing_round == completed
+            is_writing = self._saver.writing_round == completed
+            self._leaving = Leaving.AFTER_SAVING if is_writing else Leaving.AFTER_ROUND
+            self._tell_syncers(needs_merge=True)
             self.progress.report_now.set()  # a launcher waits for a worker that reports this
             again = self._second_signal_note
-            if self._ends_when_written:
+            if is_writing:
                 self.notices.notify(
                     "ends_after_saving",
                     f"round {completed} is being saved: ending when that is done{again}",
@@ -222,7 +223,8 @@ class WorkerProcess(Process, Worker):
                 self._saver.when_written(end)
 
         def end() -> None:
-            self._is_cut_short = self._is_unsaved
+            if self._is_unsaved:
+                self._leaving = Leaving.CUT_SHORT
             stop()
 
         if self.stopped or math.isfinite(self._grace_s):  # a repeated signal
@@ -238,7 +240,25 @@ class WorkerProcess(Process, Worker):
         elif not self.end_after_round():
             stop()
         elif math.isfinite(allowed_s):
+            self._merges_until_s = time.monotonic() + MERGE_SHARE * grace_s
+            loop.call_later(MERGE_SHARE * grace_s + REPORT_PAUSE_S, self._transport.notify)
             loop.call_later(allowed_s, cut_short)
+
+    def _end_signalled_round(self) -> None:
+        if self._saves_and_ends:
+            self._leaving = Leaving.AFTER_ROUND  # there is a newer round to save
+            self._tell_syncers(needs_merge=False)
+
+    def _tell_syncers(self, *, needs_merge: bool) -> None:
+        """Keep the syncers that have got the same signal from ending, or release them."""
+        note = (self.incarnation,) if needs_merge else ()
+        for syncer in () if self._ctx is None else self._ctx.syncers:
+            self._transport.post(
+                syncer, ENDING, NOTHING, step=time.monotonic_ns(), note=note, traffic=CONTROL
+            )
+
+    def _present_syncers(self) -> tuple[int, ...]:
+        return () if time.monotonic() >= self._merges_until_s else super()._present_syncers()
 
     def stop_note(self) -> str:
         completed = self.progress.rounds_completed
@@ -250,7 +270,7 @@ class WorkerProcess(Process, Worker):
             note += f", of round {saved} in {self.root}"
         elif completed:
             note = "stopped before this process has saved a round"
-        if self._is_cut_short:
+        if self._leaving is Leaving.CUT_SHORT:
             note += (
                 f". It had done {completed} rounds, but the next would not end within the "
                 f"{self._grace_s:g} s after SIGTERM: lower `checkpoint_every`, or set "
@@ -259,8 +279,9 @@ class WorkerProcess(Process, Worker):
         return note
 
     def cause_of(self, error: BaseException) -> LeaveCause:
-        is_within_round = self._ends_when_written and isinstance(error, Interrupted)
-        self._is_drained = isinstance(error, Interrupted) and not self._saves_and_ends
+        is_within_round = self._leaving is Leaving.AFTER_SAVING and isinstance(error, Interrupted)
+        if isinstance(error, Interrupted) and self._leaving is Leaving.NO:
+            self._leaving = Leaving.DRAINED
         return "stopped" if is_within_round else super().cause_of(error)
 
     async def _leave_folder(self) -> None:
@@ -289,7 +310,7 @@ class WorkerProcess(Process, Worker):
         is_copied, failure = bool(self._copies and self._copies.is_complete), ""
         if delivery is not None:
             async with aclosing(delivery):
-                if self.summary is not None or self._is_drained:
+                if self.summary is not None or self._leaving is Leaving.DRAINED:
                     failure = await delivery.finish(is_copied=is_copied)
         if self.summary is None or self.summary.get("failure"):
             return
@@ -423,7 +444,7 @@ class WorkerProcess(Process, Worker):
                     await progress.report_now.wait()
             progress.report_now.clear()
             self._warn_of_cut_off()
-            if self._ends_when_written and not self._is_unsaved:
+            if self._leaving is Leaving.AFTER_SAVING and not self._is_unsaved:
                 self.stop()
                 raise Interrupted(
                     f"stopped after saving round {progress.rounds_completed} in {self.root}; the "
@@ -825,7 +846,7 @@ class WorkerProcess(Process, Worker):
         self._schedule.time_round(self._round_s)
         self._boundary_step = self._replica.steps_completed
         self._expect_exchanges()
-        self._ends_when_written = False  # there is a newer round to save
+        self._end_signalled_round()
         try:
             await self._at_boundary(ctx, state)
         except OutOfSync:
