@@ -11,6 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from gossamer.cluster.export import read_average
 from harnesses.command_line import folder, gossamer
 from harnesses.relays import closed_address
 from harnesses.tiers import scheduled
@@ -47,10 +48,14 @@ def exported(gossamer: Any, run: str) -> tuple[dict[str, Any], dict[str, torch.T
     return outcome.json, load_file("model/model.safetensors")
 
 
-def mean_of_sites(about: dict[str, Any]) -> torch.Tensor:
+def model_of_sites(about: dict[str, Any], method: str, *, is_stopped: bool) -> torch.Tensor:
     name = f"round-{about['round']:06d}/worker.safetensors"
-    saved = [load_file(f"disk-{w}/worker-00{w}/{name}")["parameters"] for w in about["workers"]]
-    return torch.stack(saved).mean(dim=0).view(400, 400)
+    folders = [Path(f"disk-{w}/worker-00{w}") for w in about["workers"]]
+    if method != "recommended":
+        return torch.stack([load_file(own / name)["parameters"] for own in folders]).mean(dim=0)
+    if is_stopped:
+        return load_file(max(Path("disk").glob("syncer-*/merge-*/syncer.safetensors")))["point"]
+    return read_average([max(own.glob("round-*/worker.safetensors")) for own in folders])[0]
 
 
 @pytest.mark.parametrize("method", ["recommended", *scheduled("factored_gossip", *OTHERS[:2])])
@@ -75,7 +80,9 @@ def test_closed_sites_give_their_model_at_any_time(
             machines.await_line(site, "holds")
         about, model = exported(gossamer, COORDINATOR)
         assert about["round"] in (1, 2) and about["workers"] == [0, 1] and not about["finished"]
-        torch.testing.assert_close(model["weight"], mean_of_sites(about))
+        torch.testing.assert_close(
+            model["weight"].flatten(), model_of_sites(about, method, is_stopped=False)
+        )
 
         assert gossamer("stop", COORDINATOR).code == 0
         Path("hold").unlink()
@@ -83,7 +90,9 @@ def test_closed_sites_give_their_model_at_any_time(
             machines.end(file, 130)
         about, model = exported(gossamer, COORDINATOR)
         assert about["round"] > 2
-        torch.testing.assert_close(model["weight"], mean_of_sites(about))
+        torch.testing.assert_close(
+            model["weight"].flatten(), model_of_sites(about, method, is_stopped=True)
+        )
 
         start()
         logs = [machines.end(file, 0) for file in (*SITES, COORDINATOR)]

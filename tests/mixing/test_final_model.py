@@ -65,7 +65,7 @@ def test_programs_agree_on_the_same_model(name: str) -> None:
         ctx.data_weights = case.shares
         ended.append((await average_replicas(ctx, round_, False, anchored=anchored), own))
 
-    run_workers(2, work, task=TwoValues())
+    assert not run_workers(2, work, task=TwoValues()).lost
     (workers, first), (_, second) = ended
     case.check(first)
     assert all(map(torch.equal, first, second))

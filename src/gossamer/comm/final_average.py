@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 from itertools import count
 
 import torch
@@ -20,7 +20,6 @@ from gossamer.sharding import gathered
 from gossamer.training.layout import gather, scatter
 
 KIND = "final"
-_FIRST_FREE_STEP = 5  # in tags
 
 
 async def average_replicas(
@@ -44,20 +43,21 @@ async def average_replicas(
     and `RunFailed` if only workers that have drifted are left.
     """
     replica, num_peers = ctx.replica, num_peers or ctx.num_workers
+    steps = count(2)  # in tags, where a lower one after a higher one counts as left behind
     if anchored is None:
         round_, workers = await _average_parameters(ctx, round_, has_drifted, num_peers)
     else:
-        round_, workers = await _agree_on_final_model(ctx, round_, anchored, num_peers)
+        round_, workers = await _agree_on_final_model(ctx, round_, anchored, num_peers, steps)
     await synchronise_buffers(ctx, round_, round_.members.workers)
     # A failed link leaves buffers apart there. Otherwise the averages below change no bit.
     if not buffer_marks.compares_buffers(replica):
-        await _average_buffers(ctx, round_, replica.buffers, replica.counters)
+        await _average_buffers(ctx, round_, replica.buffers, replica.counters, steps)
         return workers
     marks = await ctx.compute(buffer_marks.marks_of, replica)
-    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), marks, step=4)
+    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), marks, step=next(steps))
     of_floats, of_counters = buffer_marks.differing(replica, marks, len(round_.members.workers))
     floats, counters = gather(replica.buffers, of_floats), gather(replica.counters, of_counters)
-    await _average_buffers(ctx, round_, floats, counters)
+    await _average_buffers(ctx, round_, floats, counters, steps)
     scatter(replica.buffers, of_floats, floats)
     scatter(replica.counters, of_counters, counters)
     return workers
@@ -74,13 +74,15 @@ def _weight_of(ctx: Context, workers: Container[int], members: Sequence[int]) ->
     return sum(w for member, w in zip(members, weights, strict=True) if member in workers)
 
 
-async def _average_buffers(ctx: Context, round_: Round, floats: Tensor, counters: Tensor) -> None:
+async def _average_buffers(
+    ctx: Context, round_: Round, floats: Tensor, counters: Tensor, steps: Iterator[int]
+) -> None:
     if floats.numel():
-        round_ = await all_reduce_until_complete(ctx, round_, KIND, floats, step=2)
+        round_ = await all_reduce_until_complete(ctx, round_, KIND, floats, step=next(steps))
     if counters.numel():
         own = counters.double()
         mean = own.clone()
-        await all_reduce_until_complete(ctx, round_, KIND, mean, step=3)
+        await all_reduce_until_complete(ctx, round_, KIND, mean, step=next(steps))
         counters.copy_(torch.where(mean == own, counters, mean.round().long()))
 
 
@@ -108,10 +110,10 @@ async def _average_parameters(
 
 
 async def _agree_on_final_model(
-    ctx: Context, round_: Round, own: Anchored, num_peers: int
+    ctx: Context, round_: Round, own: Anchored, num_peers: int, steps: Iterator[int]
 ) -> tuple[Round, tuple[int, ...]]:
     """Sum the learners' terms of the final model; return as `_average_parameters` does."""
-    replica, steps = ctx.replica, count(_FIRST_FREE_STEP)
+    replica = ctx.replica
     while True:  # the weights change if a member is lost
         round_, weights = await _final_weights(ctx, round_, own, num_peers, next(steps))
         members = round_.members.workers
