@@ -5,6 +5,9 @@
 The texts are those of outer_sweep.py. All methods get int8, `outer = "auto"`, and the inner
 learning rate that is best for one site. A run ends when it reaches the target, or has taken as long
 as one site. Runs that the file of results holds are not repeated.
+
+Syncers split no tensor, and one of the MLP's five has over half of its values. The large model that
+it stands for has many, so for spread syncers its matrices are also stored as blocks of rows.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ PARAMETERS = 10**8  # for the times of transfers
 LINKS = {"fast": 1, "slow": 30}  # steps in which a link carries the model in fp32
 RATES = (0.002, 0.004, 0.008, 0.016, 0.032)
 TUNING_SEED = 9
+TENSORS = 5
 PRESET = "recommended"
 # A user's choices of method and H: short rounds on fast links, overlap or long ones on slow links.
 CHOICES = {
@@ -52,12 +56,25 @@ CHOICES = {
 }
 
 
+class RowBlocks(nn.Module):
+    """A linear layer whose weight is stored as many tensors."""
+
+    def __init__(self, layer: nn.Linear) -> None:
+        super().__init__()
+        self.blocks = nn.ParameterList(rows.clone() for rows in layer.weight.detach().split(11))
+        self.bias = layer.bias
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return nn.functional.linear(inputs, torch.cat(list(self.blocks)), self.bias)
+
+
 @dataclass(frozen=True)
 class Text:
     """An MLP that predicts the next character, trained from scratch or fine-tuned."""
 
     kind: str
     seed: int
+    has_blocks: bool = False
 
     def build(self) -> nn.Module:
         characters = outer_sweep.VOCABULARY
@@ -65,6 +82,8 @@ class Text:
         model = nn.Sequential(nn.Embedding(characters, 16), nn.Flatten(), *layers)
         if self.kind == "fine-tuning":
             model.load_state_dict(pretrained())
+        if self.has_blocks:
+            model[2], model[4] = RowBlocks(model[2]), RowBlocks(model[4])
         return model
 
     def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
@@ -145,15 +164,14 @@ def speed_up(task: str, sites: int, links: str, method: str, seed: int) -> float
     bandwidth = 32 * PARAMETERS / LINKS[links]
     # As on site 0's link, which carries the other sites' data, but not site 0's own.
     syncer = {"worker": sites, "bandwidth": f"{bandwidth * sites / (sites - 1)}bit/s"}
+    own_links = [] if built.spreads_syncers else [syncer] * built.num_syncers
     with suppress(Interrupted):
         gm.simulate(
             method=built,
-            task=Text(task, seed),
+            task=Text(task, seed, has_blocks=built.num_syncers > TENSORS),
             seed=seed,
             training=training(sites, built.inner_steps, rate),
-            network=gm.Network(
-                bandwidth=f"{bandwidth}bit/s", latency="20ms", workers=[syncer] * built.num_syncers
-            ),
+            network=gm.Network(bandwidth=f"{bandwidth}bit/s", latency="20ms", workers=own_links),
             timing=gm.Timing(step_time="1s", parameters=PARAMETERS, payload_dtype="fp32"),
             measure=gm.Measure(every=math.ceil(30 / built.inner_steps)),
             listener=curve,
@@ -193,19 +211,26 @@ def main() -> None:
     for task, sites, links in product(options.tasks, options.sites, LINKS):
         cell = {"task": task, "sites": sites, "links": links}
         chosen = [f"{name}:inner_steps={h}" for name, hs in CHOICES[links].items() for h in hs]
+        spread = (TENSORS, sites) if links == "slow" and sites > TENSORS else ()
+        presets = {"": PRESET} | {
+            f", {count} spread syncers": f"{PRESET}:syncers={count},syncers_at=sites"
+            for count in spread
+        }
+        others = options.methods or chosen
         found = {
             name: [
                 stored(options.results, cell | {"method": name, "seed": s}) for s in options.seeds
             ]
-            for name in (PRESET, *(options.methods or chosen))
+            for name in (*presets.values(), *others)
         }
-        own = found.pop(PRESET)
-        best, name = max((mean(values), name) for name, values in found.items())
-        print(
-            f"| {task} | {sites} | {links} | {mean(own):.2f} ({min(own):.2f} to {max(own):.2f}) | "
-            f"`{name}` | {best:.2f} | {best / (mean(own) or math.nan):.2f} |",
-            flush=True,
-        )
+        best, name = max((mean(found[name]), name) for name in others)
+        for label, preset in presets.items():
+            own = found[preset]
+            print(
+                f"| {task} | {sites} | {links}{label} | {mean(own):.2f} ({min(own):.2f} to "
+                f"{max(own):.2f}) | `{name}` | {best:.2f} | {best / (mean(own) or math.nan):.2f} |",
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

@@ -36,6 +36,7 @@ def contents() -> dict[Path, bytes]:
         ("gasloc", ["coordinator", "worker-0", "worker-1"]),
         ("decoupled_diloco", ["coordinator syncer-0", "worker-0", "worker-1"]),
         (AT_SITES, ["coordinator", "syncer-0 worker-0", "syncer-1 worker-1"]),
+        ("recommended:syncers_at=sites", ["coordinator", "syncer-0 worker-0", "worker-1"]),
     ],
 )
 def test_a_file_is_private_and_has_only_its_own_keys(
@@ -233,3 +234,18 @@ def test_a_start_that_cannot_work_is_refused(gossamer: Any, line: str, fact: str
     outcome = gossamer("start", *line.split())
     lock.release()
     assert outcome.code == 2 and fact in outcome.error_line
+
+
+def test_spread_syncers_are_at_the_planned_sites_and_share_their_rate(gossamer: Any) -> None:
+    assert "gasloc" in gossamer(*NEW, "--spread-syncers", "--method=gasloc").error_line
+    assert "at most 2" in gossamer(*NEW, "--spread-syncers", "--set=method.syncers=3").error_line
+    gossamer(*NEW, "--spread-syncers")
+    gossamer(*AGAIN, "--add-site")
+    found = {path.stem: read_site_file(path).syncers for path in Path("run").glob("*.json")}
+    assert found == {"coordinator": (), "site-0": (0,), "site-1": (1,), "site-4": ()}
+    assert "has a syncer" in gossamer("start", "run/site-4.json", "--only-syncer").error_line
+
+    site = SitePrograms(SITE, read_site_file(SITE), SiteOptions(words=("true",), rate="80Mbit/s"))
+    site.has_spread_syncer = True
+    worker, syncer = site.by_name().values()
+    assert "40Mbit/s" in worker.variables(None).values() and "--rate=40Mbit/s" in syncer.words

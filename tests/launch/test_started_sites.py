@@ -13,6 +13,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from safetensors.torch import load_file
 
 from gossamer.cluster.outcome import Outcome
 from gossamer.launch import site_session
@@ -271,3 +272,54 @@ def test_a_site_that_is_still_loading_ends_at_a_stop_or_drain(
     outcome = gossamer("start", SITE, "recipe.toml")
     assert outcome.code == 130 and "was stopped" in outcome.err
     assert looks.await_count == 3  # a drain before this start does not count
+
+
+RISING = """
+import time, torch, gossamer as gm
+model = torch.nn.ParameterList(torch.zeros(8) for _ in range(2))
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+with gm.join(model=model, optimizer=optimizer) as run:
+    while not run.over:
+        optimizer.zero_grad()
+        (-sum(map(torch.sum, model))).backward()
+        optimizer.step()
+        time.sleep(0.03)
+        run.step(1.0, num_samples=1)
+"""
+
+
+def test_a_spread_syncer_outlasts_its_worker_and_moves_to_another_machine(
+    gossamer: Any, machines: Machines
+) -> None:
+    Path("train.py").write_text(RISING)
+    run = ("--method=recommended:merge_every=auto", "--workers=2", "--rounds=500", "--out=run")
+    gossamer("prepare", *run, "--spread-syncers", "--coordinator", machines.address)
+    other, words = "run/site-1.json", ("--", sys.executable, "train.py")
+    machines.start(COORDINATOR)
+    machines.start(SITE, "--out=a", *words)
+    machines.start(other, "--out=b", *words)
+
+    def await_merges(out: str, more: int) -> None:
+        journal = Path(out, "syncer-001/metrics.jsonl")
+        wait_until(journal.exists, running=[machines.processes[other]])
+        count = more + journal.read_text().count('"merged"')
+        wait_for(journal, lambda text: text.count('"merged"') >= count, machines.processes[other])
+
+    machines.await_line(COORDINATOR, "its syncer included")
+    gossamer("drain", other, "1")
+    machines.await_line(other, "its syncer stays")
+    await_merges("b", 2)
+    machines.processes[other].terminate()
+    assert "--only-syncer" in machines.end(other, 130)
+    machines.start(other, "--out=empty", "--only-syncer")
+    await_merges("empty", 3)
+    gossamer("stop", COORDINATOR)
+    assert "not merged" not in machines.end(SITE, 130) + machines.end(other, 130)
+    assert machines.end(COORDINATOR, 130).count("Expected to send") == 1
+
+    rounds = max(complete(Path("a/worker-000")))
+    assert Path("a/syncer-000/metrics.jsonl").read_text().count('"merged"') <= 2 * rounds
+    assert len(Path("a/worker-000/tape.jsonl").read_text().splitlines()) < 20 + 4 * rounds
+    assert gossamer("export", "a", "--out=model").code == 0
+    for tensor in load_file("model/model.safetensors").values():  # each step has added 1
+        assert tensor.tolist() == pytest.approx([30 * rounds] * 8, rel=0.2)

@@ -115,7 +115,8 @@ def test_a_link_that_is_too_slow_for_slices_is_told_of() -> None:
 def test_merges_that_take_longer_than_the_run_are_told_of() -> None:
     (line,), _ = run("decoupled_diloco", 3, rounds=4)
     assert "fall behind" in line and "4.8 min" in line  # four models, in three rounds each
-    assert all(int(steps) >= 2 * 12 * H / 8 for steps in re.findall(r"steps=(\d+)", line))  # int4
+    spread, *others = map(int, re.findall(r"steps=(\d+)", line))
+    assert spread >= 2 * 4.5 * H / 8 and min(others) >= 2 * 12 * H / 8  # int4
 
 
 def test_a_written_overlap_that_is_too_short_is_named() -> None:
@@ -144,3 +145,11 @@ TROUBLE = Faults(
 )
 def test_no_false_alarm(method: str, load: float, given: dict[str, Any]) -> None:
     assert run(method, load, rounds=8, **given)[0] == []
+
+
+def test_frequent_merges_may_fill_a_link_until_they_are_rarer_than_rounds() -> None:
+    method = "decoupled_diloco:merge_every=auto,outer=auto"
+    assert run(method, 0.2)[0] == []
+    (line,), _ = run(method, 0.4)
+    assert "--spread-syncers" in line
+    assert run(f"{method},syncers=4,syncers_at=sites", 0.4)[0] == []

@@ -48,6 +48,14 @@ BucketOption = Annotated[
         "be replaced. They need its keys in their environment.",
     ),
 ]
+SpreadOption = Annotated[
+    bool,
+    typer.Option(
+        "--spread-syncers",
+        help="Run a syncer at each site, for its part of the model, and none beside the "
+        "coordinator. That divides the syncer's traffic and memory; the run then needs every site.",
+    ),
+]
 
 
 def prepare(
@@ -69,6 +77,7 @@ def prepare(
     add_site: Annotated[
         bool, typer.Option("--add-site", help="Write the file of one more site.")
     ] = False,
+    spread_syncers: SpreadOption = False,
     bucket: BucketOption = None,
     relay: Annotated[
         bool, typer.Option("--relay", help="Also write relay.json, for `gossamer relay`.")
@@ -106,6 +115,7 @@ def prepare(
         revoked=revoke or [],
         bucket=bucket,
         has_relay=relay,
+        spreads_syncers=spread_syncers,
     )
     if json:
         files = [f"{file.name}.json" for file in done.written]

@@ -67,6 +67,14 @@ SyncerPortOption = Annotated[
         help="First of the two consecutive ports that each syncer here takes; default: free ones.",
     ),
 ]
+OnlySyncerOption = Annotated[
+    bool,
+    typer.Option(
+        "--only-syncer",
+        help="Start a site's syncer without its worker, on any machine, if that site has left a "
+        "run with spread syncers.",
+    ),
+]
 NodeRankOption = Annotated[
     int,
     typer.Option(
@@ -97,6 +105,7 @@ def start(
     advertise: AdvertiseOption = None,
     data_port: DataPortOption = None,
     syncer_port: SyncerPortOption = None,
+    only_syncer: OnlySyncerOption = False,
     proxy: ProxyOption = None,
     rate: RateOption = None,
     metrics: MetricsOption = None,
@@ -145,6 +154,7 @@ def start(
         restarts=restarts,
         attach=attach,
         take_over=take_over,
+        only_syncer=only_syncer,
     )
     with redirect_stdout(sys.stderr if json else sys.stdout):
         site, outcome = start_site(file, options)
@@ -156,6 +166,8 @@ def start(
 def _print_end(file: Path, site: SitePrograms, outcome: Outcome) -> None:
     if outcome.ending == "late":
         print_note(outcome.message)
+    elif site.options.only_syncer:
+        print_note("the run has finished; its model is at the other sites")
     elif site.file.worker is None:
         has_model = site.file.bucket or any(site.folder.glob(f"{DELIVERED}/*/{SUMMARY}"))
         export = f"write the run's model with: {gossamer_command('export', file)}"

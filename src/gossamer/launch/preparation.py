@@ -89,6 +89,7 @@ def prepare_run(
     revoked: Sequence[int | str] = (),
     bucket: str | None = None,
     has_relay: bool = False,
+    spreads_syncers: bool = False,
 ) -> Preparation:
     """Prepare a run, or change the one in `folder` and renew its certificates.
 
@@ -97,6 +98,7 @@ def prepare_run(
         revoked: sites or file names whose earlier files are to be refused.
         bucket: its URL; None: as before; empty: none.
         has_relay: also write the file of `gossamer relay`.
+        spreads_syncers: see `_with_spread_syncers`.
 
     Raises `ConfigError`, before anything is written.
     """
@@ -113,6 +115,7 @@ def prepare_run(
     elif bucket is None and former is not None:
         bucket = former.bucket
     settings = _changed(kept or PreparedSettings(), given, changes)
+    settings = _with_spread_syncers(settings) if spreads_syncers else settings
     settings = _with_further_site(settings) if adds_site else settings
     recipe, configuration = _resolved(settings)
     needs_stop = False
@@ -228,6 +231,18 @@ def _check_supported(recipe: Recipe, settings: PreparedSettings, *, has_site_syn
         )
 
 
+def _with_spread_syncers(settings: PreparedSettings) -> PreparedSettings:
+    """Return the settings with a syncer at each site, or at the first `syncers` if that is set."""
+    recipe, _ = _resolved(settings)
+    method = recipe.method
+    if not hasattr(method, "syncers_at"):
+        raise ConfigError(
+            f"--spread-syncers: needs decoupled_diloco, the default method; got {method.name}"
+        )
+    count = method.num_syncers if "syncers" in method.model_fields_set else recipe.train.workers
+    return _changed(settings, {}, [f"method.syncers={count}", "method.syncers_at=sites"])
+
+
 def _with_further_site(settings: PreparedSettings) -> PreparedSettings:
     recipe, _ = _resolved(settings)
     method, workers = recipe.method, recipe.train.workers
@@ -269,12 +284,11 @@ def _syncers_by_site(recipe: Recipe, most: int) -> _Places:
     workers, syncers = recipe.train.workers, recipe.method.num_syncers
     sites = [*range(workers), *range(workers + syncers, most + syncers)]
     beside = recipe.method.places_beside(workers) if syncers > 1 else ()
-    if beside and syncers > workers:
-        raise ConfigError(f"method.syncers: at most {workers}, one at each site; got {syncers}")
+    recipe.method.check_syncer_sites(workers)
     first_site = {peer_id - workers: site for site, peer_id in reversed(beside)}
     places: dict[int | None, list[int]] = {site: [] for site in (None, *sites)}
     for index in range(syncers):
-        places[first_site.get(index)].append(index)
+        places[index if recipe.method.spreads_syncers else first_site.get(index)].append(index)
     return places
 
 

@@ -24,6 +24,7 @@ from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
 from gossamer.membership.protocol import PreparedRun
 from gossamer.migrations.arguments import released_order
 from gossamer.utils.fingerprint import fingerprint
+from gossamer.utils.units import parse_rate, write_rate
 from gossamer.utils.urls import COPIED_TO
 
 # A site's owner decides what it reads, writes and dials, so only its own file says that.
@@ -55,6 +56,7 @@ class SiteOptions(LinkOptions):
     restarts: int | None = None
     attach: bool = False
     take_over: str | None = None
+    only_syncer: bool = False
 
 
 class SitePrograms:
@@ -64,7 +66,10 @@ class SitePrograms:
         coordinator: the address at which this machine dials it.
         folder: the run's, which several sites may share.
         own_folder: the subfolder for this node's logs and certificates.
+        has_spread_syncer: a syncer that all sites need runs beside this worker.
     """
+
+    has_spread_syncer = False
 
     def __init__(self, path: Path, file: SiteFile, options: SiteOptions) -> None:
         _check_work(path, file, options)
@@ -102,7 +107,17 @@ class SitePrograms:
         programs = {name: self._coordinator(name) if worker is None else self._worker(name)}
         for position, index in enumerate(() if self.options.node_rank else self.file.syncers):
             programs[f"syncer {index}"] = self._syncer(index, position)
+        if self.options.only_syncer:
+            del programs[name]
         return programs
+
+    @property
+    def _rate(self) -> float | str | None:
+        """The limit of each process: a spread syncer sends about as much as its site's worker."""
+        given = self.options.rate
+        if given is None or not self.has_spread_syncer:
+            return given
+        return write_rate(parse_rate(given) / 2)
 
     def _coordinator(self, name: str) -> SiteProgram:
         store = self.folder.absolute() / STORE_FILE
@@ -112,7 +127,7 @@ class SitePrograms:
 
     def _worker(self, name: str) -> SiteProgram:
         given = self.options
-        link = given.link_options() | {"listen": self._listen}
+        link = given.link_options() | {"listen": self._listen, "rate": self._rate}
         if not given.words:
             flags = {option.replace("_", "-"): value for option, value in link.items()}
             return self._command(name, {**flags, "index": self.file.worker, **self._joining()})
@@ -142,7 +157,7 @@ class SitePrograms:
             "join": self.coordinator,
             "out": self._out,
             "proxy": given.proxy,
-            "rate": given.rate,
+            "rate": self._rate,
         }
 
     def _command(self, name: str, options: Mapping[str, object]) -> SiteProgram:
@@ -214,8 +229,13 @@ def _check_work(path: Path, file: SiteFile, options: SiteOptions) -> None:
         raise ConfigError(
             f"{path} is the coordinator's file, which takes no program; give a site-N.json"
         )
+    if options.only_syncer and (file.worker is None or not file.syncers or options.words):
+        raise ConfigError(
+            f"--only-syncer takes the file of a site that has a syncer, and no program; got {path}"
+        )
     if file.changes is None:
-        if options.recipe is not None or (file.worker is not None and not options.words):
+        needs_program = file.worker is not None and not options.only_syncer
+        if options.recipe is not None or (needs_program and not options.words):
             raise ConfigError(
                 f"{path} is of a run of programs, and takes no recipe; a site's line ends with "
                 f"`--` and its command, such as `-- python train.py`"
@@ -240,6 +260,7 @@ def _check_network(path: Path, file: SiteFile, options: SiteOptions) -> None:
     )
     if not file.syncers:
         unused += ["syncer_port", "rate"] if file.worker is None else ["syncer_port"]
+    unused += ["data_port"] * options.only_syncer
     for name in unused:
         if getattr(options, name) is not None:
             option = "--" + name.replace("_", "-")

@@ -4,6 +4,9 @@ The *main* process is the worker or the coordinator; the others are syncers. A p
 unless it has left an outcome (`cluster.outcome`), or has ended with exit code 0 or 2. For a
 rollback or a change of settings each process ends with the message `RESTARTS`, and is started again
 with the settings of the next coordinator.
+
+A spread syncer outlasts its site's worker, as the others need it. With `--only-syncer` it is the
+main process.
 """
 
 from __future__ import annotations
@@ -61,6 +64,11 @@ def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]
     Raises `ConfigError` if one is refused, `RunFailed` if one keeps failing, and `Interrupted`.
     """
     file = read_site_file(path)
+    if file.places and options.only_syncer:
+        raise ConfigError(
+            f"--only-syncer needs a site-N.json; with {path}, the machine that takes a free place "
+            f"also starts its syncer"
+        )
     if file.places:
         tenant = Tenant(path, file, options)
         outcome = asyncio.run(tenant.run(partial(_run_site, path)))
@@ -121,7 +129,7 @@ class SiteSession:
         self._has_begun = asyncio.Event()  # the main process was started
         self._loads = asyncio.Event()  # the worker was started, and was not seen to join yet
         self._before: Status | None = None  # the status at that start
-        self._is_interrupted = self._is_ending = False
+        self._is_interrupted = self._is_ending = self._syncer_has_ended = False
 
     async def run(self) -> Outcome:
         """Return the main process's outcome, "finished" or "late"; raises as `start_site` does."""
@@ -154,7 +162,7 @@ class SiteSession:
 
     def _on_disk(self) -> str:
         """Return a clause with the newest round that this site has saved."""
-        if self._site.file.worker is None:
+        if self._site.file.worker is None or self._site.options.only_syncer:
             return ""
         folder = worker_folder(self._site.folder, self._site.file.worker)
         saved = complete(folder)
@@ -187,6 +195,8 @@ class SiteSession:
     async def _supervise(self) -> None:
         supervisor = self._supervisor
         await self._until(lambda: self._is_interrupted or self._failure or self._outcome)
+        if self._site.has_spread_syncer:
+            await self._keep_syncer()
         supervisor.stop_restarting()
         self._is_ending = True
         if self._outcome is not None and supervisor.alive:
@@ -205,6 +215,26 @@ class SiteSession:
         # A worker needs its syncer until it has saved, and syncers take leave of the coordinator.
         for group in (syncers, {MAIN}) if self._is_coordinator else ({MAIN}, syncers):
             await self._end(group)
+
+    async def _keep_syncer(self) -> None:
+        """Supervise a spread syncer until the run ends; warn if this command has to end sooner."""
+
+        def is_over() -> object:
+            return self._is_interrupted or self._failure or self._syncer_has_ended
+
+        ending = self._outcome and self._outcome.ending
+        if ending == "late" and not await self._continues():
+            return
+        if not is_over():
+            text = "this site's worker has ended; its syncer stays while other sites train"
+            notify("waits_for_syncer", text, severity="info")
+            await self._until(is_over)
+        if not self._syncer_has_ended and (self._is_interrupted or ending != "spoilt"):
+            notify(
+                "syncer_leaves",
+                f"without this site's syncer a part of the model is not merged. If the run goes "
+                f"on, start {self._path.name} again on any machine, if need be with --only-syncer",
+            )
 
     async def _end(self, group: set[int]) -> None:
         supervisor = self._supervisor
@@ -248,7 +278,12 @@ class SiteSession:
         if not self._is_coordinator:
             status = await self._status()
             prepared = status.prepared
-            if number == MAIN and prepared is not None and not prepared.stop:
+            if len(self._names) > 1 and not self._has_begun.is_set():
+                async with self._client() as client:
+                    method = (await client.settings()).method or {}
+                site.has_spread_syncer = method.get("syncers_at") == "sites"
+            is_worker = number == MAIN and not site.options.only_syncer
+            if is_worker and prepared is not None and not prepared.stop:
                 self._before = status
                 self._loads.set()
         elif number != MAIN:
@@ -257,6 +292,7 @@ class SiteSession:
         if prepared is not None:
             if prepared.stop and number in self._started_with:  # it came between two attempts
                 self._outcome = self._outcome or (Outcome("stopped") if number == MAIN else None)
+                self._syncer_has_ended |= number != MAIN
                 await asyncio.wait([self._running])
             self._started_with[number] = prepared.fingerprint
             site.file = following(site.file, prepared)
@@ -327,6 +363,7 @@ class SiteSession:
         name, was_asked = self._names[number], self._is_interrupted or self._is_ending
         if outcome is not None or was_asked:
             self._supervisor.release(number)
+            self._syncer_has_ended |= number != MAIN
         if number == MAIN and outcome is not None and outcome.ending != "refused":
             self._outcome = outcome
         failure: Exception | None = None

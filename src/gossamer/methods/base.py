@@ -303,6 +303,23 @@ class Method(Settings):
         """Return the pairs of a worker and the syncer at its site, if there are any."""
         return ()
 
+    def merges_often(self, num_workers: int) -> bool:
+        """Return whether merges come by `gossamer.mixing.interval`, once `outer` is resolved."""
+        return False
+
+    @property
+    def spreads_syncers(self) -> bool:
+        """Return whether syncer i runs at site i, and is the only one with its fragments."""
+        return False
+
+    def check_syncer_sites(self, num_workers: int) -> None:
+        """Raise `ConfigError` if there are too few sites for the syncers that run at them."""
+        is_at_sites = self.spreads_syncers or self.places_beside(num_workers)
+        if is_at_sites and self.num_syncers > num_workers:
+            raise ConfigError(
+                f"method.syncers: at most {num_workers}, one at each site; got {self.num_syncers}"
+            )
+
     @property
     def takes_newcomers(self) -> bool:
         """Return whether workers can join a run that was not planned with them."""

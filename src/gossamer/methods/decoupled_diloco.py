@@ -140,6 +140,7 @@ class DecoupledDiLoCo(OuterMethod):
         *OuterMethod.since_later,
         "merge_every",
         "merge_norm",
+        "syncers_at",
         "syncers_divide",
     )
 
@@ -216,6 +217,11 @@ class DecoupledDiLoCo(OuterMethod):
     syncers: int = Field(
         1, ge=1, description="number of syncers, which share the work (paper: one for each learner)"
     )
+    syncers_at: Literal["coordinator", "sites"] = Field(
+        "coordinator",
+        description='where a prepared run starts syncers that divide the fragments; "sites": '
+        "syncer i at site i, whose link it also shares in a simulation",
+    )
     syncers_divide: Literal["fragments", "learners"] = Field(
         "fragments",
         description='"fragments": each syncer merges its own fragments, from all '
@@ -229,6 +235,10 @@ class DecoupledDiLoCo(OuterMethod):
             default = type(self).model_fields[name].default
             if self.merge == "average" and getattr(self, name) != default:
                 raise ValueError(f'{name}: needs merge = "rda", got "average"')
+        if self.spreads_syncers and self.syncers_divide == "learners":
+            raise ValueError(
+                "syncers_at: syncers that divide the learners are at the sites anyway; leave it out"
+            )
         return self
 
     @property
@@ -252,6 +262,10 @@ class DecoupledDiLoCo(OuterMethod):
         if self.syncers_divide == "fragments":
             return ()
         return tuple((m, num_workers + m % self.syncers) for m in range(num_workers))
+
+    @property
+    def spreads_syncers(self) -> bool:
+        return self.syncers_at == "sites"
 
     def fixes_workers(self) -> str | None:
         # Copies have a column for each planned learner.
@@ -292,6 +306,7 @@ class DecoupledDiLoCo(OuterMethod):
         ):
             if value > most:
                 raise ConfigError(f"method.{name}: at most {most}, {what}; got {value}")
+        self.check_syncer_sites(num_workers)
 
     def identity(self) -> dict[str, Any]:
         return with_fragments_marked(super().identity())
@@ -336,7 +351,6 @@ class DecoupledDiLoCo(OuterMethod):
         )
 
     def merges_often(self, num_workers: int) -> bool:
-        """Return whether merges come by `gossamer.mixing.interval`, once `outer` is resolved."""
         return self._may_merge_often(num_workers) and not self.outer_momentum
 
     def _may_merge_often(self, num_workers: int) -> bool:

@@ -160,7 +160,10 @@ class BottleneckWatch:
         return {("links", worker): line}
 
     def _late_merges(self, rounds: Mapping[int, _Round], rates: Rates, size: ModelSize) -> Findings:
-        """Return the finding that a syncer's merges fall behind, or discard much of the work."""
+        """Return the finding that a syncer's merges fall behind, or discard much of the work.
+
+        Frequent merges may fill any link. They too are behind only if a round has less than one.
+        """
         method = self._method
         round_s = min(own.train_s for own in rounds.values())  # the fastest sets the merges' pace
         up, down, across = remedies.cycle_bytes(method, size, self._num_workers)

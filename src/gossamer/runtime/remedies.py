@@ -10,6 +10,7 @@ from gossamer.codec import PLAIN, codec_of
 from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.membership.protocol import ModelSize
 from gossamer.methods.base import Method
+from gossamer.utils.units import format_bytes
 
 EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"})
 """The methods that communicate in every step, whatever their H."""
@@ -101,6 +102,32 @@ def cycle_bytes(method: Method, size: ModelSize, num_workers: int) -> tuple[floa
     return up / syncers, down / syncers, 0.0
 
 
+def traffic_line(
+    method: Method, size: ModelSize, num_workers: int, num_rounds: int, interval: float
+) -> str:
+    """Return what a run sends if it merges every `interval` steps, and how it can send less."""
+    merges, syncers = num_rounds * method.inner_steps / interval, method.num_syncers
+    up, down, across = (merges * part for part in cycle_bytes(method, size, num_workers))
+    if _is_across(method):
+        sent = f"each site's syncer about {format_bytes((syncers - 1) * across)}"
+    elif method.spreads_syncers:
+        own = (syncers - 1) * up + (num_workers - 1) * down
+        sent = f"each site about {format_bytes(own)}, its syncer included"
+        if num_workers > syncers:
+            sent += f" ({format_bytes(syncers * up)} without one)"
+    else:
+        sent = (
+            f"each site about {format_bytes(syncers * up)}, and {'each' if syncers > 1 else 'the'} "
+            f"syncer {format_bytes(num_workers * down)}"
+        )
+    steps = method.inner_steps if 2 * interval <= method.inner_steps else _rounded_up(2 * interval)
+    return (
+        f"the run merges every {interval:.0f} steps. Expected to send in the whole run: {sent}. To "
+        f"send less, which can raise the loss, give the method inner_steps="
+        f"{steps}, or limit the --rate of `gossamer start`"
+    )
+
+
 def has_fixed_overlap(method: Method) -> bool:
     """Return whether `due_steps` is written out."""
     return isinstance(getattr(method, "due_steps", None), int)
@@ -119,15 +146,18 @@ def for_merges(method: Method, size: ModelSize, load: Load, num_workers: int) ->
     if is_fixed and max(load.up, load.down) <= 0.5:
         return first
     choices = _choices(method, size, excess)
-    if load.is_even and not _is_across(method) and num_workers > 2 * method.num_syncers:
+    is_at_sites = _is_across(method) or method.spreads_syncers
+    if load.is_even and not is_at_sites and num_workers > 2 * method.num_syncers:
         # A syncer's link has carried M / S models; a site's would carry 2 (M - 1) / M.
         share = 2 * (num_workers - 1) * method.num_syncers / num_workers**2
-        fitting = [codec for codec in (PLAIN, *_CODECS) if share * excess(codec, codec) <= 1]
-        choices += [
-            f"syncers={num_workers},syncers_divide=learners,codec={codec} (a syncer at each "
-            f"site, if the sites' links are as fast as the syncer's)"
-            for codec in fitting[:1]
-        ]
+        spread = [f"syncers={num_workers},syncers_at=sites"]
+        if share * excess(method.codec, _codec_down(method)) > 1:
+            spread += _choices(method, size, lambda up, down: share * excess(up, down))[:1]
+        choices.insert(
+            0,
+            f"{','.join(spread)} (a new run with `gossamer prepare --spread-syncers`, if the "
+            f"sites' links are as fast as the syncer's)",
+        )
     return ". ".join(filter(None, (first, _sentence(choices))))
 
 

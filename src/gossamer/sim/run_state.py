@@ -220,8 +220,16 @@ class RunState:
 
     def _new_network(self, num_peers: int) -> SimNetwork:
         colocated = self.method.places_beside(self.num_workers)
+        spread = range(self.method.num_syncers if self.method.spreads_syncers else 0)
+        hosts = {self.num_workers + site: site for site in spread}
         return SimNetwork(
-            self.loop, self.settings.network, num_peers, self.plan, self.seed, colocated=colocated
+            self.loop,
+            self.settings.network,
+            num_peers,
+            self.plan,
+            self.seed,
+            colocated=colocated,
+            hosts=hosts,
         )
 
     def _new_endpoint(self, peer_id: int) -> SimEndpoint:

@@ -14,8 +14,10 @@ from gossamer.methods.base import Method
 from gossamer.notices import notify
 from gossamer.runtime.bottlenecks import BottleneckWatch, Rates
 from gossamer.runtime.data_balance import BalanceWatch
+from gossamer.runtime.remedies import traffic_line
 
 PERIOD_LEAST_S = 2.0
+_SETTLED_ROUNDS = 2  # the first merges of a run come late
 
 
 class Adviser:
@@ -33,6 +35,7 @@ class Adviser:
         if method is not None:
             self._watch = BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
         self._balance = BalanceWatch(method, num_workers)
+        self._untold = method if getattr(method, "merge_every", None) == "auto" else None
         self._same_batches = SameBatches()
         self._learning_rates = RateComparison()
         self._sums: dict[int, RoundSums] = {}
@@ -48,6 +51,18 @@ class Adviser:
         if line := self._learning_rates.warning(report.worker, report.learning_rates):
             self.lines += (line,)
             notify("advice", line)
+
+    def tell_traffic(
+        self, report: Report, records: Sequence[MemberRecord], num_rounds: int
+    ) -> None:
+        """Say once what a run that chooses its merge interval will send, when that is measured."""
+        method, interval = self._untold, report.effective_inner_steps
+        is_settled = report.sums.rounds >= min(_SETTLED_ROUNDS, num_rounds - 1)
+        if method is not None and report.size and interval and is_settled:
+            self._untold = None
+            num_workers = sum(record.alive for record in workers_of(records))
+            line = traffic_line(method, report.size, num_workers, num_rounds, interval)
+            notify("expected_traffic", line, severity="info")
 
     def compare(self, early: EarlyLosses) -> None:
         """Warn if a worker's first losses are those of another."""

@@ -421,6 +421,7 @@ class SyncerProcess(Process):
         self._rounds_to_recover = 2 * (entry.start == "learners")
         self._merges = max(self._checkpoints.labels())
         self._is_unsaved = self._is_ending = False
+        self._last_event_round = -1
         self._has_entered = True
         self.progress.expect("exchange")
         if self._newest_view().checkpoints.every:
@@ -483,7 +484,12 @@ class SyncerProcess(Process):
     def _saves_each_merge(self, state: MethodState) -> bool:
         """Return whether a merge is saved before it is sent, and not only for a round."""
         own = (self.job.checkpoint_every, *self._intervals.values())
-        return not state.recovers_merges or 1 in (self._newest_view().checkpoints.given, *own)
+        is_asked = 1 in (self._newest_view().checkpoints.given, *own)
+        return not state.recovers_merges or (is_asked and not self._merges_often)
+
+    @property
+    def _merges_often(self) -> bool:
+        return self.job.method.merges_often(self.job.training.workers)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Count a merge before its result is sent, and save it if that is due."""
@@ -501,8 +507,11 @@ class SyncerProcess(Process):
             await self._saver.save_if_due(state, number, self._newest_view().running_workers())
         self.progress.mark("exchange", number)
         self.progress.counter += 1
-        if time.monotonic() - self._last_event_s >= EVENT_EVERY_S:
-            self._last_event_s = time.monotonic()
+        # Frequent merges get one event in a round, counted in the global steps of the state.
+        mark = getattr(state, "step", 0) // self.job.method.inner_steps
+        is_due = mark > self._last_event_round or not self._merges_often
+        if is_due and time.monotonic() - self._last_event_s >= EVENT_EVERY_S:
+            self._last_event_s, self._last_event_round = time.monotonic(), mark
             self._events("merged", dict(Merged(merge=number, **self.totals())))
 
     def _note_rounds(self) -> None:

@@ -75,5 +75,6 @@ def check_room(
             f"syncer {index} needs at least {format_bytes(need)} for {format_count(share.numel)} "
             f"of the model's {format_count(layout.numel)} parameters, and its host has "
             f"{format_bytes(free)} free; begin a new run without a syncer, by --method "
-            f"{WITHOUT_SYNCER} (in a recipe: [method]), or with more `syncers` on other machines"
+            f"{WITHOUT_SYNCER} (in a recipe: [method]), or with more `syncers` on other machines "
+            f"(`gossamer prepare --spread-syncers`)"
         )

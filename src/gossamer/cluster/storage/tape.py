@@ -52,6 +52,7 @@ TAPE_VERSIONS = (1, TAPE_VERSION)  # that are read and continued
 NOW: Key = ("now",)
 FINISHED = "finished"  # the end of a part whose method has done all rounds
 KEYS_MAX = 1 << 16  # beyond this, the numbering of keys restarts
+_SIGN_OF_LIFE_US = 10_000_000  # by the last one a reader dates a kill
 
 
 class Tape:
@@ -60,7 +61,8 @@ class Tape:
     Args:
         path: the file; a restarted process appends to it.
         about: what a replay has to know of this process.
-        is_replayable: false for a user's loop, whose tape only tells the run's events.
+        is_replayable: false for a user's loop, whose tape only tells the run's events: it has
+            boundaries, errors and signs of life, however many messages there are.
     """
 
     def __init__(
@@ -80,7 +82,8 @@ class Tape:
         self._views: dict[Key, object] = {}  # as last recorded
         self._process_ids: dict[int, bytes] = {}  # of letters' senders, as last recorded
         self._began_s = asyncio.get_running_loop().time()
-        self._now_us = 0
+        self._now_us = self._recorded_us = 0
+        self._is_replayable = is_replayable
         self._turns = Turns(is_enforced=is_replayable)
         self._begin_turn()
 
@@ -100,7 +103,7 @@ class Tape:
         self._views = {}
         self._process_ids = {}
         self._round = 0
-        self._now_us = self._elapsed_us()
+        self._now_us = self._recorded_us = self._elapsed_us()
         self._open()
         self._append({"process": self._about})
         self._append({"part": {**about, "at_us": self._now_us}})
@@ -247,22 +250,26 @@ class Tape:
         return letter
 
     def _record_news(self, key: Key, outcome: object, *, sends: int = 0) -> None:
+        if not self._is_replayable:
+            return
         counts = [self._unchanged.pop(key, 0), sends]
         while counts and not counts[-1]:
             counts.pop()
         self._append([self._number(key), -1, outcome, *counts])
 
     def _record_event(self, key: Key, *, waited: bool, outcome: object = None) -> None:
-        number = self._number(key)
-        passed_us = -1
         if waited:
-            passed_us = max(1, self._elapsed_us() - self._now_us)
-            self._now_us += passed_us
+            self._now_us = max(self._now_us + 1, self._elapsed_us())
             self._begin_turn()
+        passed_us = self._now_us - self._recorded_us or -1
+        is_told = key == ("boundary",) or isinstance(outcome, str) or passed_us > _SIGN_OF_LIFE_US
+        if not (self._is_replayable or is_told):
+            return
+        number, self._recorded_us = self._number(key), self._now_us
         if outcome is not None:
             line = json.dumps([number, passed_us, outcome], separators=(",", ":"))
         else:
-            line = f"[{number},{passed_us}]" if waited else str(number)
+            line = f"[{number},{passed_us}]" if passed_us > 0 else str(number)
         self._lines.append(line)
 
     def _number(self, key: Key) -> int:

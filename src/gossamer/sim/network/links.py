@@ -15,7 +15,7 @@ There are no queues: a transfer fails when it has not moved for one keepalive.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from gossamer.errors import (
     CommError,
@@ -47,6 +47,7 @@ class SimNetwork:
             flow is.
         colocated: pairs on one host: what passes between them is on no link, and is not lost. A
             path that `settings` give such a pair is taken instead.
+        hosts: for each peer without a link of its own, the one whose link and outages it shares.
 
     Raises `ConfigError` where `settings` do not fit `num_workers`.
     """
@@ -60,15 +61,16 @@ class SimNetwork:
         seed: int,
         *,
         colocated: Iterable[tuple[int, int]] = (),
+        hosts: Mapping[int, int] | None = None,
     ) -> None:
-        settings.validate_for(num_workers)
+        settings.validate_for(num_workers, hosts or ())
         self.settings = settings
         self._loop = loop
         self._faults = faults
         self._seed = seed
         self._keepalive_ns = max(1, to_ns(settings.keepalive))
         self._is_lossy = settings.failure_probability > 0 or settings.corruption_probability > 0
-        self._paths = SimPaths(settings, num_workers, colocated)
+        self._paths = SimPaths(settings, num_workers, colocated, hosts)
         self._on_path: dict[tuple[int, int], set[Flow]] = {}  # payloads, where paths have a startup
         self._active: dict[Flow, None] = {}
         self._arrivals: dict[int, list[Flow]] = {}  # by time
@@ -238,6 +240,9 @@ class SimNetwork:
     def _path_is_up(self, src: int, dst: int, now_ns: int) -> bool:
         up = self._faults.link_up
         via = self._paths[src, dst].via
+        if (sites := self._paths.sites_of((src, dst))) != (src, dst):
+            is_up = sites[0] == sites[1] or self._path_is_up(*sites, now_ns)
+            return is_up and up(src, dst, now_ns)
         legs_are_up = via is None or (up(src, via, now_ns) and up(via, dst, now_ns))
         return legs_are_up and up(src, dst, now_ns)
 

@@ -7,7 +7,7 @@ same time: the relay passes bytes on as they come.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from gossamer.sim.clock import to_ns
@@ -55,13 +55,20 @@ class SimPaths(dict[Pair, SimPath]):
 
     Args:
         num_workers: syncers included.
-        colocated: see `SimNetwork`.
+        colocated, hosts: see `SimNetwork`.
 
     Attributes:
         capacity: the bandwidth of each link: uploads, downloads, and then those of single paths.
     """
 
-    def __init__(self, settings: Network, num_workers: int, colocated: Iterable[Pair] = ()) -> None:
+    def __init__(
+        self,
+        settings: Network,
+        num_workers: int,
+        colocated: Iterable[Pair] = (),
+        hosts: Mapping[int, int] | None = None,
+    ) -> None:
+        self._hosts = hosts or {}
         self._connections = settings.connections
         self._given = {pair: link for link in settings.pairs for pair in link.directions()}
         self._local = {pair for ends in colocated for pair in (ends, ends[::-1])} - {*self._given}
@@ -85,8 +92,14 @@ class SimPaths(dict[Pair, SimPath]):
             if link.bandwidth is not None
         }
 
+    def sites_of(self, pair: Pair) -> Pair:
+        """Return the peers whose links a pair uses."""
+        return self._hosts.get(pair[0], pair[0]), self._hosts.get(pair[1], pair[1])
+
     def __missing__(self, pair: Pair) -> SimPath:
-        self[pair] = path = self._local_path() if pair in self._local else self._remote_path(pair)
+        sites = self.sites_of(pair)
+        is_local = pair in self._local or sites[0] == sites[1]
+        self[pair] = path = self._local_path() if is_local else self._remote_path(sites)
         return path
 
     def _local_path(self) -> SimPath:

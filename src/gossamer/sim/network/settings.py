@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Container
 from itertools import permutations
 from typing import Annotated, Any, Literal, Self
 
@@ -247,8 +248,8 @@ class Network(Settings):
         pairs = [without_unused(link, "startup", "limit", "relayed") for link in values["pairs"]]
         return {**values, "pairs": pairs}
 
-    def validate_for(self, num_workers: int) -> None:
-        """Raise `ConfigError` where an override names a worker that the run does not have."""
+    def validate_for(self, num_workers: int, hosted: Container[int] = ()) -> None:
+        """Raise `ConfigError` where an override names an absent peer, or one without a link."""
         named = [("workers", link.worker) for link in self.workers]
         for link in self.pairs:
             named += [("pairs", link.source), ("pairs", link.destination)]
@@ -256,6 +257,11 @@ class Network(Settings):
         if self.relay is not None and self.relay.worker is not None:
             named.append(("relay", self.relay.worker))
         for section, worker in named:
+            if worker in hosted:
+                raise ConfigError(
+                    f"network.{section}: {worker} is a syncer that shares its site's link; name "
+                    f"that site's worker"
+                )
             if worker >= num_workers:
                 raise ConfigError(
                     f"network.{section}: worker {worker} is not in this run, which has "
