@@ -14,7 +14,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
 from gossamer.plan import rank_costs
 from gossamer.plan.decision import best_for
-from gossamer.plan.estimate import estimate
+from gossamer.plan.estimate import estimate, planned_settings
 from gossamer.plan.evidence import PUBLISHED, loss_increase
 from gossamer.plan.question import Question, build_question
 from gossamer.plan.start import start_together
@@ -51,7 +51,7 @@ def test_no_hand_set_value_beats_the_search(changes: dict[str, Any], method: str
     [
         ("recommended", 3, {}),
         ("decoupled_diloco", 2, LORA),
-        ("GlobalM1", 8, {"network": "250Mbit/s"}),  # a syncer's link would carry seven models
+        ("GlobalM1", 8, {"network": "250Mbit/s", "spread_syncers": False}),
         *scheduled(("gasloc", 4, {"network": ["10Gbit/s"] * 3 + ["15Mbit/s"]})),
     ],
 )
@@ -162,3 +162,27 @@ def test_the_preset_replaces_a_recipes_outer_values_and_yields_to_written_ones()
     recipe = build_recipe({"method": {"name": "diloco", "outer_momentum": 0.5}}, base=Path())
     assert variant(recipe, "recommended").method == build_method("recommended", {})
     assert dict(variant(recipe, "recommended:outer_momentum=0.3").method)["outer_momentum"] == 0.3
+
+
+def test_syncers_are_spread_only_where_their_link_is_the_limit() -> None:
+    for rate, is_spread in ("250Mbit/s", True), ("10Gbit/s", False):
+        asked = question(sites=[{"gpus": "8xH100"}] * 8, network=rate)
+        best = best_for(["recommended"], asked)
+        assert best is not None
+        _, prepare, _, coordinator, *_ = start_together(asked, best).commands
+        assert ("--spread-syncers" in prepare) == ("--syncer-port" not in coordinator) == is_spread
+        assert "--method" not in prepare
+
+
+@pytest.mark.parametrize(("rate", "is_spread"), [("100Gbit/s", False), ("250Mbit/s", True)])
+def test_the_preset_merges_as_often_as_in_a_simulation(rate: str, is_spread: bool) -> None:
+    sizes = {"parameters": "1B", "tokens": "360M", "step_tokens": "2M", "step_time": "2s"}
+    asked = question(**sizes, network=rate, codec="int8", spread_syncers=is_spread)
+    asked = asked.changed({"inner_steps": 30})
+    settings = planned_settings(asked, "recommended") | {"codec": "none", "codec_down": "none"}
+    summary = simulate(
+        method=build_method("recommended", settings), task=asked.model(), workers=3, rounds=6,
+        network=asked.links(), timing=asked.timing(), measure=Measure(every=0), numerics="none",
+    ).summary  # fmt: skip
+    steps = summary["records"]["effective_inner_steps"]["mean"]
+    assert estimate(asked, "recommended").effective_steps == pytest.approx(steps, rel=0.15)

@@ -9,8 +9,9 @@ from rich.table import Table
 from gossamer.commands.plan_network import site_name
 from gossamer.methods import RECOMMENDED
 from gossamer.plan.decision import ALONE, Change, Decision, DroppedSite, faster_without_loss
-from gossamer.plan.estimate import Alone, RunEstimate, evidence_name
+from gossamer.plan.estimate import Alone, RunEstimate, estimate_or_reason, evidence_name
 from gossamer.plan.evidence import LIKE_DILOCO
+from gossamer.plan.needs import SyncerNeeds
 from gossamer.plan.question import Question
 from gossamer.plan.scaling import Range, token_factors
 from gossamer.plan.start import Start
@@ -19,6 +20,7 @@ from gossamer.utils.shell import printable
 from gossamer.utils.units import format_bytes, format_count, format_duration, write_rate
 
 _NOTICEABLE = 1.05  # a factor on a time, or on the inner steps
+_LARGE_SYNCER_BYTES = 32e9  # more than a small machine for a coordinator has
 _BEST_ROWS = 5
 _NAME_WIDTH = 24  # with which the tables fit 80 columns
 
@@ -63,6 +65,7 @@ def _with_settings(found: RunEstimate) -> str:
         return found.method
     codec = {None: "", "fp32": " and no codec"}.get(found.codec, f" and {found.codec}")
     run = f"{evidence_name(found.method)} with H = {found.inner_steps}{codec}"
+    run += ", on spread syncers" if found.syncer and found.syncer.is_spread else ""
     return f"{title_of(found.method)} ({run})" if found.method == RECOMMENDED else run
 
 
@@ -70,7 +73,10 @@ def _extra(found: RunEstimate) -> str:
     """Return the sentence on the tokens that make up for a method's higher loss."""
     if not found.loss_increase or found.token_factors is None:
         return ""
-    return f"The time includes training on {_factors(found.token_factors)} times the tokens."
+    return (
+        f"The time includes training on {_factors(found.token_factors)} times the tokens; at equal "
+        f"epochs the loss is an estimated {found.loss_increase:.2%} above data parallel's."
+    )
 
 
 def _span(low: str, high: str, between: str = " to ") -> str:
@@ -129,6 +135,8 @@ def tables(
         remarks.append(
             f"The preset's syncer can merge only every {preset.effective_steps:,.0f} steps."
         )
+    elif _NOTICEABLE * preset.effective_steps < preset.inner_steps:
+        remarks.append(f"The preset merges more often: every {preset.effective_steps:,.0f} steps.")
     found_tables = [_table(headings, rows, remarks, drop=(3, 4))]
     if show_all:
         headings = ["", "utilisation", "goodput", "sent by\na site", "memory\nof a site"]
@@ -267,6 +275,8 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
     lines = [
         f"Rounds: each takes {format_duration(shown.round_s)}, of which training pauses for "
         f"{format_duration(shown.pause_s)} of arithmetic and copies.",
+        f"Traffic: a site sends {format_bytes(shown.num_bytes)} on average, in an exchange every "
+        f"{shown.effective_steps:,.0f} step{'s' * (shown.effective_steps > 1)}.",
         _listed("Host memory, beyond your program's own", memory),
     ]
     if (saving := shown.checkpoints) is not None and saving.every:
@@ -282,11 +292,13 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
     if (syncer := shown.syncer) is not None:
         home = question.syncer_site()
         place = "on its own machine" if home is None else f"at {site_name(question, home)}"
+        place = "at each site" if syncer.is_spread else place
         lines.append(
             f"Syncer, {place}: at least {syncer.cores} CPU core{'s' * (syncer.cores > 1)}, "
             f"{format_bytes(syncer.memory)} of memory, {format_bytes(syncer.disk)} of disk, and "
             f"{_rate(syncer.rate)} in each direction."
         )
+        lines += _spread_lines(question, shown, syncer)
         if shown.effective_steps > _NOTICEABLE * shown.inner_steps:
             limit = "its cores" if syncer.cores >= question.syncer_cores else "the links"
             lines.append(
@@ -294,6 +306,24 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
                 f"allow no more. The extra tokens include that."
             )
     return [f"A run with {title_of(shown.method)} needs:", *(f"  {line}" for line in lines)]
+
+
+def _spread_lines(question: Question, shown: RunEstimate, syncer: SyncerNeeds) -> list[str]:
+    """Return the price of spread syncers, or the memory that they would save."""
+    if syncer.is_spread:
+        return [
+            "While a site is away, its part of the model is not merged. For one syncer, plan with "
+            "--set spread_syncers=false."
+        ]
+    if syncer.memory > _LARGE_SYNCER_BYTES:
+        asked = shown.applied_to(question).changed({"spread_syncers": True})
+        other = estimate_or_reason((asked, shown.method))
+        if not isinstance(other, str) and other.syncer and other.syncer.is_spread:
+            return [
+                f"If that machine lacks the memory, plan with --set spread_syncers=true: each site "
+                f"then runs a syncer with {format_bytes(other.syncer.memory)}."
+            ]
+    return []
 
 
 def _rate(bytes_per_s: float) -> str:

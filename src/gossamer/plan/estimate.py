@@ -37,7 +37,7 @@ from gossamer.plan.needs import (
 from gossamer.plan.question import PlannedSite, Question
 from gossamer.plan.rank_costs import METHOD_PAUSE_FACTORS, StateBytes, exchange_s
 from gossamer.plan.scaling import Range
-from gossamer.plan.syncer import merge_cycle
+from gossamer.plan.syncer import merge_cycle, wanted_interval
 from gossamer.runtime.bottlenecks import PERIODS
 from gossamer.runtime.remedies import EACH_STEP, merges_fragments
 from gossamer.sim.compute import PayloadDtype, Timing
@@ -74,8 +74,8 @@ class RoundCost:
         tokens: number that all sites train on.
         num_bytes: the bytes that a site sends, mean over the sites.
         kept: the share of the training whose work reaches the model.
-        rounds_per_merge: above 1 where a syncer cannot merge the whole model in each round.
-        fewest_steps: the smallest H with which it can.
+        rounds_per_merge: below 1 with frequent merges; above 1 where a syncer falls behind.
+        fewest_steps: the smallest H with which it does not.
     """
 
     time_s: float
@@ -111,7 +111,8 @@ class RunEstimate:
         num_rounds: the number of these rounds in the run.
         goodput: the share of the sites' time whose work reaches the model.
         codec: the number format of its payloads; None: the method has an encoding of its own.
-        effective_steps: the steps between two merges; more than H where a syncer falls behind.
+        effective_steps: the steps between two merges; the preset may take fewer than H, and a
+            syncer that falls behind takes more.
         fewest_steps: the smallest H with which no syncer does.
         loss_increase: its estimated loss above data parallel's; None: there is no evidence.
         checkpoints: their interval and disk space.
@@ -155,10 +156,11 @@ class RunEstimate:
         return question.extra_loss is None or (self.loss_increase or 0) <= question.extra_loss
 
     def applied_to(self, question: Question) -> Question:
-        """Return the question with this run's inner steps and codec."""
+        """Return the question with this run's inner steps, codec and syncers."""
         steps = question.inner_steps if name_of(self.method) in EACH_STEP else self.inner_steps
         codec = self.codec or question.payload_dtype
-        return question.changed({"inner_steps": steps, "payload_dtype": codec})
+        spread = {"spread_syncers": self.syncer.is_spread} if self.syncer else {}
+        return question.changed({"inner_steps": steps, "payload_dtype": codec, **spread})
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,6 +209,8 @@ def planned_settings(question: Question, name: str) -> dict[str, Any]:
     """Return the settings in which a planned method differs from its defaults or its preset."""
     kind, preset = find_method(name)
     settings = {"inner_steps": question.inner_steps, **_SETTINGS.get(kind.name, {})}
+    if question.spread_syncers and "syncers_at" in kind.model_fields:
+        settings |= {"syncers": question.num_sites, "syncers_at": "sites"}
     if build_method(name, settings).sends is not None:
         codec = PLAIN if question.payload_dtype in ("fp32", "fp64") else question.payload_dtype
         settings |= {key: codec for key in ("codec", "codec_down") if key in kind.model_fields}
@@ -244,7 +248,9 @@ def estimate(
     built = _plain_method(question, name)
     if question.is_partly_frozen and getattr(built, "mix2_subset", None):
         raise ConfigError("its subset of tensors is meant for a model that is trained whole")
-    network = question.links(built.num_syncers)
+    if built.spreads_syncers:
+        built.validate_for(question.model().layout, question.num_sites)
+    network = question.links(0 if built.spreads_syncers else built.num_syncers)
     cost = _round_cost(question, built, network if change is None else change(network))
     lost = [question.time_lost(site) for site in question.sites]
     # A failure delays all sites that wait for that one.
@@ -375,12 +381,14 @@ def _learners_cost(question: Question, method: Method, network: Network) -> Roun
     step_s = harmonic_mean(question.step_times())
     time_s = method.inner_steps * step_s
     cycle = merge_cycle(question, method, network, time_s)
-    rounds_per_merge = max(1.0, cycle.time_s / time_s)
+    wanted = wanted_interval(question, method, step_s) / method.inner_steps
+    rounds_per_merge = max(wanted, cycle.time_s / time_s)
+    remote = 1 - method.spreads_syncers / question.num_sites
     return RoundCost(
         time_s=time_s,
         train_s=time_s,
         tokens=method.inner_steps * question.step_tokens,
-        num_bytes=2 * question.payload_bytes / rounds_per_merge,  # with the syncer's updates
+        num_bytes=2 * remote * question.payload_bytes / rounds_per_merge,  # with the updates
         kept=cycle.kept,
         rounds_per_merge=rounds_per_merge,
         fewest_steps=cycle.time_s / step_s,

@@ -14,7 +14,7 @@ from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method
 from gossamer.plan.question import Question
 from gossamer.plan.rank_costs import SYNCER_DISK_COPIES, StateBytes, syncer_cpu_s
-from gossamer.plan.syncer import num_fragments
+from gossamer.plan.syncer import num_fragments, syncer_shares
 from gossamer.runtime.memory import plan_memory, syncer_state_bytes
 from gossamer.runtime.remedies import merges_fragments
 from gossamer.training.settings import Training
@@ -39,18 +39,20 @@ class Checkpoints:
 
 @dataclass(frozen=True, slots=True)
 class SyncerNeeds:
-    """The machine of a syncer.
+    """The machine of the syncer, or of the largest of several.
 
     Args:
         cores: the number that its merges keep busy.
         memory, disk: bytes.
         rate: bytes per second from other sites, and as many back.
+        is_spread: each site has one.
     """
 
     cores: int
     memory: float
     disk: float
     rate: float
+    is_spread: bool = False
 
 
 def replica_bytes(question: Question, method: Method) -> dict[str, float]:
@@ -102,14 +104,17 @@ def syncer_needs(question: Question, method: Method, cycle_s: float) -> SyncerNe
     if not method.num_syncers:
         return None
     layout, sites = question.model().layout, question.num_sites
-    held = syncer_state_bytes(layout, method, sites) * question.num_trained / layout.numel
+    share = max(syncer_shares(question, method))
+    values = share * question.num_trained
+    held = syncer_state_bytes(layout, method, sites) * values / layout.numel
     # A merge holds each learner's encoded answer, and two fragments in fp32.
     fragments = num_fragments(question, method)
     merging = (sites * question.payload_bytes + 2 * 4 * question.num_trained) / fragments
-    remote = sites - (question.syncer_site() is not None)
+    remote = sites - (method.spreads_syncers or question.syncer_site() is not None)
     return SyncerNeeds(
-        cores=max(1, math.ceil(round(syncer_cpu_s(question.num_trained, sites) / cycle_s, 3))),
+        cores=max(1, math.ceil(round(syncer_cpu_s(values, sites) / cycle_s, 3))),
         memory=StateBytes(held, saved=0).host_memory(1) + merging,  # a copy to save is optional
         disk=SYNCER_DISK_COPIES * held,
-        rate=remote * question.payload_bytes / cycle_s,
+        rate=remote * share * question.payload_bytes / cycle_s,
+        is_spread=method.spreads_syncers,
     )

@@ -165,6 +165,11 @@ class Question(Settings):
         True,
         description="whether the syncer, in methods that have one, accepts inbound connections",
     )
+    spread_syncers: bool = Field(
+        False,
+        description="whether decoupled_diloco has a syncer at each site, for a part of the model; "
+        "if unset: only if that is clearly faster",
+    )
     syncer_cores: int = Field(16, ge=1, description="number of CPU cores that a syncer may use")
     sequence_length: int = Field(2048, ge=1, description="number of tokens in a sequence")
     inner_steps: int = Field(

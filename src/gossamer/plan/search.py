@@ -1,9 +1,10 @@
-"""Searches the inner steps and the codec with which a method reaches the loss first."""
+"""Searches the inner steps, codec and syncers with which a method reaches the loss first."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 
 from gossamer.errors import ConfigError
@@ -11,6 +12,7 @@ from gossamer.methods import RECOMMENDED
 from gossamer.plan.estimate import (
     RunEstimate,
     estimate,
+    evidence_name,
     least_time_s,
     name_of,
     planned_loss,
@@ -29,12 +31,13 @@ _CODECS: tuple[PayloadDtype, ...] = ("int8", "fp32", "int4")
 
 _FIRST_STEPS = 30
 _TOLERANCE = 1.01  # a smaller gain is worth neither more simulations nor another codec
+_SPREAD_GAIN = 1.03  # that is worth a run that needs every site
 
 
 def preset_estimate(question: Question) -> RunEstimate:
     """Return the estimate for the preset `recommended` with its own inner steps and codec."""
     others = {name: getattr(question, name) for name in question.model_fields_set - SEARCHED}
-    return estimate(Question(**others), RECOMMENDED)
+    return _with_best_syncers(Question(**others), RECOMMENDED, math.inf)
 
 
 def may_beat(question: Question, method: str, limit_s: float) -> bool:
@@ -52,9 +55,21 @@ def searched(asked: tuple[Question, str], limit_s: float = math.inf) -> RunEstim
         limit_s: the search ends early where the method cannot reach the loss in this time.
     """
     try:
-        return _searched(*asked, limit_s)
+        return _with_best_syncers(*asked, limit_s)
     except ConfigError as error:
         return str(error)
+
+
+def _with_best_syncers(question: Question, method: str, limit_s: float) -> RunEstimate:
+    found = _searched(question, method, limit_s)
+    is_open = "spread_syncers" not in question.model_fields_set and question.num_sites > 2
+    if is_open and evidence_name(method) == evidence_name(RECOMMENDED):
+        with suppress(ConfigError):  # the model has too few tensors
+            spread = _searched(question.changed({"spread_syncers": True}), method, limit_s)
+            is_faster = _SPREAD_GAIN * spread.equal_loss_time_s < found.equal_loss_time_s
+            if spread.is_accepted(question) and (is_faster or not found.is_accepted(question)):
+                return spread
+    return found
 
 
 def _searched(question: Question, method: str, limit_s: float) -> RunEstimate:

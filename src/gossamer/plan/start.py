@@ -119,8 +119,8 @@ def _start(
     name, settings = named
     method = build_method(name, settings)
     address = join_address(hub.host, question.port)
-    written = ",".join(f"{key}={value}" for key, value in settings.items())
-    run = ["--workers", str(len(sites))]
+    written = ",".join(f"{k}={v}" for k, v in settings.items() if not k.startswith("syncers"))
+    run = ["--workers", str(len(sites)), *["--spread-syncers"] * method.spreads_syncers]
     if written or name != RECOMMENDED:
         run = ["--method", f"{name}:{written}" if written else name, *run]
     if question.checkpoint_every is not None:
@@ -131,18 +131,20 @@ def _start(
         sizes = [max(1, round(size / unit)) for size in tokens]
         run += ["--set", f"train.batch_sizes={json.dumps(sizes, separators=(',', ':'))}"]
     prepare = hub.line("gossamer", "prepare", *run, "--coordinator", address, "--out", _FOLDER)
-    has_open_syncer = method.num_syncers and question.syncer_inbound
-    syncer = ["--syncer-port", str(question.port + 1 + len(sites))] if has_open_syncer else []
+    has_open_syncer = method.num_syncers and question.syncer_inbound and not method.spreads_syncers
+    syncer = ["--syncer-port", str(question.port + 1 + len(sites))]
     commands = [
         f"# once; then copy each machine's file from {_FOLDER}/ to it",
         prepare.removesuffix(" &"),
         f"# the coordinator, at {printable(hub.place)}",
-        hub.start("coordinator.json", *syncer),
+        hub.start("coordinator.json", *(syncer if has_open_syncer else [])),
     ]
     for index, (site, _) in enumerate(sites):
         is_open = len(sites) > 1 and index not in question.closed_sites()
         own = join_address(site.host or "0.0.0.0", question.port + 1 + index)
         listen = ["--listen", own] if is_open and not hub.is_local else []
+        if listen and method.spreads_syncers:  # sites may share a host
+            listen += ["--syncer-port", str(question.port + 1 + len(sites) + 2 * index)]
         commands += _site_lines(hub, site, index, tokens[index], listen)
     return Start(math.ceil(steps / method.inner_steps), _call(method, steps), tuple(commands))
 

@@ -7,12 +7,15 @@ after many rounds.
 
 from __future__ import annotations
 
-from collections import Counter
+import math
+from collections import defaultdict
 from dataclasses import dataclass
 from statistics import median_low
 
+from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
+from gossamer.mixing.interval import merge_cost_s, merge_interval
 from gossamer.plan.question import Question
 from gossamer.plan.rank_costs import syncer_cpu_s
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
@@ -40,23 +43,45 @@ def num_fragments(question: Question, method: Method) -> int:
     return method.num_fragments(question.num_trained) if isinstance(method, DecoupledDiLoCo) else 1
 
 
+def wanted_interval(question: Question, method: Method, step_s: float) -> int:
+    """Return the steps between two merges, if the links and the syncers' cores allow it."""
+    sites, rounds = question.num_sites, math.ceil(question.num_steps / method.inner_steps)
+    if not resolve_outer(method, sites, rounds).merges_often(sites):
+        return method.inner_steps
+    cost_s = merge_cost_s(question.num_trained, num_fragments(question, method))
+    return merge_interval(method.inner_steps, rounds, cost_s / step_s)
+
+
+def syncer_shares(question: Question, method: Method) -> list[float]:
+    """Return each syncer's share of the model; they differ, as no tensor is split."""
+    count, layout = method.num_syncers, question.model().layout
+    if count == 1 or question.is_partly_frozen:  # the layout is not that of the adapters
+        return [1 / count] * count
+    shares = (method.syncer_share(layout, index) for index in range(count))
+    return [share.numel / layout.numel for share in shares if share is not None]
+
+
 def merge_cycle(question: Question, method: Method, network: Network, round_s: float) -> MergeCycle:
-    """Return the cycle of a syncer that runs beside the coordinator, and shares its site's link."""
-    sites = question.num_sites
-    home = question.syncer_site()
-    syncer = sites if home is None else home
+    """Return the cycle of syncers that share the links of their sites, or of the coordinator's."""
+    sites, home = question.num_sites, question.syncer_site()
+    hosts = range(sites) if method.spreads_syncers else [sites if home is None else home]
+    parts = dict(zip(hosts, syncer_shares(question, method), strict=True))
     paths = SimPaths(network, sites + 1)
-    ways = {m: (paths[m, syncer], paths[syncer, m]) for m in range(sites) if m != home}
-    uses = Counter(link for both in ways.values() for path in both for link in path.links)
+    ways = {(m, s): (paths[m, s], paths[s, m]) for m in range(sites) for s in hosts if m != s}
+    busy_s = defaultdict[int, float](float)
     size = question.payload_bytes * RATE_PER_BYTE_PER_S
-    times = {
-        site: max(size * uses[link] / paths.capacity[link] for link in up.links + down.links)
-        + num_fragments(question, method) * (up.latency_ns + down.latency_ns) / 1e9
-        for site, (up, down) in ways.items()
-    }
+    for (_, host), (up, down) in ways.items():
+        for link in up.links + down.links:
+            busy_s[link] += size * parts[host] / paths.capacity[link]
+    merges = num_fragments(question, method) / len(hosts)
+    times = defaultdict[int, float](float)
+    for (site, _), (up, down) in ways.items():
+        time_s = max(busy_s[link] for link in up.links + down.links)
+        times[site] = max(times[site], time_s + merges * (up.latency_ns + down.latency_ns) / 1e9)
     awaited_s = median_low(times.values()) + _AWAITED_ROUNDS * round_s
     shares = question.shares()
-    arithmetic_s = syncer_cpu_s(question.num_trained, sites) / question.syncer_cores
+    most = max(parts.values()) * question.num_trained
+    arithmetic_s = syncer_cpu_s(most, sites) / question.syncer_cores
     return MergeCycle(
         time_s=max(arithmetic_s, *times.values()),
         kept=1 - sum(shares[site] for site, time_s in times.items() if time_s > awaited_s),
