@@ -586,6 +586,7 @@ class RoundSums(Message):
     discarded_s: float = 0.0
     sent_bytes: float = 0.0
     pair_bytes: float = 0.0  # to the peer that got the most in each round
+    merges: tuple[float, float] = (0.0, 0.0)  # of its fragments, and the steps in them
 
 
 class ModelSize(Message):

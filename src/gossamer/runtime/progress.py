@@ -17,6 +17,7 @@ from gossamer.comm.tags import Tag
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
 from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, UpdateNorms
+from gossamer.metrics import EFFECTIVE_STEPS
 
 
 class Activity:
@@ -135,6 +136,7 @@ class Progress(Activity):
             train_s = times["training_s"] + times["hidden_s"]
             aside_s = min(train_s, self.aside_s - self._aside_before_s)
             self._aside_before_s = self.aside_s
+            merges, merged_steps = self.records.get(EFFECTIVE_STEPS, (0.0, 0.0))
             self.sums = RoundSums(
                 rounds=sums.rounds + 1,
                 train_s=sums.train_s + (train_s - aside_s),
@@ -143,6 +145,7 @@ class Progress(Activity):
                 discarded_s=self.discarded_s() - self._discarded_before_s,
                 sent_bytes=sums.sent_bytes + sum(sent),
                 pair_bytes=sums.pair_bytes + max(sent, default=0),
+                merges=(merges, merged_steps),
             )
         return times
 

@@ -106,8 +106,8 @@ def traffic_line(
     method: Method, size: ModelSize, num_workers: int, num_rounds: int, interval: float
 ) -> str:
     """Return what a run sends if it merges every `interval` steps, and how it can send less."""
-    merges, syncers = num_rounds * method.inner_steps / interval, method.num_syncers
-    up, down, across = (merges * part for part in cycle_bytes(method, size, num_workers))
+    syncers, cycle = method.num_syncers, cycle_bytes(method, size, num_workers)
+    up, down, across = (num_rounds * method.inner_steps / interval * part for part in cycle)
     if _is_across(method):
         sent = f"each site's syncer about {format_bytes((syncers - 1) * across)}"
     elif method.spreads_syncers:
@@ -122,9 +122,9 @@ def traffic_line(
         )
     steps = method.inner_steps if 2 * interval <= method.inner_steps else _rounded_up(2 * interval)
     return (
-        f"the run merges every {interval:.0f} steps. Expected to send in the whole run: {sent}. To "
-        f"send less, which can raise the loss, give the method inner_steps="
-        f"{steps}, or limit the --rate of `gossamer start`"
+        f"the run merges about every {interval:.0f} steps. Expected to send in the whole run: "
+        f"{sent}. To send less, which can raise the loss, give the method inner_steps={steps}, or "
+        f"`gossamer start` a --rate"
     )
 
 

@@ -17,7 +17,7 @@ from gossamer.runtime.data_balance import BalanceWatch
 from gossamer.runtime.remedies import traffic_line
 
 PERIOD_LEAST_S = 2.0
-_SETTLED_ROUNDS = 2  # the first merges of a run come late
+_MERGES_MEASURED = 3
 
 
 class Adviser:
@@ -36,6 +36,7 @@ class Adviser:
             self._watch = BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
         self._balance = BalanceWatch(method, num_workers)
         self._untold = method if getattr(method, "merge_every", None) == "auto" else None
+        self._first_sums: dict[int, RoundSums] = {}
         self._same_batches = SameBatches()
         self._learning_rates = RateComparison()
         self._sums: dict[int, RoundSums] = {}
@@ -56,12 +57,15 @@ class Adviser:
         self, report: Report, records: Sequence[MemberRecord], num_rounds: int
     ) -> None:
         """Say once what a run that chooses its merge interval will send, when that is measured."""
-        method, interval = self._untold, report.effective_inner_steps
-        is_settled = report.sums.rounds >= min(_SETTLED_ROUNDS, num_rounds - 1)
-        if method is not None and report.size and interval and is_settled:
+        method, size, now = self._untold, report.size, report.sums
+        if not (method and size and now.merges[0]):
+            return
+        before = self._first_sums.setdefault(report.worker, now)  # the first merges come late
+        merges, steps = now.merges[0] - before.merges[0], now.merges[1] - before.merges[1]
+        if merges >= _MERGES_MEASURED and steps > 0:
             self._untold = None
             num_workers = sum(record.alive for record in workers_of(records))
-            line = traffic_line(method, report.size, num_workers, num_rounds, interval)
+            line = traffic_line(method, size, num_workers, num_rounds, steps / merges)
             notify("expected_traffic", line, severity="info")
 
     def compare(self, early: EarlyLosses) -> None:

@@ -241,8 +241,8 @@ class SimNetwork:
         up = self._faults.link_up
         via = self._paths[src, dst].via
         if (sites := self._paths.sites_of((src, dst))) != (src, dst):
-            is_up = sites[0] == sites[1] or self._path_is_up(*sites, now_ns)
-            return is_up and up(src, dst, now_ns)
+            is_local = sites[0] == sites[1]
+            return is_local or (self._path_is_up(*sites, now_ns) and up(src, dst, now_ns))
         legs_are_up = via is None or (up(src, via, now_ns) and up(via, dst, now_ns))
         return legs_are_up and up(src, dst, now_ns)
 
