@@ -33,7 +33,8 @@ def settings_of(recipe: Recipe) -> SharedSettings:
         seed=recipe.seed,
         deadline_s=DEADLINE_S if deadline_s is None else deadline_s,
         keepalive_s=recipe.network.keepalive,
-        rejoin_moments=recipe.faults.rejoin_moments,
+        rejoin_moments=recipe.faults.rejoin_moments or "donor",
+        needs_donor=recipe.faults.rejoin_moments == "donor",
         founding=recipe.cluster.model_copy(
             update={"checkpoint_every": recipe.run.checkpoint_every}
         ),
@@ -135,6 +136,7 @@ def coordinator_of(
         configuration=configuration,
         method=method,
         given_method=recipe.method,
+        needs_donor=settings_of(recipe).needs_donor,
         run_id=run_id,
         measure_every=recipe.measure.every,
         begin_again=begin_again,

@@ -37,6 +37,8 @@ def test_a_real_run_has_the_same_bits_again(
         process.go()
     run.workers[1].wait("boundary")
     ends = run.finish()
+    has_loan = any(part.about.get("loan") for part in read_tapes(run.folder))
+    assert has_loan == (method == "decoupled_diloco" and "due_steps" not in hyperparameters)
     for outcome in Replay(read_tapes(run.folder), run.job).run():
         assert outcome.has_finished
         assert outcome.differs_at is None

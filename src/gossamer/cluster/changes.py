@@ -121,10 +121,10 @@ def _obstacle(
         return None
     if key not in MAY_CHANGE:
         return f"only these may change: {', '.join(MAY_CHANGE)}"
-    if key == "train.workers" and has_syncers:
+    if key == "train.workers" and has_syncers and not _takes_any_workers(old.get("method", {})):
         return (
-            "a run with syncers can only be resumed with as many workers as it had: leave out "
-            "--workers. A prepared run grows by --add-site, and shrinks by `gossamer drain`"
+            "of the runs with syncers only decoupled_diloco resumes with other workers, and not "
+            'with `quorum`, `waits` or syncers_divide = "learners": leave out --workers'
         )
     if key == "train.tokens" and None in (old["train"].get("tokens"), new["train"].get("tokens")):
         return "a run ends either by tokens or by rounds, as it began"
@@ -133,6 +133,13 @@ def _obstacle(
     if key == "method.inner_steps" and old["method"].get("schedule") == "theory":
         return 'schedule = "theory" derives its weights from rounds of equal length'
     return None
+
+
+def _takes_any_workers(method: Mapping[str, Any]) -> bool:
+    """Return whether neither the rule nor the syncers' state depends on the number of workers."""
+    waits = method.get("waits") or method.get("quorum", 1) > 1
+    has_copies = method.get("syncers_divide") == "learners"
+    return method.get("name") == "decoupled_diloco" and not (waits or has_copies)
 
 
 def step_offset(configuration: Mapping[str, Any], rounds: int, steps: int) -> int:

@@ -157,6 +157,7 @@ class CoordinatorSettings(FoundingSettings):
     prepared: Any = Field(
         default=None, exclude=True, description="the run's `PreparedRun`, under `gossamer start`"
     )
+    needs_donor: bool = Field(default=False, description="see `SharedSettings`")
     measure_every: int = Field(default=Measure().every, ge=0, description="see `measure.every`")
     evaluated_every: int = Field(
         default=0, ge=0, description="rounds between the checkpoints that a launcher evaluates"
@@ -220,7 +221,10 @@ class CoordinatorSettings(FoundingSettings):
                 f"min_workers is at most workers ({self.workers}), got {self.min_workers}"
             )
         settings = SharedSettings(
-            deadline_s=self.deadline, keepalive_s=self.keepalive_s, founding=self
+            deadline_s=self.deadline,
+            keepalive_s=self.keepalive_s,
+            needs_donor=self.needs_donor,
+            founding=self,
         )
         beside = ()
         if self.method is not None:
@@ -261,7 +265,7 @@ class CoordinatorSettings(FoundingSettings):
                 f"{difference}, and the run in {self.store} has not been stopped; resume it as "
                 f"it was, and change that after `gossamer stop`"
             )
-        if self.workers < identity["workers"]:
+        if self.workers < identity["workers"] and not self.syncers:  # which have the model
             records = _with_checkpoints(membership["seats"])
             away = f"remove {self.store}"
             check_none_left_behind(
@@ -272,9 +276,8 @@ class CoordinatorSettings(FoundingSettings):
     def _check_changes(self, stored: dict[str, Any], *, is_finished: bool) -> None:
         old, has_syncers = stored["configuration"], self.syncers > 0
         check_changes(old, self.configuration, has_syncers=has_syncers, is_finished=is_finished)
-        for name in ("syncers", "workers") if has_syncers else ("syncers",):
-            if difference := first_difference(stored[name], getattr(self, name), name):
-                raise ConfigError(difference)
+        if difference := first_difference(stored["syncers"], self.syncers, "syncers"):
+            raise ConfigError(difference)
 
     def with_former_defaults(self, fingerprint_: str) -> CoordinatorSettings:
         """Return the settings as in an earlier release, if that gives a process's fingerprint."""

@@ -339,7 +339,7 @@ class Session(ABC):
         if kind not in ("merged", "stopped", "end"):  # a syncer's totals are in the rounds
             self._record(kind, {"worker": worker, **fields})
         if kind == "settings_changed":
-            self._view.say(event_line(kind, fields))
+            self._view.say(event_line(kind, fields, name=self._name))
         line = _LINES.get(kind)
         if line is not None and not (kind == "started" and fields["restarts"] == 0):
             self._view.say(f"{self._name(worker)} " + line.format(**fields))

@@ -107,6 +107,7 @@ def load(
 
 def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) -> None:
     """Take the places, the rollbacks, and the saved and planned rounds from a `dump`."""
+    saved = _without_moved_places(saved, membership.plan)
     _take_places(membership, saved, now_s)
     membership.attendance.trained = dict(saved.get("trained", ()))
     if "checkpoints" in saved:
@@ -116,6 +117,16 @@ def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) ->
         membership.saved = SavedRounds(dict(saved.get("saved_rounds", ())))
         for record in () if "saved_rounds" in saved else saved["seats"]:  # up to 0.4.0
             membership.saved.note(MemberRecord.load(record, now_s), saved["generation"])
+
+
+def _without_moved_places(saved: dict[str, Any], plan: RunSpec) -> dict[str, Any]:
+    """Return a `dump` without the peer ids that other processes have since a change of workers."""
+    moved = [s["worker"] for s in saved["seats"] if s["role"] != plan.role_of(s["worker"])]
+    if not moved:
+        return saved
+    by_worker = saved.keys() & {"trained", "saved_rounds"}
+    kept = {name: [pair for pair in saved[name] if pair[0] < moved[0]] for name in by_worker}
+    return saved | kept | {"seats": saved["seats"][: moved[0]]}
 
 
 def _take_places(membership: Membership, saved: dict[str, Any], now_s: float) -> None:

@@ -140,6 +140,7 @@ class Saving(Message):
 
     every: Counter = 1  # rounds between two at present
     has_url: bool = False
+    borrows: bool = False  # as a joiner it can start from the syncers' state
     learner_round: Counter = 0  # of a syncer: learners can resume after it from its state
     given: Interval | None = None  # by its own program or recipe
     is_large: bool = False
@@ -376,7 +377,8 @@ class Entry(Message):
     seed         from the run's seed, round 0
     checkpoint   from its own checkpoint of `round` completed rounds; with a `donor`, from that
                  worker's in the bucket, or from that syncer's state (see `resuming`)
-    donor        from `donor`, at the boundary before `round`; `attempt` counts the donors asked
+    donor        from `donor`, at the boundary before `round`; `attempt` counts the donors asked.
+                 A syncer as `donor` lends its state at once, in that round or a later one
     learners     a syncer that has lost its checkpoints: from what the learners have last received
     over         the run ends before it could take part
 

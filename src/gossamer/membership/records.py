@@ -269,8 +269,8 @@ def _why_overdue(record: MemberRecord, plan: RunSpec) -> str:
         return f"no progress for {2 * plan.deadline_s:g} s: it waits for workers in later rounds"
     if record.phase == "joining" and record.entry is not None and record.entry.donor is not None:
         return (
-            f"no progress for {plan.deadline_s:g} s with the state of worker {record.entry.donor}; "
-            f"check the link between the two"
+            f"no progress for {plan.deadline_s:g} s with the state of "
+            f"{plan.name_of(record.entry.donor)}; check the link between the two"
         )
     if record.starting and plan.founding.first_step > plan.deadline_s:
         return (
@@ -297,6 +297,29 @@ def next_expiry(records: Iterable[MemberRecord], now_s: float, plan: RunSpec) ->
         if record.suspicion is not None:
             times.append(record.suspicion.ping_at_s)
     return min((time_s for time_s in times if time_s > now_s), default=None)
+
+
+def choose_lender(
+    records: Sequence[MemberRecord], joiner: MemberRecord, plan: RunSpec
+) -> tuple[int, int] | None:
+    """Return the syncer from which a joiner starts at once, and the furthest learner's round.
+
+    None if it needs a donor: a syncer is away or has failed it, or a learner has done all rounds.
+    """
+    beside = [records[syncer] for worker, syncer in plan.beside if worker == joiner.worker]
+    syncers = beside or records[plan.num_workers : plan.num_planned]
+    borrows = joiner.saving.borrows and not plan.settings.needs_donor
+    if not (borrows and syncers) or syncers[0].worker == joiner.refused_donor:
+        return None
+    if not all(s.phase == "running" and s.attached and s.suspicion is None for s in syncers):
+        return None
+    first = max(
+        max(s.round_started, s.rounds_completed, s.entry.round if s.entry else 0)
+        if s.phase == "running"
+        else plan.num_rounds * (s.phase == "finished")
+        for s in workers_of(records)
+    )
+    return (syncers[0].worker, first) if first < plan.num_rounds else None
 
 
 def choose_donor(

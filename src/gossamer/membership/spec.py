@@ -26,6 +26,7 @@ class SharedSettings:
         deadline_s: an awaited message, or a worker without progress, is lost after this time.
         keepalive_s: a stalled transfer fails, and a silent connection is lost, after this time.
         rejoin_moments: the optimizer state with which a joiner continues.
+        needs_donor: the user has asked for a donor's, so no joiner starts from the syncers.
         founding: when the run begins, and how workers join it.
     """
 
@@ -33,6 +34,7 @@ class SharedSettings:
     deadline_s: float = DEADLINE_S
     keepalive_s: float = KEEPALIVE_S
     rejoin_moments: Moments = "donor"
+    needs_donor: bool = False
     founding: FoundingSettings = field(default_factory=FoundingSettings)
 
 

@@ -77,6 +77,7 @@ from gossamer.membership.records import (
     check_result,
     check_vacant,
     choose_donor,
+    choose_lender,
     find_peer_id,
     is_superseded,
     new_records,
@@ -590,7 +591,7 @@ class Membership:
     def _pace_of(self, record: MemberRecord) -> int:
         """Return the newest round that has begun; for a joiner, that its donor has begun."""
         entry = record.entry if record.phase == "joining" else None
-        if entry is None or entry.donor is None:
+        if entry is None or entry.donor is None or self.seats[entry.donor].role == "syncer":
             return self.log.newest_started
         return self.seats[entry.donor].round_started
 
@@ -926,7 +927,8 @@ class Membership:
             if cut_from(self.seats, record):
                 continue
             lead = LEAD_ROUNDS + self.unheard_rounds
-            choice = choose_donor(
+            loan = None if self.early_end else choose_lender(self.seats, record, self.plan)
+            choice = loan or choose_donor(
                 self.seats,
                 record,
                 self.plan,

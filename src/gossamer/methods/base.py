@@ -22,6 +22,7 @@ from gossamer.errors import ConfigError
 from gossamer.migrations import names
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 from gossamer.mixing.final_model import Anchored
+from gossamer.mixing.fragments import Fragment
 from gossamer.notices import notify_once
 from gossamer.settings import Scope, Settings
 from gossamer.training.layout import ParameterLayout
@@ -365,6 +366,14 @@ class Method(Settings):
     async def run_syncer(self, ctx: Context, state: MethodState) -> None:
         """Run one syncer's endless loop; `ctx.checkpoint(state)` makes its merges durable."""
         raise ConfigError(f"{type(self).__name__} has no syncer")
+
+    def lent_fragments(self, layout: ParameterLayout) -> tuple[Fragment, ...]:
+        """Return the fragments in which syncers lend their weights to learners, if they do."""
+        return ()
+
+    def starts_from_syncers(self, num_workers: int) -> bool:
+        """Return whether a joiner can start from those weights at any step."""
+        return False
 
     def syncer_share(self, layout: ParameterLayout, index: int) -> SyncerShare | None:
         """Return all that syncer `index` needs of the model; None: it needs a whole replica.

@@ -72,7 +72,7 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
             merges of a fragment it takes what a learner has last received, with v = 0. A
             learner that ends after rounds without any merge spoils the run's result. Where
             syncers divide the learners, the next one does the work of one that is away. A
-            learner that diverges sends nothing more. One that returns has a donor's state, and
+            learner that diverges sends nothing more. One that returns has the run's state, and
             counts from zero; what its death cost is recorded (`lost_tokens`), unless no process is
             left to do so. Learners that were not planned join at any time in the same way: they
             replay what was merged while the state came, and no merge waits for them.
@@ -408,6 +408,12 @@ class DecoupledDiLoCo(OuterMethod):
             merged_in=torch.zeros(count, num_workers, dtype=torch.int64, device="cpu"),
             merged_tokens=torch.zeros(count, num_workers, dtype=torch.int64, device="cpu"),
         )
+
+    def lent_fragments(self, layout: ParameterLayout) -> tuple[Fragment, ...]:
+        return self.cut(layout)
+
+    def starts_from_syncers(self, num_workers: int) -> bool:
+        return self._due_steps(num_workers) is None
 
     def syncer_share(self, layout: ParameterLayout, index: int) -> SyncerShare:
         if self.syncers_divide == "learners":

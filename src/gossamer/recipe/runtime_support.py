@@ -53,7 +53,7 @@ def refuse_simulated(recipe: Recipe) -> None:
             "on train.device; leave it out"
         )
     moments = recipe.faults.rejoin_moments
-    if recipe.method.moments_are_shared and moments != "donor":
+    if recipe.method.moments_are_shared and moments not in (None, "donor"):
         raise ConfigError(
             f"faults.rejoin_moments: {moments!r} would be ignored, as with {recipe.method.name} "
             f'all workers have the same optimizer state; leave it out, or "donor"'

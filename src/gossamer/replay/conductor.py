@@ -12,6 +12,7 @@ import copy
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from gossamer.cluster.changes import MAY_CHANGE, changes_between
 from gossamer.cluster.export import Vectors
@@ -68,11 +69,11 @@ class Replay:
         self._until = until
         self._kept = StartStates(parts)
         self._store = MessageStore()
-        self._waiting: dict[int, deque[TapedPart]] = {}
+        self._waiting: dict[str, deque[TapedPart]] = {}  # by name, which outlasts a resize
         for part in parts:
-            self._waiting.setdefault(part.peer_id, deque()).append(part)
+            self._waiting.setdefault(part.name, deque()).append(part)
         self._jobs: dict[tuple[int, int], Job] = {}
-        self._players: dict[int, Player] = {}  # the present part of each process
+        self._players: dict[str, Player] = {}  # the present part of each process
         self._outcomes: dict[int, ReplayedWorker] = {}
         self._differs_at: dict[int, int] = {}
 
@@ -100,9 +101,9 @@ class Replay:
 
     async def _run(self) -> None:
         while True:
-            for peer_id, parts in self._waiting.items():
-                if peer_id not in self._players and parts:
-                    self._players[peer_id] = self._next_player(parts)
+            for name, parts in self._waiting.items():
+                if name not in self._players and parts:
+                    self._players[name] = self._next_player(parts)
             if all(player.has_reached for player in self._players.values() if player.is_worker):
                 break  # until then all continue, as others may need what they send
             ready = [player for player in self._players.values() if player.is_ready()]
@@ -115,6 +116,7 @@ class Replay:
             else:
                 await player.advance()
                 await asyncio.sleep(1e-9)  # lets all woken tasks run
+                player.keep_lent()
         for player in list(self._players.values()):
             await self._end(player)
 
@@ -168,8 +170,9 @@ class Replay:
                 raise
         player.reader.close()
         peer_id = player.peer_id
-        del self._players[peer_id]
-        if not self._waiting[peer_id]:
+        del self._players[player.part.name]
+        left = chain((own.part for own in self._players.values()), *self._waiting.values())
+        if all(part.peer_id != peer_id for part in left):
             self._store.forget(peer_id)
         if player.is_worker and not self._begins_later(player.part):
             self._outcomes[peer_id] = ReplayedWorker(

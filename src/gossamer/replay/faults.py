@@ -19,7 +19,7 @@ _LINK_ERRORS = ("LinkFailed", "TimedOut")  # the peer is alive, and its link is 
 _STARTS = {
     "seed": "begins with the parameters of the seed",
     "checkpoint": "resumes from its checkpoint of {unit} {round}",
-    "donor": "joins at round {round} with the state of worker {donor}",
+    "donor": "joins at round {round} with the state of {donor}",
     "learners": "begins with its learners' parameters",
 }
 _LEFT = {"stopped": "is stopped", "Interrupted": "shuts down gracefully"}
@@ -151,7 +151,8 @@ class TapedRun:
     def _happening(self, walk: _Walk) -> str:
         part, completed = walk.part, walk.last.completed
         unit = "round" if part.is_worker else "merge"
-        start = _STARTS[part.about["start"]].format_map({**part.about, "unit": unit})
+        about = {**part.about, "unit": unit, "donor": part.donor_name}
+        start = _STARTS[part.about["start"]].format_map(about)
         if part.end is None:
             end = "is killed"
         else:

@@ -10,10 +10,12 @@ from torch import Tensor
 
 from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job, spec_of
+from gossamer.cluster.process.lending import Loan, as_joiner, put_weights, remainder_of
 from gossamer.cluster.storage.tape import FINISHED
 from gossamer.comm.context import MethodState
 from gossamer.comm.ledger import Ledger
 from gossamer.comm.state import below, settle
+from gossamer.comm.syncers.syncer import SyncerState
 from gossamer.errors import GossamerError, RunFailed
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import Entry
@@ -31,6 +33,7 @@ from gossamer.runtime.progress import Progress
 from gossamer.runtime.state_transfer import Donation, accept, donate, pack
 from gossamer.sim.disks import MemoryCheckpoint
 from gossamer.training.engine import Engine
+from gossamer.training.layout import gather
 from gossamer.training.replica import Replica, TrainReport
 
 R = TypeVar("R")
@@ -57,7 +60,9 @@ class StartStates:
 
     Attributes:
         given: donor, generation and round of the states that joiners have taken.
-        saved: peer id and number of the checkpoints that processes have resumed from.
+        saved: process name and number of the checkpoints that processes have resumed from. A
+            syncer's peer id changes with the number of workers.
+        borrowed: the keys in `lent` of all that joiners have taken from syncers.
     """
 
     def __init__(self, parts: Sequence[TapedPart]) -> None:
@@ -67,7 +72,7 @@ class StartStates:
             if about["start"] == "donor"
         }
         self.saved = {
-            (part.peer_id, number)
+            (part.name, number)
             for part in parts
             for number in (
                 part.about.get("merge", part.about["round"])
@@ -77,12 +82,22 @@ class StartStates:
             )
         }
         self.saved |= {
-            (part.about["donor"], part.about["round"])
+            (part.donor_name, part.about["round"])
             for part in parts
-            if part.about["start"] == "checkpoint" and "donor" in part.about
+            if part.about["start"] == "checkpoint" and part.about["donor"] is not None
         }
         self.donations: dict[tuple[int, int, int], tuple[WorkerContext, Donation]] = {}
-        self.checkpoints: dict[tuple[int, int], MemoryCheckpoint] = {}
+        self.checkpoints: dict[tuple[str, int], MemoryCheckpoint] = {}
+        self.borrowed = {key for part in parts for key in _borrowed_by(part)}
+        self.lent: dict[tuple[int, ...], Tensor] = {}
+
+
+def _borrowed_by(part: TapedPart) -> list[tuple[int, ...]]:
+    """Return the origin of a part's remainder, and then of each fragment with its index."""
+    if not part.about.get("loan"):
+        return []
+    loan = Loan(*part.about["loan"])
+    return [tuple(loan.remainder), *((*origin, p) for p, origin in enumerate(loan.fragments))]
 
 
 class _Trainer:
@@ -177,6 +192,7 @@ class Player:
         self._merge = part.about.get("merge", 0)
         generation = part.about["generation"]
         self._sender = PartId(self.peer_id, generation, part.process["life"])
+        self._origin = self.peer_id, generation, part.about.get("incarnation", 0)
         self.reader = Reader(part.events())
         replayer = Version1Replayer if part.is_version_1 else TapeReplayer
         self.recorder = replayer(
@@ -232,13 +248,15 @@ class Player:
             about = self.part.about
             key = about["donor"], about["generation"], about["round"]
             has_state = about["start"] != "donor" or key in self._kept.donations
+            if borrowed := _borrowed_by(self.part):
+                has_state = all(key in self._kept.lent for key in borrowed)
             if about["start"] == "checkpoint" and about["donor"] is not None:
                 if about["donor"] in self._ctx.syncers:
                     raise RunFailed(
                         f"{self.part.name} resumed after round {about['round']} from a syncer's "
                         f"weights, which is on no tape, so this run cannot be replayed"
                     )
-                has_state = (about["donor"], about["round"]) in self._kept.checkpoints
+                has_state = (self.part.donor_name, about["round"]) in self._kept.checkpoints
             return has_state and self.recorder.missing(begins=True, in_part=in_part) is None
         return self.is_over or self.task.done() or self.recorder.is_ready(in_part=in_part)
 
@@ -282,6 +300,7 @@ class Player:
             method = with_stepwise_learner(method)
         state = await self._first_state()
         self.state, self._method = state, method
+        self.keep_lent()
         if self.is_worker:
             settle(state, self.replica)
         self._ctx.encoding = method.encoding(state)
@@ -306,16 +325,29 @@ class Player:
             return state
         blank = method.init(replica)
         if about["start"] == "checkpoint" and about["donor"] is not None:
-            lent = self._kept.checkpoints[about["donor"], about["round"]]
+            lent = self._kept.checkpoints[self.part.donor_name, about["round"]]
             state = lent.restore(replica, type(blank))
             state.residuals.clear()
             return state
         if about["start"] == "checkpoint":
             return self._checkpoint(about["round"]).restore(replica, type(blank))
-        return blank if about["start"] == "seed" else await self._take_donation(blank)
+        if about["start"] == "seed":
+            return blank
+        state = self._take_loan() if about.get("loan") else await self._take_donation(blank)
+        if about.get("moments_of") is not None and self.replica.optimizer is not None:
+            kept = self._checkpoint(about["moments_of"]).tensors
+            self.replica.optimizer.load_state_tensors(below("moments.", kept))
+        return state
+
+    def _take_loan(self) -> MethodState:
+        method, replica = self._job.method, self.replica
+        remainder, *weights = (self._kept.lent[key] for key in _borrowed_by(self.part))
+        for part, values in zip(method.lent_fragments(replica.layout), weights, strict=False):
+            put_weights(replica, part.slices, values.to(replica.parameters.device))
+        return as_joiner(remainder, replica, method.init(replica), Loan(*self.part.about["loan"]))
 
     def _checkpoint(self, number: int) -> MemoryCheckpoint:
-        checkpoint = self._kept.checkpoints.get((self.peer_id, number))
+        checkpoint = self._kept.checkpoints.get((self.part.name, number))
         if checkpoint is None:
             raise RunFailed(
                 f"{self.part.name} resumed from its checkpoint {number}, and no tape says how it "
@@ -332,9 +364,6 @@ class Player:
         state = await accept(self._ctx, donor, join_tag(entry), blank, self._job.moments)
         if state is None:
             raise RunFailed(f"the state of worker {donor} does not fit worker {self.peer_id}")
-        if about.get("moments_of") is not None and self.replica.optimizer is not None:
-            kept = self._checkpoint(about["moments_of"]).tensors
-            self.replica.optimizer.load_state_tensors(below("moments.", kept))
         return state
 
     # ----------------------------------------------------------------------------------- boundaries
@@ -351,15 +380,27 @@ class Player:
                     rounded = rounded | formerly_rounded(self._job.method)
                 donation = pack(self.replica, state, self._job.moments, rounded=rounded)
                 kept.donations[self.peer_id, generation, completed] = ctx, donation
+            if (key := (*self._origin, completed)) in kept.borrowed:
+                kept.lent[key] = remainder_of(self.replica, state)
         else:
             self._merge = number = self._merge + 1
         self._keep(state, number)
+        self.keep_lent()
+
+    def keep_lent(self) -> None:
+        """Keep a syncer's fragments that a joiner has borrowed as they are now."""
+        kept, state = self._kept, self.state
+        if kept.borrowed and isinstance(state, SyncerState):
+            for p, version in enumerate(state.versions.tolist()):
+                if (key := (*self._origin, version, p)) in kept.borrowed and key not in kept.lent:
+                    part = self._job.method.lent_fragments(self.replica.layout)[p]
+                    kept.lent[key] = gather(state.point, part.slices)
 
     def _keep(self, state: MethodState, number: int) -> None:
         """Keep a checkpoint if a process has resumed from it."""
-        if (self.peer_id, number) in self._kept.saved:
+        if (self.part.name, number) in self._kept.saved:
             checkpoint = MemoryCheckpoint.of(self.replica, state, self._sender.generation)
-            self._kept.checkpoints[self.peer_id, number] = checkpoint
+            self._kept.checkpoints[self.part.name, number] = checkpoint
 
     def _note_passed(self, completed: int, is_equal: bool) -> None:
         if self.has_reached:

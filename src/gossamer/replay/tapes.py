@@ -26,6 +26,7 @@ from gossamer.runtime.interfaces import Key
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
 
 _NUMBER_MAX = 1 << 53  # of rounds and times; floats hold these exactly
+_Origin = Annotated[list[Counter], Field(min_length=4, max_length=4)]  # see `lending.Loan`
 
 
 class _Process(BaseModel, strict=True):
@@ -56,6 +57,7 @@ class _Part(BaseModel, strict=True):
     merge: Counter = 0
     skipped_steps: Counter = 0
     moments_of: Counter | None = None
+    loan: Annotated[tuple[_Origin, list[_Origin]], Field(strict=False)] | None = None
 
 
 class TapedEvent(NamedTuple):
@@ -148,6 +150,12 @@ class TapedPart:
         """Return the name of its process, for people."""
         planned = self.process["workers"], self.process["syncers"]
         return describe_peer(self.peer_id, *planned)
+
+    @property
+    def donor_name(self) -> str:
+        """Return the name of the process whose state it has started from; empty if none."""
+        donor, planned = self.about["donor"], (self.process["workers"], self.process["syncers"])
+        return "" if donor is None else describe_peer(donor, *planned)
 
     @property
     def began_s(self) -> float:

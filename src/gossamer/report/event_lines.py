@@ -16,7 +16,7 @@ _STARTS = {
     "seed": "begins at round {round} with the initial parameters",
     "checkpoint": "resumes from its checkpoint of {unit} {round}",
     "lent": "resumes after round {round}, from a newer state than its own (syncers or bucket)",
-    "donor": "joins after round {round} and copies the state of worker {donor}",
+    "donor": "joins after round {round} and copies the state of {donor}",
     "rollback": "goes back to its checkpoint of round {round}",
     "learners": "has no checkpoint of the run, and starts again from the learners' values",
     "wait": "waits for its turn",
@@ -45,6 +45,8 @@ def event_line(
         return f"{fields.get('severity', kind)}{who}: {fields['message']}"
     if kind in GUARD_EVENTS:
         return alarm_line(kind, fields, "this worker" if peer_id is None else name(peer_id))
+    if fields.get("donor") is not None:
+        fields = {**fields, "donor": name(fields["donor"])}
     line = _sentence(kind, fields, "all processes" if peer_id is None else name(peer_id))
     if line is not None:
         return line
@@ -60,12 +62,10 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
     """Return an event in words; None for one that its fields describe well enough."""
     match kind, fields:
         case "joined", {"seconds": seconds, "donor": donor, "round": index}:
-            return (
-                f"joined after round {index} with the state of worker {donor}, in {seconds:.3g} s"
-            )
+            return f"joined after round {index} with the state of {donor}, in {seconds:.3g} s"
         case "joined", {"round": index, **rest}:
             donor = rest.get("donor")
-            state = "" if donor is None else f", with the state of worker {donor}"
+            state = "" if donor is None else f", with the state of {donor}"
             return f"{who} takes part from round {index + 1} on{state}"
         case "entry", {"start": start}:
             unit = "merge" if who.startswith("syncer") else "round"

@@ -227,14 +227,9 @@ class Worker(Participant):
         loop = asyncio.get_running_loop()
         started = loop.time()
         self._took_donation = True  # perhaps in part
-        blank = await self._ctx.compute(self._method.init, self._replica)
-        # No time limit: the donor may be in a long round, and if it fails, a newer view says so.
-        work = accept(
-            self._ctx, entry.donor, join_tag(entry), blank, self._moments, patience_s=math.inf
-        )
         try:
-            state = await self._while_it_holds(entry, work)
-            reason = f"the state of worker {entry.donor} did not come"
+            state = await self._while_it_holds(entry, self._accept(self._ctx, entry))
+            reason = f"the state of {self._ctx.spec.name_of(entry.donor)} did not come"
         except PayloadCorrupt as error:
             state, reason = None, str(error)
         if state is None and self._holds(entry) and loop.time() - started < _RETRY_S:
@@ -246,6 +241,14 @@ class Worker(Participant):
             return None
         await self._joined(entry, state, loop.time() - started)
         return state
+
+    async def _accept(self, ctx: WorkerContext, entry: Entry) -> MethodState | None:
+        """Receive the state of an entry's donor; None if it does not come."""
+        assert entry.donor is not None
+        blank = await ctx.compute(self._method.init, self._replica)
+        # No time limit: the donor may be in a long round, and if it fails, a newer view says so.
+        tag = join_tag(entry)
+        return await accept(ctx, entry.donor, tag, blank, self._moments, patience_s=math.inf)
 
     def _holds(self, entry: Entry) -> bool:
         """Return whether the coordinator's decision still stands."""

@@ -248,7 +248,7 @@ class RunState:
             seed=given.seed,
             deadline_s=self.deadline_s,
             keepalive_s=given.network.keepalive,
-            rejoin_moments=given.faults.rejoin_moments,
+            rejoin_moments=given.faults.rejoin_moments or "donor",
             # A simulation ignores `cluster.first_step`: nothing is loaded or compiled.
             founding=given.founding.model_copy(update={"first_step": FIRST_STEP_S}),
         )

@@ -90,6 +90,7 @@ class Options(LinkOptions):
             deadline_s=run.deadline_s,
             keepalive_s=run.keepalive_s,
             rejoin_moments=self.rejoin_moments or run.rejoin_moments,
+            needs_donor=self.rejoin_moments == "donor",
         )
 
 

@@ -192,7 +192,7 @@ def join(
             sends no faster, and divides it evenly between its peers; None: no limit.
         checkpoint_every: rounds or time between checkpoints; 0: only at a stop; None: the run's.
         rejoin_moments: optimizer state of a worker that joins or returns: a copy from its "donor",
-            "reset", or "keep" that of its own checkpoint.
+            "reset", or "keep" that of its own checkpoint; None: `faults.rejoin_moments`.
         batch_sizes: size of each worker's batches, if slower workers get smaller ones; averages
             give them less weight then. The same as the coordinator's `--set train.batch_sizes=...`.
         events: function that is called in another thread with events: rounds, joins and losses

@@ -641,7 +641,7 @@ class Process(Participant):
                 notify("outer_changed", warning)
         return entry
 
-    def _taped(self, ctx: WorkerContext, **about: int | None) -> AbstractContextManager[None]:
+    def _taped(self, ctx: WorkerContext, **about: object) -> AbstractContextManager[None]:
         """Record the method's events in this context on a tape, if this process has a folder.
 
         Args:

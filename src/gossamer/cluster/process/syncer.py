@@ -53,6 +53,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
 from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.comm.syncers.share import SyncerShare
+from gossamer.comm.syncers.syncer import SyncerState
 from gossamer.comm.tasks import uninterrupted
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, RunFailed
@@ -100,6 +101,8 @@ class SyncerProcess(Process):
     _has_entered = False
     _merges = 0  # the number of its last merge
     _rounds_to_recover = 0  # until a syncer that has lost its files has the learners' weights
+    _furthest: tuple[int, int]  # generation and round of the remainders that have come
+    _origin: tuple[int, ...]  # of its remainder, unless that is from a checkpoint; see `Loan`
     _is_unsaved = False  # its last merge was sent without being saved
     _is_ending = False  # its method is to end after the merge under way
     _share: SyncerShare | None = None  # what its state holds of the model; None: it has a replica
@@ -215,20 +218,28 @@ class SyncerProcess(Process):
 
     def _load_remainder(self) -> None:
         self._checkpoints.load_remainder()
+        self._furthest, self._origin = (-1, -1), ()
         remainder = self._checkpoints.remainder
         self._client.saving = Saving(learner_round=0 if remainder is None else remainder.round)
 
-    def _newest_remainder(self) -> Remainder | None:
-        """Return the rest of a learner's state, after taking a newer one that has come."""
+    def _newest_remainder(self) -> tuple[Remainder | None, tuple[int, ...]]:
+        """Return the rest of the furthest learner's state and its origin, after reading letters."""
         for learner, kind, _ in self._transport.arrived():
             letter = self._transport.poll(learner, kind) if kind == REMAINDER else None
-            if letter is not None and self._rounds_to_recover:
+            if letter is None or len(letter.note) != 3 or min(letter.note) < 0:
+                continue
+            generation, _, index = letter.note
+            if (generation, index) <= self._furthest:
+                continue
+            self._furthest = generation, index
+            if self._rounds_to_recover:
                 self._rounds_to_recover -= 1
-            elif letter is not None and letter.note and letter.note[0] >= 0:
-                file = f"{REMAINDER_STEM}{letter.step}.safetensors"
-                self._checkpoints.remainder = Remainder(letter.note[0], file, letter.payload)
-                self._client.saving = Saving(learner_round=letter.note[0])
-        return self._checkpoints.remainder
+                continue
+            file = f"{REMAINDER_STEM}{letter.step}.safetensors"
+            self._checkpoints.remainder = Remainder(index, file, letter.payload)
+            self._origin = learner, *letter.note
+            self._client.saving = Saving(learner_round=index)
+        return self._checkpoints.remainder, self._origin
 
     async def _leave_folder(self) -> None:
         if self._at_url is not None and self._has_entered:  # a refused one leaves the URL alone
@@ -444,9 +455,11 @@ class SyncerProcess(Process):
                 lending.result()
 
     async def _lend(self, state: MethodState) -> None:
-        if self._share is not None:
-            point = state_tensors(state)["point"]
-            await lend(self._transport, point, self._newest_remainder, self._compute_in_thread)
+        if self._share is not None and isinstance(state, SyncerState):
+            whole = self.job.method.lent_fragments(self._replica.layout)
+            fragments = [self._share.placed(part) for part in whole]
+            compute = self._compute_in_thread if self._is_large else None
+            await lend(self._transport, state, fragments, self._newest_remainder, compute)
 
     async def _follow(self, method: asyncio.Task[None], state: MethodState) -> None:
         try:

@@ -35,7 +35,7 @@ from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.norm_board import StatusNormBoard
 from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.cluster.process.saving import Saver
-from gossamer.cluster.process.user_learners import ENDING, answer_syncers, pieces_of
+from gossamer.cluster.process.user_learners import ENDING, REPEAT_S, answer_syncers
 from gossamer.cluster.progress_lines import Position, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
@@ -45,7 +45,7 @@ from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.comm.context import MethodState
 from gossamer.comm.segments import EQUAL_WORK
 from gossamer.comm.state import settle, shared_tensors, state_tensors
-from gossamer.comm.syncers.letters import NOTHING
+from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed
 from gossamer.events import Boundary, Joined, SettingsChanged
@@ -89,6 +89,7 @@ REPORT_PAUSE_S = 0.05  # the least time between two reports
 LEARNER_GRACE_S = 10.0  # beyond two rounds, where a signal sets no limit
 MERGE_SHARE = 0.6  # of the grace period, after which no last merge is awaited
 GRACE_SHARE = 0.8  # of the grace period that a round may take; the rest is for saving and leaving
+_BORROWING = "taking the syncers' state"
 
 
 class WorkerProcess(Process, Worker):
@@ -119,6 +120,7 @@ class WorkerProcess(Process, Worker):
     _asks_to_end: str | None = None  # the reason, until the coordinator has it
     _boundary_step = 0  # steps completed at the last boundary
     _held_out: float | None = None  # the newest loss
+    _loan: lending.Loan | None = None  # with which it has joined
     _remainder_bytes = 0  # as last sent to the syncers
     loader_length: int | None = None  # of a program's loader in `state=`
     _next_boundary = 0  # the first at which it can still hold for an early end
@@ -398,6 +400,9 @@ class WorkerProcess(Process, Worker):
             kept = {"verdict": self._keeper.best.verdict, "whole_round": whole}
             saving = self._schedule.report(self._checkpoint_plan, *times)
             self._client.saving = saving.model_copy(update=kept)
+        if self._method.starts_from_syncers(self.job.training.workers):
+            borrows = not self.job.settings.needs_donor
+            self._client.saving = self._client.saving.model_copy(update={"borrows": borrows})
 
     def _changes_since(self, round_index: int) -> Changes:
         assert self._checkpoints is not None
@@ -425,6 +430,7 @@ class WorkerProcess(Process, Worker):
 
     async def _entry(self) -> Entry:
         entry = await super()._entry()
+        self._loan = self._moments_of = None
         assert self._ctx is not None
         # The shares are unknown until all sites have joined.
         self._ctx.data_weights = self._evaluator.data_weights = self.data_weights
@@ -602,6 +608,7 @@ class WorkerProcess(Process, Worker):
         with self._taped(
             self._ctx,
             moments_of=self._moments_of,
+            loan=self._loan,
             skipped_steps=self._replica.skipped_steps,
             step_offset=self._step_offset,
             guards_updates=is_guarded(self._method, self._replica),
@@ -624,7 +631,11 @@ class WorkerProcess(Process, Worker):
         if state.rounds_completed:
             source = f"its checkpoint in {self.root}"
             if self._ctx is not None and self._entered.donor in self._ctx.syncers:
-                source = "the syncers' state, with a new inner optimizer state"
+                source = "the syncers' state"
+                if self._moments_of is not None:
+                    source += f", with its own optimizer state of round {self._moments_of}"
+                elif self._loan is None or self._checkpoints is not None:
+                    source += ", with a new inner optimizer state"
             elif self._entered.donor is not None:
                 source = f"the state of worker {self._entered.donor}"
             where = f"round {state.rounds_completed}, step {self._replica.steps_completed}"
@@ -719,40 +730,92 @@ class WorkerProcess(Process, Worker):
             await self._in_thread("reading its own checkpoints", set_aside)
         return state
 
-    async def _state_of_syncers(self, ctx: WorkerContext, lender: int) -> MethodState:
+    async def _ask_syncer(self, syncer: int, *fragment: int) -> Letter:
+        """Borrow a fragment, or the remainder. Raises `OutOfSync`."""
+
         def check(syncer: int) -> None:
-            self.progress.count()  # the syncer has a lease of its own
+            if self._entered.start == "checkpoint":  # no donor could step in
+                self.progress.count()
             if self._out_of_sync or syncer not in self._newest_view().running_syncers():
                 raise self._out_of_sync or OutOfSync("the syncer that has the run's state is lost")
 
-        method, replica, what = self._method, self._replica, "taking the syncers' state"
-        borrow = partial(lending.borrow, self._transport, check, ctx.deadline)
+        deadline_s = self.job.settings.deadline_s
+        return await lending.borrow(self._transport, check, deadline_s, syncer, *fragment)
+
+    async def _borrow_weights(self, ctx: WorkerContext, lender: int) -> list[tuple[int, ...]]:
+        """Write the syncers' weights to the replica; return `Loan.fragments`."""
+        syncers = (lender,) if self._method.places_beside(ctx.num_workers) else ctx.syncers
+        origins: list[tuple[int, ...]] = []
+        for part in self._method.lent_fragments(self._replica.layout):
+            syncer = syncers[part.index % len(syncers)]
+            lent = await self._ask_syncer(syncer, part.index)
+            if not lent.note or (entry := self._newest_view().entry(syncer)) is None:
+                raise OutOfSync("a syncer has lost its weights")
+            put = partial(lending.put_weights, self._replica, part.slices)
+            await self._in_thread(_BORROWING, put, lent.payload.cpu())
+            origins.append((syncer, entry.generation, entry.incarnation, lent.note[0]))
+        return origins
+
+    async def _state_of_syncers(self, ctx: WorkerContext, lender: int) -> MethodState:
+        method, replica = self._method, self._replica
         layouts = answer_syncers(self._transport, method, ctx.syncers, replica.layout, None)
         answering = asyncio.create_task(layouts)  # a restarted syncer needs one to load its merge
         try:
-            if (remainder := await borrow(lender)).numel() == NOTHING.numel():
+            remainder = (await self._ask_syncer(lender)).payload.cpu()
+            if remainder.numel() == NOTHING.numel():
                 raise OutOfSync("the syncer no longer has a learner's state")
-            for syncer in (lender,) if method.places_beside(ctx.num_workers) else ctx.syncers:
-                pieces = pieces_of(method, replica.layout, ctx.syncers.index(syncer))
-                for number, piece in enumerate(pieces):
-                    values = await borrow(syncer, number)
-                    await self._in_thread(what, lending.put_weights, replica, piece, values)
+            await self._borrow_weights(ctx, lender)
         finally:
             answering.cancel()
         blank = await ctx.compute(method.init, replica)
-        return await self._in_thread(what, lending.with_remainder, remainder, replica, blank)
+        return await self._in_thread(_BORROWING, lending.with_remainder, remainder, replica, blank)
+
+    async def _accept(self, ctx: WorkerContext, entry: Entry) -> MethodState | None:
+        lender, replica = entry.donor, self._replica
+        if lender is None or lender not in ctx.syncers:
+            return await super()._accept(ctx, entry)
+
+        def is_current(remainder: Letter) -> bool:
+            match remainder.note:
+                case _, entry.generation, _, index:
+                    return entry.round <= index < self._last_round
+            return False
+
+        try:
+            # A syncer that stays behind has not heard the learners, so its weights are old too.
+            async with asyncio.timeout(2 * self.job.settings.keepalive_s):
+                while not is_current(first := await self._ask_syncer(lender)):
+                    if first.payload.numel() > lending.SMALL_BYTES:
+                        return None
+                    await asyncio.sleep(REPEAT_S)
+            await self._in_thread(_BORROWING, lending.read_remainder, first.payload.cpu(), replica)
+            fragments = await self._borrow_weights(ctx, lender)
+            newest = await self._ask_syncer(lender)  # the weights may have taken rounds
+        except (OutOfSync, TimeoutError):
+            return None
+        remainder = newest if is_current(newest) else first
+        self._loan = loan = lending.Loan(remainder.note, fragments)
+        self._entered = entry.model_copy(update={"round": remainder.note[-1]})
+        blank = await ctx.compute(self._method.init, replica)
+        if self._moments == "reset" and replica.optimizer is not None:
+            await ctx.compute(replica.optimizer.load_state_tensors, {})
+        content = remainder.payload.cpu()
+        return await self._in_thread(_BORROWING, lending.as_joiner, content, replica, blank, loan)
 
     async def _send_remainder(self, ctx: WorkerContext, state: MethodState) -> None:
-        """Give the syncers what they lack of a learner's state, if this is the first learner."""
+        """Give the syncers what they lack of a learner's state."""
         index, replica = state.rounds_completed, self._replica
         is_first = self._newest_view().running_workers()[:1] == (self.peer_id,)
-        is_due = index and (self._remainder_bytes <= lending.SMALL_BYTES or self._is_due(index))
-        if ctx.syncers and is_first and is_due and self._method.syncer_share(replica.layout, 0):
+        may_send = is_first or self._method.starts_from_syncers(ctx.num_workers)
+        most = math.inf if is_first and index and self._is_due(index) else lending.SMALL_BYTES
+        size = max(self._remainder_bytes, replica.buffers.numel() * replica.buffers.dtype.itemsize)
+        if may_send and size <= most and self._method.lent_fragments(replica.layout):
             content = await self._in_thread("copying buffers", lending.remainder_of, replica, state)
             self._remainder_bytes, step = content.numel(), time.monotonic_ns()
+            note = self._entered.generation, self.incarnation, index
             for syncer in ctx.syncers:
                 self._transport.post(
-                    syncer, lending.REMAINDER, content, step=step, note=(index,), traffic=CONTROL
+                    syncer, lending.REMAINDER, content, step=step, note=note, traffic=CONTROL
                 )
 
     async def _resume(self, round_index: int) -> MethodState:
@@ -788,12 +851,13 @@ class WorkerProcess(Process, Worker):
         """Restore what belongs to this site alone, after it has taken another's state."""
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
+        entry = self._entered  # a loan may be of a later round
         await self._continue_own_data(entry)
         if self._checkpoints is not None:
             checkpoints = self._checkpoints
 
             def take_over() -> Path | None:
-                if self.job.moments == "keep":
+                if self._moments == "keep" or (self._loan and self._moments != "reset"):
                     self._moments_of = checkpoints.load_moments(self._replica)
                 return checkpoints.set_aside(after=entry.round)
 

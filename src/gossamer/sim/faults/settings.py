@@ -293,13 +293,14 @@ class Faults(Settings):
     mean_downtime: Duration = Field(
         default=600.0, gt=0, description="mean time until a worker returns after a random crash"
     )
-    rejoin_moments: Annotated[Literal["donor", "reset", "keep"], Scope.PROGRAMS | Scope.REAL] = (
-        Field(
-            default="donor",
-            description='optimizer state of a worker that returns: "donor": a copy from the worker '
-            'that it takes its parameters from; "reset": zero; "keep": that of its own last '
-            "checkpoint (zero if it has none)",
-        )
+    rejoin_moments: Annotated[
+        Literal["donor", "reset", "keep"] | None, Scope.PROGRAMS | Scope.REAL
+    ] = Field(
+        default=None,
+        description='optimizer state of a worker that returns: "donor": a copy from another '
+        'worker, at the end of that one\'s round; "reset": zero; "keep": that of its own last '
+        'checkpoint (zero if it has none); if unset: "keep" where it starts from a syncer, else '
+        '"donor"',
     )
 
     @model_validator(mode="after")

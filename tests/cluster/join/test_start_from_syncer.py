@@ -1,0 +1,48 @@
+"""Sites of the default method come and go at any step, as the syncer has the run's model."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from harnesses.order_scenarios import H, Sites
+from harnesses.order_site import BATCH
+
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
+
+
+def test_a_site_reaches_its_loop_while_the_other_does_no_step(tmp_path: Path) -> None:
+    with Sites(tmp_path, "recommended") as sites:
+        sites.begin(2)
+        for step in (1, 22):  # in the first round, and in a later one
+            sites.train_to(step)
+            sites.gate(0)  # where the restarted site will hold
+            for process in sites.living.pop(1).values():
+                process.kill()
+            before = len(sites.trained(0))
+            sites.start(1)
+            sites.train_to(0)
+            assert len(sites.trained(0)) == before
+        sites.end()
+        assert "the syncers' state, with its own optimizer state" in sites.output()
+        assert sites.weights(0) == sites.weights(1)
+        sites.check(repeats_max=2 * 22 * BATCH)
+
+
+def test_a_run_resumes_with_other_workers_and_inner_steps(tmp_path: Path) -> None:
+    with Sites(tmp_path, "recommended") as sites:
+        for workers, inner_steps, step in (2, H, 22), (3, 7, 50), (1, 30, None):
+            sites.method = f"recommended:inner_steps={inner_steps}"
+            sites.gate(0)
+            sites.begin(workers)
+            sites.train_to(0)
+            if step is not None:
+                sites.train_to(step)
+                sites.stop()
+        sites.end()
+        sites.check(repeats_max=2 * BATCH * H)
+        summary = json.loads((tmp_path / "run/worker-000/summary.json").read_text())
+        assert sites.trained(2) and summary["train_loss"] < 0.2  # from about 1
+        assert "starts again from" not in sites.output()  # the syncer has kept its merges
