@@ -116,7 +116,8 @@ def unsimulated(recipe: Recipe) -> str | None:
     if "network.relay" in given and not recipe.network.relayed_pairs():
         parts.append("network.relay (without network.outbound_only)")
     method = recipe.method
-    if "faults.rejoin_moments" in given and (method.moments_are_shared or method.makes_own_steps):
+    has_own_moments = recipe.faults.rejoin_moments in ("reset", "keep")
+    if has_own_moments and (method.moments_are_shared or method.makes_own_steps):
         parts.append(f"faults.rejoin_moments (workers of {method.name} have none of their own)")
     if recipe.run.numerics == "none" and (measured := _given(recipe.measure, "measure")):
         parts.append(f'{_listed(measured)} (with run.numerics = "none")')

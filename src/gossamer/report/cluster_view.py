@@ -148,7 +148,7 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
             "-" if row.get("goodput") is None else f"{row['goodput']:.0%}",
             format_duration(row["blocked_s"]),
             format_bytes(row["bytes_sent"]),
-            state or _note(row),
+            state or _note(row, workers.get(row["donor"], {}).get("role") == "syncer"),
         )
     if failures := [line for row in workers.values() if (line := _failures(row))]:
         table.caption = Text("\n".join(failures), "yellow")
@@ -207,7 +207,9 @@ def _phase(row: Mapping[str, Any]) -> Text:
     return Text(phase, STYLES.get(phase, ""))
 
 
-def _note(row: Mapping[str, Any]) -> str:
+def _note(row: Mapping[str, Any], borrows: bool = False) -> str:
+    if borrows:
+        return "copies the syncers' state"
     if row["donor"] is not None:
         return f"copies the state of worker {row['donor']}"
     if row["joiners"]:

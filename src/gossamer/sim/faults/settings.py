@@ -355,4 +355,5 @@ class Faults(Settings):
             unused["chaos"] = {"slices"}
         if not any(crash.loses_disk for crash in self.crashes):
             unused["crashes"] = {"__all__": {"loses_disk"}}
-        return self.model_dump(mode="json", exclude=unused)
+        moments = {"rejoin_moments": self.rejoin_moments or "donor"}
+        return self.model_dump(mode="json", exclude=unused) | moments
