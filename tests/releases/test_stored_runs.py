@@ -310,15 +310,20 @@ def test_the_default_method_goes_on_with_a_prepared_loader(kept: str, tmp_path: 
 
 
 @pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize(("workers", "inner_steps"), [(2, 4), (1, 2), (3, 50)])
 def test_a_launched_run_of_the_default_method_goes_on_and_replays_whole(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    workers: int, inner_steps: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run, out = copy("b150a6f6", "launch-default", tmp_path), tmp_path / "out"
     monkeypatch.chdir(STORED.parent)  # where the workers find the task
     merges = SyncerCheckpoints(run / "syncer-000").numbers()[-1]
-    assert cli.run(["launch", "--resume", str(run), "--rounds", "5"]) == 0
+    done = WorkerCheckpoints(run / "worker-000").numbers()[-1]
+    changes = ["--workers", str(workers), "--set", f"method.inner_steps={inner_steps}"]
+    assert cli.run(["launch", "--resume", str(run), "--rounds", "5", *changes]) == 0
     assert SyncerCheckpoints(run / "syncer-000").numbers()[-1] > merges
-    assert WorkerCheckpoints(run / "worker-000").about(5)["steps_completed"] == 20
+    for worker in range(workers):
+        last = WorkerCheckpoints(run / f"worker-00{worker}").about(5)
+        assert last["steps_completed"] == 4 * done + inner_steps * (5 - done)
     cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the last bits
     replayed, ended = (load_file(folder / "workers.safetensors") for folder in (out, run))
     torch.testing.assert_close(replayed, ended)

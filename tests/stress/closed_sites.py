@@ -12,7 +12,7 @@ The workers are programs with `gm.join`, and this script tells them how far to t
    which is in all relayed pairs.
 2. The coordinator is killed in a transfer, and started again.
 3. `gossamer relay` takes over on another host, is killed in a transfer, and is started again.
-4. Worker 1 is killed, and returns with worker 0 as its donor.
+4. Worker 1 is killed, and returns with worker 0 or the syncers as its donor.
 
 A synchronous method must end with the same bits as in a second run, on direct links, in which only
 the worker is killed. With syncers, each worker must be in a merge after its return. The exit status
@@ -314,7 +314,8 @@ class Trial:
         wait_until(lambda: all(self.events(other, "lost") for other in others), "the loss")
         self.reach(10, others)
         sites.restart(f"worker-{PROXIED}")
-        wait_until(lambda: sites.status()["workers"][PROXIED]["donor"] is not None, "a donor")
+        served = "joining", "running"
+        wait_until(lambda: sites.status()["workers"][PROXIED]["phase"] in served, "a donor")
         self.allow(13)  # with syncers the others would not wait for it
         wait_until(lambda: self.events(PROXIED, "joined"), "the worker's return")
         self.reach(13)
@@ -352,8 +353,8 @@ def check(name: str, folder: Path) -> str:
         before = trial.merged_in() if trial.has_syncers else None
         joined = trial.kill_worker()
         models = trial.finish()
-        require(joined["donor"] == CLOSED, f"the donor was worker {joined['donor']}")
-        back = f"worker 1 is back in round {joined['round']} from worker 0"
+        require(joined["donor"] != OPEN, f"the donor was worker {OPEN}")
+        back = f"worker 1 is back in round {joined['round']} from peer {joined['donor']}"
         if before is not None:
             require((trial.merged_in() > before).all(), "a worker is in no later merge")
             return f"{back}; all workers are in later merges of each fragment"

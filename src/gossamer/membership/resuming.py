@@ -91,12 +91,15 @@ def newest_state(
     """Return the state that these workers and syncers resume from; without rounds if none."""
     workers, syncers = workers_of(here), [record for record in here if record.role == "syncer"]
     readers = [record.worker for record in workers if record.saving.has_url]
-    holders = {record.worker for record in workers if record.checkpoint_rounds}
+    # A learner that the run has once resumed without joins the others, at their round and step.
+    latest = max((r.generation for r in workers if r.checkpoint_rounds), default=0)
+    current = [r for r in workers if r.generation == latest or not r.saving.borrows]
+    holders = {record.worker for record in current if record.checkpoint_rounds}
     listed = [r for r in listing.records(rollbacks) if readers and r.worker not in holders]
-    known = [*workers, *listed]
+    known = [*current, *listed]
     best = rounds_to_resume_from(known, num_rounds=plan.num_rounds, in_step=not syncers) or {}
     newest = max(best.values(), default=0)
-    generation = max(record.generation for record in known)
+    generation = max(record.generation for record in (*workers, *listed))
     undone = last_generation(rollbacks)
     if syncers and all(s.phase == "running" or s.generation >= undone for s in syncers):
         last = min(syncers, key=lambda record: record.saving.learner_round)

@@ -914,7 +914,7 @@ class Membership:
 
     def _serve_joiners(self) -> None:
         """Assign donors to joiners, as far as there are any."""
-        for record in self.seats:
+        for record in sorted(self.seats, key=lambda own: own.saving.borrows):  # after the syncers
             if record.phase != "waiting" or not record.attached or record.worker in self.leaving:
                 continue
             if record.role == "syncer":

@@ -33,7 +33,7 @@ def test_a_site_reaches_its_loop_while_the_other_does_no_step(tmp_path: Path) ->
 
 def test_a_run_resumes_with_other_workers_and_inner_steps(tmp_path: Path) -> None:
     with Sites(tmp_path, "recommended") as sites:
-        for workers, inner_steps, step in (2, H, 22), (3, 7, 50), (1, 30, None):
+        for workers, inner_steps, step in (2, H, 22), (1, 30, 90), (3, 7, None):
             sites.method = f"recommended:inner_steps={inner_steps}"
             sites.gate(0)
             sites.begin(workers)
@@ -42,7 +42,7 @@ def test_a_run_resumes_with_other_workers_and_inner_steps(tmp_path: Path) -> Non
                 sites.train_to(step)
                 sites.stop()
         sites.end()
-        sites.check(repeats_max=2 * BATCH * H)
+        sites.check(repeats_max=2 * BATCH * H)  # of the site that was dropped
         summary = json.loads((tmp_path / "run/worker-000/summary.json").read_text())
         assert sites.trained(2) and summary["train_loss"] < 0.2  # from about 1
         assert "starts again from" not in sites.output()  # the syncer has kept its merges

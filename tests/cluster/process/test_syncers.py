@@ -105,8 +105,7 @@ def test_a_learner_that_is_killed_holds_up_nobody_and_catches_up(
 
     run.start(1)
     joined = run.workers[1].wait("joined")
-    donor = run.workers[joined["donor"]]
-    assert donor.wait("boundary", round=joined["round"])["digest"] == joined["digest"]
+    assert joined["donor"] == LOOSE["workers"]  # the syncer
     # It reports, is asked, gives, and is merged: against what it has taken since.
     has_merged(syncer, 1, max(newest(syncer, "durable")["versions"]))
     goes_on(run.workers.values())
@@ -363,7 +362,7 @@ def stopped_at_round(tmp_path: Path, rounds: int, out: Path) -> None:
 
 @pytest.mark.usefixtures("warm_python")
 def test_a_stopped_run_goes_on_from_what_each_has_and_nothing_merged_is_lost(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path,
 ) -> None:
     given = RECIPE.replace("rounds = 2", "rounds = 1000") + "checkpoint_every = 1\n"
     (tmp_path / "my.toml").write_text(given)
@@ -381,8 +380,6 @@ def test_a_stopped_run_goes_on_from_what_each_has_and_nothing_merged_is_lost(
     config = out / "config.toml"
     config.write_text(config.read_text().replace("rounds = 1000", f"rounds = {rounds}"))
     resume = ["launch", "--resume", str(out)]
-    assert cli.run([*resume, "--workers", "3"]) == cli.USER_MISTAKE
-    assert "train.workers was 2 and is now 3, and a run with syncers" in capsys.readouterr().err
     merged = out / "syncer-000"
     merged.rename(tmp_path / "aside")  # it would start again from the learners' values
     assert first_round(out, 2, rounds, syncers=1) == (run_id, max(newest.values()))

@@ -851,7 +851,7 @@ class WorkerProcess(Process, Worker):
         """Restore what belongs to this site alone, after it has taken another's state."""
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
-        entry = self._entered  # a loan may be of a later round
+        entry = self._entered if self._loan else entry  # a loan may be of a later round
         await self._continue_own_data(entry)
         if self._checkpoints is not None:
             checkpoints = self._checkpoints
