@@ -17,7 +17,7 @@ from harnesses.tiers import scheduled
     ("method", "hyperparameters"),
     [
         ("diloco", {}),
-        ("decoupled_diloco", {"fragments": 2}),
+        ("decoupled_diloco", {"fragments": 2, "syncers": 2, "codec_down": "int8"}),
         *scheduled(("decoupled_diloco", {"fragments": 2, "due_steps": 1})),
     ],
 )

@@ -93,6 +93,14 @@ def test_a_further_site_gets_a_file(gossamer: Any, work: str, site: int, stops: 
         assert read_site_file(Path(f"run/site-{index}.json")).worker == index
 
 
+def test_a_run_with_a_syncer_is_prepared_for_other_workers(gossamer: Any) -> None:
+    gossamer(*NEW)
+    gossamer(*AGAIN, "--add-site")
+    for workers in 3, 1:
+        assert "restarts" in gossamer(*AGAIN, "--workers", str(workers)).out
+        assert read_site_file(Path(f"run/site-{workers - 1}.json")).worker == workers - 1
+
+
 def test_a_range_of_workers_gets_one_file(gossamer: Any) -> None:
     line = (*NEW, "--method=decoupled_diloco:syncers=1", "--workers=2:4", "--bucket=s3://b/run")
     assert gossamer(*line, "--json").json["files"] == ["coordinator.json", "site.json"]

@@ -105,7 +105,8 @@ def test_a_learner_that_is_killed_holds_up_nobody_and_catches_up(
 
     run.start(1)
     joined = run.workers[1].wait("joined")
-    assert joined["donor"] == LOOSE["workers"]  # the syncer
+    donor = run.workers[joined["donor"]]
+    assert donor.wait("boundary", round=joined["round"])["digest"] == joined["digest"]
     # It reports, is asked, gives, and is merged: against what it has taken since.
     has_merged(syncer, 1, max(newest(syncer, "durable")["versions"]))
     goes_on(run.workers.values())
