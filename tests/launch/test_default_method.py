@@ -11,7 +11,16 @@ from gossamer.launch.preparation import prepare_run
 from gossamer.launch.program_method import method_to_store
 from gossamer.launch.program_session import new_run
 from gossamer.methods import PRESETS, RECOMMENDED, build_method
-from gossamer.recipe.loading import split_method
+from gossamer.methods.auto_outer import outer_note
+from gossamer.migrations.defaults import with_former_defaults
+from gossamer.recipe.loading import (
+    load_recipe,
+    split_method,
+    variant,
+    with_changes,
+    with_outer_values,
+)
+from gossamer.utils.fingerprint import fingerprint
 
 PROGRAM = {"words": ("python",), "workers": 2}
 
@@ -60,3 +69,43 @@ def test_a_named_method_gets_only_the_given_settings() -> None:
     assert split_method(text) == ("a.py:B", values)
     with pytest.raises(ConfigError, match="give --method gasloc"):
         method_to_store(None, ["method.name=gasloc"])
+
+
+@pytest.mark.parametrize(
+    ("setting", "merge_every"),
+    [("inner_steps=50", "round"), ("outer_learning_rate=0.9", "round"), ("codec=int4", "auto")],
+)
+def test_a_given_interval_or_outer_value_is_kept(setting: str, merge_every: str) -> None:
+    change, written = f"method.{setting}", f"{RECOMMENDED}:{setting}"
+    recipe = variant(load_recipe(Path("digits")), RECOMMENDED)
+    stored, _ = method_to_store(None, [])
+    texts = written, method_to_store(written, [])[0], method_to_store(stored, [change])[0]
+    methods = [build_method(*split_method(text)) for text in texts]
+    methods += [variant(recipe, written).method]
+    methods += [with_changes(with_outer_values(recipe), [change]).method]
+
+    assert {(own.merge_every, own.step_factor) for own in methods} == {(merge_every, "auto")}
+    assert variant(recipe, f"{written},merge_every=auto").method.merge_every == "auto"
+
+
+def test_a_run_of_the_former_preset_keeps_it_with_or_without_its_store(tmp_path: Path) -> None:
+    then = f"{RECOMMENDED}:merge_every=round,step_factor=off,former_fragments=24"
+    old, new = (
+        deployment.coordinator_of(*_coordinated(None, method, 2, 40, []), store=tmp_path / "store")
+        for method in (then, RECOMMENDED)
+    )
+    stored = old.configuration["method"]
+    assert stored.keys().isdisjoint({"merge_every", "step_factor", "former_fragments"})
+    assert stored["outer_momentum"] > new.configuration["method"]["outer_momentum"]
+
+    recipe, _ = _coordinated(None, RECOMMENDED, 2, 40, [])
+    assert with_outer_values(recipe, stored).method.identity() == stored
+    assert with_former_defaults(new.method, stored).identity() == stored  # from a checkpoint
+    assert new.with_former_defaults(fingerprint(old.configuration)).method.identity() == stored
+    assert with_former_defaults(new.method, new.configuration["method"]) is new.method
+
+
+def test_outer_values_are_named_only_where_the_preset_has_any() -> None:
+    method = build_method(RECOMMENDED, {})
+    assert outer_note(method, 4, 40) is None
+    assert "outer_momentum = 0.9" in outer_note(method, 4, 5000)

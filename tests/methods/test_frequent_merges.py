@@ -14,6 +14,7 @@ from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.mixing.interval import merge_interval
 from gossamer.outer.rule import OuterValues
 from gossamer.sim.compute import Timing
+from gossamer.training.settings import Training
 from harnesses.decoupled_runs import mean, run
 from harnesses.goodput_cases import LoadedLinks, marked_steps
 
@@ -49,3 +50,20 @@ def test_a_steady_gradient_moves_the_weights_as_far_at_any_interval(interval: in
     # The integral of 1 + x (1 - exp(-x / memory)) from 0 to 1.
     expected = 1.5 - memory**2 + memory * (1 + memory) * math.exp(-1 / memory)
     assert float(point) == pytest.approx(expected, rel=0.01)
+
+
+@pytest.mark.parametrize(("was", "is_frequent"), [(True, False), (False, True), (True, True)])
+def test_a_momentum_of_the_other_outer_step_is_cleared(was: bool, is_frequent: bool) -> None:
+    states = []
+
+    class Resumed(DecoupledDiLoCo):
+        def init_syncer(self, replica, num_workers):
+            state = super().init_syncer(replica, num_workers)
+            state.step, state.has_trend = 1, was
+            state.momentum.fill_(10.0)
+            states.append(state)
+            return state
+
+    method = Resumed(inner_steps=8, update_guard=False, **AUTO if is_frequent else {})
+    run(method, workers=2, rounds=2, training=Training(learning_rate=1e-9))
+    assert (states[-1].point.mean() < -0.3) == (was == is_frequent)

@@ -21,9 +21,10 @@ from gossamer.migrations.defaults import (
     former_defaults_in,
     since_0_4_0,
     with_former_defaults,
+    with_former_preset,
 )
 from gossamer.migrations.tasks import task_as_released
-from gossamer.outer.rule import outer_values_in
+from gossamer.outer.rule import outer_rule, outer_values_in
 from gossamer.settings import Scope
 from gossamer.tracking import TrackerName
 from gossamer.utils.fingerprint import fingerprint, first_difference
@@ -187,7 +188,7 @@ class CoordinatorSettings(FoundingSettings):
         return outer_values_in(method) if isinstance(method, dict) else None
 
     @property
-    def former_defaults(self) -> dict[str, int]:
+    def former_defaults(self) -> dict[str, int | str]:
         """Return the method's settings that were once defaults, for processes that set none."""
         method = self.configuration.get("method")
         return former_defaults_in(method) if isinstance(method, dict) else {}
@@ -287,7 +288,9 @@ class CoordinatorSettings(FoundingSettings):
         former = {**self.configuration, "method": as_released(method)}
         if isinstance(former.get("task"), dict):
             former["task"] = task_as_released(former["task"])
-        later = ({**self.configuration, "method": each} for each in since_0_4_0(method))
+        outer = outer_rule(self.workers, self.rounds or 1, method.get("inner_steps", 1))._asdict()
+        methods = (each for own in with_former_preset(method, outer) for each in since_0_4_0(own))
+        later = ({**self.configuration, "method": each} for each in methods)
         for found in former, *later:
             if fingerprint(found) == fingerprint_:
                 kept = with_former_defaults(self.method, found["method"])

@@ -893,7 +893,7 @@ class Status(Message):
     measure_every: Counter = 0  # rounds between the workers' evaluations
     advice: tuple[Text, ...] = ()  # what has held the run back, and the settings that help
     outer: tuple[float, float] | None = None  # learning rate and momentum, if the method has them
-    former_defaults: dict[str, bool | int] = Field(default_factory=dict)  # `migrations.defaults`
+    former_defaults: dict[str, bool | int | str] = Field(default_factory=dict)  # see `migrations`
     task: dict[str, Any] | None = None  # of the run's configuration; see `migrations.tasks`
     platforms: dict[Short, tuple[Index, ...]] = Field(default_factory=dict)  # with their peer ids
     prepared: PreparedRun | None = None  # None: `gossamer start` does not run the coordinator
@@ -910,7 +910,7 @@ class RunSettings(Message):
     method_name: Text
     method: dict[Short, JsonValue] | None  # as its user wrote them; None: it is not built in
     outer: tuple[float, float] | None  # see `Status`
-    former_defaults: dict[str, bool | int]
+    former_defaults: dict[str, bool | int | str]
     workers: Counter
     rounds: Counter  # 0 as in `Status`
     has_given_rounds: bool = True  # False: they follow from the programs' length

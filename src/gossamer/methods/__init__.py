@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 from gossamer.errors import ConfigError, nearest
+from gossamer.methods.auto_outer import replaced_by
 from gossamer.methods.base import Method
 from gossamer.methods.data_parallel import DataParallel
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
@@ -96,6 +97,8 @@ PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
             "codec_down": "int8",
             "outer": "auto",
             "merge": "average",
+            "merge_every": "auto",
+            "step_factor": "auto",
         },
     ),
     "GlobalM1": ("factored_gossip", {"mix1": "global", "mix2": "none"}),
@@ -140,7 +143,8 @@ def build_method(name: str, values: dict[str, Any]) -> Method:
     """
     name, values = upgrade_method(name, values)
     kind, preset = find_method(name)
-    return kind(**{**preset, **values})
+    replaced = replaced_by(values, preset)
+    return kind(**{name: own for name, own in preset.items() if name not in replaced} | values)
 
 
 __all__ = [

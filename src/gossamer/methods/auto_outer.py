@@ -7,6 +7,7 @@ stands for them, so that more rounds, other workers or a later rule change nothi
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeGuard
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
@@ -69,6 +70,20 @@ class OuterMethod(Method):
         return self.outer_for(planned, num_rounds)
 
 
+def replaced_by(given: Mapping[str, Any], table: Mapping[str, Any]) -> list[str]:
+    """Return the settings of a preset, recipe or stored run that would overrule `given` ones."""
+    has_values = not given.keys().isdisjoint(OuterValues._fields)
+    replaced = []
+    if given.get("outer") == "auto":
+        replaced += [name for name in OuterValues._fields if name in table]
+    elif has_values and table.get("outer") == "auto":
+        replaced.append("outer")
+    is_by_round = has_values or "inner_steps" in given or given.get("outer") == "fixed"
+    if is_by_round and table.get("merge_every") == "auto" and "merge_every" not in given:
+        replaced.append("merge_every")
+    return replaced
+
+
 def is_auto(method: Method) -> TypeGuard[OuterMethod]:
     """Return whether a method's outer values are still to be resolved."""
     return isinstance(method, OuterMethod) and method.outer == "auto"
@@ -99,6 +114,8 @@ def outer_note(
     own = outer_values_in(method.identity()) or rule
     size = f"{num_workers} worker{'s' * (num_workers != 1)} and {num_rounds} round"
     size += "s" * (num_rounds != 1)
+    if own == rule and resolve_outer(method, num_workers, num_rounds).merges_often(num_workers):
+        return None  # that outer step has no values to choose
     if own == rule:
         return f'{method.name}: {rule} (outer = "auto" for {size})'
     ratio = own.effective_rate / rule.effective_rate

@@ -409,6 +409,10 @@ class Method(Settings):
         """Return whether workers step at their own pace, until `Replica.rounds_passed` rises."""
         return False
 
+    def merges_often(self, num_workers: int) -> bool:
+        """Return whether merges come by `gossamer.mixing.interval`, once `outer` is resolved."""
+        return False
+
     def unmerged_steps(self, state: MethodState) -> int:
         """Return a worker's newest steps that would be lost with it, at a boundary."""
         return 0

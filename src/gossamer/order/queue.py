@@ -93,6 +93,12 @@ class StepQueue:
         head = self.peek(0)
         return head is None or 1 < self._count_to(head.due) == head.due - self._exact
 
+    @property
+    def stride(self) -> float:
+        """Return the run's steps for each of a synchronous site's, in the present stretch."""
+        head = self.peek(0)
+        return 1.0 if head is None else (head.due - float(self._exact)) / self._count_to(head.due)
+
     def peek(self, index: int) -> QueuedStep | None:
         """Return a queued step, without asking anybody; None if it is not known."""
         while index >= len(self._queued) and self._queue_shard():

@@ -422,13 +422,14 @@ def with_outer_values(recipe: Recipe, stored: Mapping[str, Any] | None = None) -
     kept = outer_values_in(stored or {})
     train, most = recipe.train, recipe.cluster.max_workers
     method = resolve_outer(recipe.method, train.workers, train.rounds, kept, most=most)
-    if kept and method is not recipe.method:
+    is_kept = kept and method is not recipe.method
+    method = with_former_defaults(method, stored)
+    if is_kept and not method.merges_often(train.workers):
         notify_once(
             "setting_kept",
             f'outer = "auto" keeps the values that the run began with: {kept}',
             severity="info",
         )
-    method = with_former_defaults(method, stored)
     return recipe.model_copy(update={"method": method})
 
 

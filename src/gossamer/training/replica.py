@@ -102,6 +102,11 @@ class Replica:
     rounds_passed: int | None = None
     on_settled: Callable[[int, bool], None] = lambda steps, are_lost: None
 
+    @property
+    def used_rate(self) -> float:
+        """The learning rate with the step factor."""
+        return self.learning_rate * self.step_factor
+
     def note_loss(self, loss: Tensor | float) -> None:
         """Keep an early step's loss, without waiting for its device."""
         if len(self.early_losses) < EARLY_STEPS:

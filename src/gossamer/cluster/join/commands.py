@@ -19,6 +19,7 @@ class SiteCommand:
         method_is_new: the flat vector has the values to continue with, whatever the model has.
         kept: shapes of the tensors outside the vectors, if a donor or checkpoint has given any.
         share_of_run: see `Replica`.
+        speedup: likewise; None if the method has no step factor.
         schedule, moments: the schedulers' state and the forms of the optimizers', to be loaded.
         entry: see `Position.follow`.
         limit: of a `Turn` at its start; None if the request is none.
@@ -39,6 +40,7 @@ class SiteCommand:
     worker: int = 0
     skipped_steps: int = 0
     share_of_run: float | None = None
+    speedup: float | None = None
     schedule: dict[str, Any] | None = None
     moments: Sequence[Form] | None = None
     entry: dict[str, Any] | None = None

@@ -41,6 +41,7 @@ from gossamer.cluster.join.run_length import RunLength, TokenCheck
 from gossamer.cluster.join.sample_counts import SampleCounts
 from gossamer.cluster.join.site import ALONE, Site, described, notify_of_site, raisable
 from gossamer.cluster.join.step_check import StepCheck
+from gossamer.cluster.join.step_cut import StepCut
 from gossamer.cluster.join.tensor_parallel import ranks_per_batch
 from gossamer.cluster.join.user_state import UserState
 from gossamer.cluster.process.position import Position
@@ -93,6 +94,9 @@ class UserEngine:
     """Set before the first step, on all processes of a site."""
     position: Position | None = None
     """Turns the method's steps into the loop's, if the program has given its length or loader."""
+    has_whole_data: bool | None = None
+    """See `StepCut`."""
+    _cut: StepCut  # from `begin` on
     share_of_run: float | None = None
     """Of the tokens that end the run, as of this turn; None if rounds end it."""
     step_offset: int | None = None
@@ -156,6 +160,7 @@ class UserEngine:
         """How this worker's part has ended; set on all processes of a site at the same step."""
         self.rounds_completed = 0
         self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's rank 0
+        self.scales_steps: Callable[[], bool] = lambda: False  # likewise
         self.shared_model: Callable[[bool], Tensor | None] = lambda _: None
         """See `WorkerProcess.shared_model`; set on a site's rank 0."""
         self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -345,6 +350,8 @@ class UserEngine:
         self.user_state.generators = GlobalGenerators(device)
         self._kept = KeptState(self.values.model, self.site, self.values.names)
         self.replica.kept_numel_max = self._kept.numel_max
+        given = self.values.model, self.optimizer, self.site, self.position
+        self._cut = StepCut(*given, has_whole_data=self.has_whole_data)
         self._steps = StepCheck(self.values.model)
         if self.optimizer is not None:
             self.optimizer.mark_points()
@@ -359,6 +366,7 @@ class UserEngine:
             self.user_state.generators.close()
         if self._steps is not None:
             self._steps.end()
+            self._cut.close()
 
     def is_over(self) -> bool:
         """Return whether the run is over; warn a loop that asks again and again without a step."""
@@ -429,7 +437,9 @@ class UserEngine:
         replica.samples_completed += num_samples
         if self.optimizer is not None:
             # A scheduler has set the next step's rate by now.
-            replica.rate_sum += replica.learning_rate or self.optimizer.learning_rate
+            rate = replica.learning_rate or self.optimizer.learning_rate
+            replica.step_factor = self._cut.stepped()
+            replica.rate_sum += rate * replica.step_factor
             replica.learning_rate = self.optimizer.learning_rate
             self.optimizer.stepped()
         if isinstance(loss, Tensor):
@@ -475,6 +485,8 @@ class UserEngine:
             self.position.show_in(self.replica)
             if self.share_of_run is None:
                 self.rates.move_to(self.replica.steps_completed)
+            if self._turn_goes_on:
+                self._cut.prepare_step()
             if self._turn_goes_on and not self.position.is_regular:
                 self.rates.expect_repeat()
 
@@ -586,6 +598,7 @@ class UserEngine:
             command,
             steps_completed=replica.steps_completed,
             share_of_run=replica.share_of_run,
+            speedup=replica.speedup if self.scales_steps() else None,
             schedule=replica.schedule if is_new else None,
             entry=None if self.position is None else self.position.take_entry(),
             worker=replica.worker,
@@ -629,6 +642,7 @@ class UserEngine:
         if command.schedule is not None:
             self._own_schedule = self.replica.schedule
         changes = self.rates.follow(command, self.length, self.replica.learning_rate)
+        self._cut.follow(command)
         if changes and command.what == "train" and self.on_changes is not None:
             self.on_changes(changes)
 
@@ -655,6 +669,7 @@ class UserEngine:
         if self.position is not None:
             self._turn_goes_on = self.position.begin_turn(command.num_steps, self.rounds_completed)
             self.position.show_in(self.replica)
+            self._cut.prepare_step()
             may_undo |= not self.position.is_regular
         if command.schedule is not None and self._turn_goes_on:
             self.rates.catch_up()
@@ -724,7 +739,8 @@ class UserEngine:
         if slots is None and self._kept is not None:
             self.replica.kept = self._own_kept = self._kept.take()
         if slots is None and self.optimizer is not None:
-            self.replica.schedule = self._own_schedule = self.rates.state(self.replica.worker)
+            state = self.rates.state(self.replica.worker) | self._cut.state()
+            self.replica.schedule = self._own_schedule = state
 
     def _watch(self, slots: set[int]) -> None:
         """Begin a check for overwritten weights with these slots, unless one of others is open."""

@@ -479,6 +479,8 @@ class Run(Registration):
             if self._loader is not None and self._options.folder is not None:
                 self._state.add(self._loader.saved_objects())
             self._own.position = Position(self._course(), self._site.broadcast)
+        data = self._declared_data
+        self._own.has_whole_data = None if data is None else data.is_shared
         self._own.own_data = self._own_data(self._state.loaders())
         self._watchdog = RankWatchdog(self._own)
         self._phase = _Phase.INSIDE
@@ -1016,6 +1018,8 @@ class Run(Registration):
             self._own.on_changes = partial(self._loop.call_soon_threadsafe, announce)
             progress = self._process.progress
             self._own.shared_model = self._process.shared_model
+            process = self._process  # a resumed one may keep the settings of its checkpoints
+            self._own.scales_steps = lambda: process.job.method.scales_steps
             self._own.count_rounds = lambda: progress.rounds_completed
             self._own.copying = partial(progress.working, "copying its model", is_awaited=True)
             return await self._process.run()

@@ -9,6 +9,7 @@ from gossamer.cluster.job import Work
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.membership.protocol import Status
 from gossamer.methods.auto_outer import is_auto, outer_note, resolve_outer
+from gossamer.migrations.defaults import with_former_defaults
 from gossamer.notices import notify
 from gossamer.outer.rule import OuterValues, outer_values_in
 
@@ -23,12 +24,13 @@ def with_outer_of_run(job: Work, status: Status) -> Work:
         return job
     if status.outer is None:  # the run has another method, and refuses this process
         return job
-    values, rule = OuterValues(*status.outer), job.method.outer_for(*size)
-    other = "" if values == rule else f"; a new coordinator with outer=auto would choose {rule}"
-    notify(
-        "auto_outer", f'outer = "auto" takes the coordinator\'s {values}{other}', severity="info"
-    )
-    method = resolve_outer(job.method, *size, values)
+    values = OuterValues(*status.outer)
+    method = with_former_defaults(resolve_outer(job.method, *size, values), status.former_defaults)
+    if not method.merges_often(size[0]):
+        rule = with_former_defaults(job.method, status.former_defaults).outer_for(*size)
+        other = "" if values == rule else f"; a new coordinator with outer=auto would choose {rule}"
+        text = f'outer = "auto" takes the coordinator\'s {values}{other}'
+        notify("auto_outer", text, severity="info")
     return replace(job, method=method)  # type: ignore[type-var]  # each job is a dataclass
 
 

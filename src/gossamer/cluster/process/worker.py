@@ -436,6 +436,9 @@ class WorkerProcess(Process, Worker):
         self._ctx.data_weights = self._evaluator.data_weights = self.data_weights
         self._rollbacks = self._newest_view().rollbacks_until(entry.generation)
         self._replica.skipped_steps = self._rollbacks[-1].skipped_steps if self._rollbacks else 0
+        is_first = entry.start == "seed" and self.index == 0
+        if is_first and self.job.method.scales_steps and isinstance(self._engine, Engine):
+            notify("step_factor", self._engine.factor_note(), severity="info")
         return entry
 
     # ---------------------------------------------------------------------------------- coordinator

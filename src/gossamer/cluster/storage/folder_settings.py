@@ -12,7 +12,12 @@ from gossamer.cluster.changes import PER_SITE
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.selection import read_label
 from gossamer.cluster.storage.tape import TAPE
-from gossamer.migrations.defaults import FRAGMENTS, former_defaults_in, without_differences
+from gossamer.migrations.defaults import (
+    FORMER_PRESET,
+    FRAGMENTS,
+    former_defaults_in,
+    without_differences,
+)
 from gossamer.migrations.tasks import task_as_released
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.metrics_file import METRICS
@@ -137,5 +142,6 @@ def _fixed(configuration: Mapping[str, Any], ignored: Collection[str]) -> dict[s
         "seed": configuration["seed"],
         "task": task_as_released(configuration["task"]),
         "train": train,
-        "method": without_differences(method) | dict.fromkeys([*ignored, FRAGMENTS]),
+        "method": without_differences(method)
+        | dict.fromkeys([*ignored, FRAGMENTS, *FORMER_PRESET]),
     }

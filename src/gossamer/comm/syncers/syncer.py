@@ -56,7 +56,8 @@ class SyncerState(MethodState):
     learner was in. `reports` is what `Reports` knew then, and `trained` is a `Tally`'s. `newest` is
     the fragment of the last merge: a state is saved before it is broadcast. In a syncer's own
     process Theta and its momentum are only of its share (`syncer_share`). With `codec_down`,
-    `unsent` has the version before the last merge, and the checksum of its result.
+    `unsent` has the version before the last merge, and the checksum of its result. With
+    `has_trend` the momentum is the trend of `OuterStep`.
     """
 
     by_learner: ClassVar[tuple[str, ...]] = ("merged_in", "merged_tokens")
@@ -73,6 +74,7 @@ class SyncerState(MethodState):
     newest: int | None = None
     trained: dict[str, int] = field(default_factory=dict)
     unsent: list[int] = field(default_factory=list, metadata=OPTIONAL)
+    has_trend: bool = field(default=False, metadata=OPTIONAL)
 
     def note_lost(self) -> None:
         self.versions.fill_(LOST)
@@ -98,6 +100,9 @@ class SyncerFragments:
         self._rule = rule
         self._fragments = fragments
         self._codec = ctx.encoding.codec_across if rule.beside else ctx.encoding.codec  # of answers
+        if state.has_trend != rule.is_frequent and state.step:  # resumed with the other outer step
+            state.momentum.zero_()
+        state.has_trend = rule.is_frequent
         run_steps = ctx.num_rounds * rule.schedule.period if rule.is_frequent else None
         outer = self._outer = OuterStep(
             state.point, state.momentum, values, run_steps, portable=rule.beside

@@ -179,7 +179,7 @@ class Judge:
             round_.trial_norm_max = _TRIAL_SHARE_MAX * await weights_norm() / math.sqrt(steps)
         if norm <= 2 * round_.level:
             return False
-        warms_up = round_.index == 1 and self._replica.learning_rate > 5 * history.learning_rate
+        warms_up = round_.index == 1 and self._replica.used_rate > 5 * history.learning_rate
         if history.usual and not warms_up:
             is_large = norm > self._workload * max(RATIO * history.usual, self._harmless())
             return is_large and not await self._is_due_to_rate(norm, weights_norm)
@@ -223,7 +223,7 @@ class Judge:
     @property
     def _rate(self) -> float:
         """Return the highest learning rate that the update under way may have had."""
-        return max(self._mean_rate, self.pending_rate or self._replica.learning_rate)
+        return max(self._mean_rate, self.pending_rate or self._replica.used_rate)
 
     @property
     def _has_loss_risen(self) -> bool:
@@ -238,7 +238,7 @@ class Judge:
     def _may_grow(self) -> bool:
         """Return whether a new optimizer or a schedule's restart explains larger updates."""
         history = self.history
-        return history.is_fresh or self._replica.learning_rate > 2 * history.learning_rate
+        return history.is_fresh or self._replica.used_rate > 2 * history.learning_rate
 
     def _harmless(self) -> float:
         """Return a norm up to which updates are accepted, however small the recent ones are."""
@@ -250,7 +250,7 @@ class Judge:
     def _beyond_steps(self) -> float:
         """Return `RATIO` times the most that Adam could have moved the weights in this round."""
         replica = self._replica
-        rate = self.pending_rate or replica.learning_rate
+        rate = self.pending_rate or replica.used_rate
         return RATIO * rate * max(1, self._steps) * self._workload * math.sqrt(replica.layout.numel)
 
     def _reject(self, norm: float, expected: float, *, is_confirmed: bool) -> None:
@@ -310,7 +310,7 @@ class Judge:
         if usual and not self._has_own_data:
             history.recent = [usual]
             history.peak = max(norms.largest for norms in known)
-            history.learning_rate = self._replica.learning_rate
+            history.learning_rate = self._replica.used_rate
             history.is_fresh = True
 
     async def _ask_peers(self, norm: float) -> list[PeerNorms] | None:
@@ -351,7 +351,7 @@ class Judge:
             history.trial = history.trial or self._new_trial()
         else:
             await self._add_round(rounds_completed, loss)
-        history.learning_rate = float(self._replica.learning_rate)
+        history.learning_rate = float(self._replica.used_rate)
         self._replica.rate_sum = 0.0
         if rounds_completed == self._spec.num_rounds:  # no loss shows what the last update did
             history.divergence = history.divergence or round_.ruin

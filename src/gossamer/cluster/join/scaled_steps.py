@@ -1,0 +1,160 @@
+"""The step factor (`gossamer.training.step_factor`) in a program's optimizers.
+
+Hooks replace each group's rate for the length of the optimizer's step. Schedulers, closures and
+checkpoints see the program's own.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.cuda import is_current_stream_capturing, is_initialized
+
+from gossamer.training.optimizer_state import layers_of
+from gossamer.training.step_factor import describe_factor, scaled_rate
+
+
+@dataclass
+class _Group:
+    """A group's rates: the declared peak, the highest so far, and those of the newest step."""
+
+    peak: float
+    highest: Any = 0.0
+    own: Any = None
+    used: Any = None
+
+
+def _peak_of(group: Mapping[str, Any]) -> float:
+    return max(float(group.get(name, 0) or 0) for name in ("lr", "initial_lr", "max_lr"))
+
+
+class ScaledSteps:
+    """The hooks on all of a program's optimizers, on one rank.
+
+    Attributes:
+        cut, safe: see `scaled_rate`.
+        has_stepped: a step has passed the hooks.
+    """
+
+    cut = 1.0
+    safe = 0.0
+    has_stepped = False
+
+    def __init__(self, optimizers: Sequence[Any]) -> None:
+        layers = {id(layer): layer for own in optimizers for layer in layers_of(own)}
+        hookable = [own for own in layers.values() if "_optimizer_step_pre_hooks" in vars(own)]
+        # Wrappers share their groups with the optimizer that does the step.
+        self._optimizers = [own for own in hookable if len(layers_of(own)) == 1]
+        self._groups = [[_Group(_peak_of(g)) for g in own.param_groups] for own in self._optimizers]
+        self._hooks: list[Any] = []
+
+    def begin(self) -> None:
+        """Add the hooks, within those that the optimizers have."""
+        for index, optimizer in enumerate(self._optimizers):
+            has_tensors = all(isinstance(g.get("lr"), Tensor) for g in optimizer.param_groups)
+            before = _hook(partial(self._before_step, index), has_tensors=has_tensors)
+            after = _hook(partial(self._restore, index), has_tensors=has_tensors)
+            self._hooks.append(optimizer.register_step_pre_hook(before))
+            self._hooks.append(optimizer.register_step_post_hook(after))
+            optimizer._optimizer_step_post_hooks.move_to_end(self._hooks[-1].id, last=False)
+
+    def close(self) -> None:
+        """Remove the hooks, and the rates that a failed step has left."""
+        for hook in self._hooks:
+            hook.remove()
+        for index in range(len(self._optimizers)):
+            self._restore(index)
+
+    @property
+    def factor(self) -> float:
+        """The largest factor in the newest step; for a rate in a tensor, the most it can be."""
+        groups = (group for groups in self._groups for group in groups)
+        factors = (
+            self.cut if isinstance(group.own, Tensor) else group.own and group.used / group.own
+            for group in groups
+        )
+        return max([1.0, *filter(None, factors)])
+
+    def describe(self, cut: float) -> str:
+        """Return the factor in words, for the first group that has a rate."""
+        for index in range(len(self._optimizers)):
+            for group, rates in self._paired(index):
+                if group.get("lr") is not None:
+                    return describe_factor(cut=cut, peak=rates.peak, safe=self._safe_for(group))
+        return "no step factor, as the run has no `optimizer=` of PyTorch with a learning rate"
+
+    def state(self) -> dict[str, Any]:
+        """Return what checkpoints and joiners get, as JSON."""
+        rates = [[[own.peak, float(own.highest)] for own in groups] for groups in self._groups]
+        return {"safe_rate": self.safe, "rates": rates}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Load a `state`; the program may have another peak rate by now."""
+        self.safe = state["safe_rate"]
+        for groups, saved in zip(self._groups, state["rates"], strict=False):
+            for own, (peak, highest) in zip(groups, saved, strict=False):
+                is_same = not peak or math.isclose(peak, own.peak)
+                own.highest = highest if is_same else highest * own.peak / peak
+
+    def _safe_for(self, group: Mapping[str, Any]) -> float:
+        return self.safe if "betas" in group and "eps" in group else 0.0
+
+    def _paired(self, index: int) -> zip[tuple[dict[str, Any], _Group]]:
+        groups, known = self._optimizers[index].param_groups, self._groups[index]
+        known += [_Group(_peak_of(added)) for added in groups[len(known) :]]
+        return zip(groups, known, strict=False)
+
+    def _before_step(self, index: int, args: Any, named: dict[str, Any]) -> Any:
+        if is_initialized() and is_current_stream_capturing():  # a graph would fix the factor
+            return None
+        self.has_stepped = True
+        self._scale(index)
+        if callable(closure := named.get("closure")):
+            return args, named | {"closure": partial(self._call_unscaled, index, closure)}
+        if len(args) == 2 and callable(args[1]):
+            return (args[0], partial(self._call_unscaled, index, args[1])), named
+        return None
+
+    def _call_unscaled(self, index: int, closure: Callable[..., Any], *a: Any, **k: Any) -> Any:
+        """Call a closure, which in Lightning is the program's whole `training_step`."""
+        self._restore(index)
+        result = closure(*a, **k)
+        self._scale(index)
+        return result
+
+    def _scale(self, index: int) -> None:
+        self._restore(index)  # after a failed step, or in that of a base class
+        for group, rates in self._paired(index):
+            if (own := group.get("lr")) is None:
+                continue
+            is_tensor = isinstance(own, Tensor)
+            rates.highest = own.clamp_min(rates.highest) if is_tensor else max(own, rates.highest)
+            safe = self._safe_for(group)
+            used = scaled_rate(own, rates.highest, cut=self.cut, peak=rates.peak, safe=safe)
+            if is_tensor and isinstance(rates.used, Tensor):  # compiled code has its address
+                used = rates.used.copy_(used)
+            rates.own, rates.used, group["lr"] = own, used, used
+
+    def _restore(self, index: int, *_: object) -> None:
+        for group, rates in self._paired(index):
+            if rates.own is not None and group["lr"] is rates.used:
+                group["lr"] = rates.own
+
+
+def _hook(call: Callable[..., Any], *, has_tensors: bool) -> Callable[..., Any]:
+    """Return a hook that is never compiled; a new rate that is no tensor would compile a step."""
+
+    def always(_: object, args: Any, named: Any) -> Any:
+        return call(args, named)
+
+    def unless_compiled(_: object, args: Any, named: Any) -> Any:
+        return None if torch.compiler.is_compiling() else call(args, named)
+
+    hook: Callable[..., Any] = torch.compiler.disable(always) if has_tensors else unless_compiled
+    return hook

@@ -1,0 +1,133 @@
+"""The ratio by which a run cuts a program's steps, and the line that tells the user of it."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from torch import nn
+
+from gossamer.cluster.join.commands import SiteCommand
+from gossamer.cluster.join.optimizer import UserOptimizer
+from gossamer.cluster.join.scaled_steps import ScaledSteps
+from gossamer.cluster.join.site import Site, notify_of_site
+from gossamer.cluster.process.position import ENDLESS, Course, Position
+from gossamer.notices import notify
+from gossamer.training.step_factor import safe_rate
+
+STORED = "step_factor"  # the key in `Replica.schedule`
+_UNSEEN_STEPS_MAX = 30  # a `GradScaler` skips fewer at the start
+
+
+class StepCut:
+    """Keeps `ScaledSteps` at the run's cut. All ranks have the same commands and queues.
+
+    Args:
+        has_whole_data: the program alone would read all sites' data; None without a loader.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: UserOptimizer | None,
+        site: Site,
+        position: Position | None,
+        *,
+        has_whole_data: bool | None,
+    ) -> None:
+        self._model, self._site, self._position = model, site, position
+        self._has_whole_data = has_whole_data
+        self._steps = ScaledSteps(() if optimizer is None else optimizer.optimizers)
+        self._planned = 1.0  # the cut with the planned sites, at equal speeds
+        self._course: Course | None = None  # if the program's own length ends the run
+        if position is not None and position.course.steps not in (None, ENDLESS):
+            course = self._course = position.course
+            if course.is_by_epochs and has_whole_data:
+                largest = max(course.batching.sizes)
+                self._planned = _epoch_steps_alone(course, largest) / course.batching.epoch_steps
+        self._speedup: float | None = None  # None: no factor
+        self._has_optimizer = optimizer is not None
+        self._has_begun = self._knows_safe = False
+        self._num_cut_steps = 0
+
+    def follow(self, command: SiteCommand) -> None:
+        """Take a command's speedup and state; the model has the run's weights."""
+        self._speedup = command.speedup if self._course and self._has_optimizer else None
+        if command.schedule and STORED in command.schedule:
+            self._steps.load(command.schedule[STORED])
+            self._knows_safe = True
+        if self._has_begun or command.what != "train":
+            return
+        self._has_begun = True
+        if self._speedup is not None:
+            if not self._knows_safe:
+                found = self._site.broadcast(lambda: {"rate": safe_rate(self._model)})
+                self._steps.safe, self._knows_safe = found["rate"], True
+            self._steps.begin()
+        parts = self._describe_steps(), self._describe_factor(is_on=command.speedup is not None)
+        if self._site.is_leader and any(parts):
+            notify("steps_and_batch", "; ".join(filter(None, parts)), severity="info")
+
+    def prepare_step(self) -> None:
+        """Set the cut of the next step, once that is queued."""
+        course, position = self._course, self._position
+        if self._speedup is None or course is None or position is None or position.queue is None:
+            return
+        if course.is_asynchronous:
+            self._steps.cut = self._planned * self._speedup / len(course.batching.sizes)
+        else:
+            self._steps.cut = self._planned * position.queue.stride
+
+    def stepped(self) -> float:
+        """Count a step, and return its factor."""
+        if self._speedup is None or self._steps.cut <= 1:
+            return 1.0
+        self._num_cut_steps += 1
+        if self._num_cut_steps == _UNSEEN_STEPS_MAX and not self._steps.has_stepped:
+            notify_of_site(
+                self._site,
+                "steps_not_scaled",
+                "the step factor is not applied, as the optimizer's step is compiled, in a CUDA "
+                "graph, or not PyTorch's. Give a compiled one `lr=torch.tensor(...)`; or raise the "
+                "rate yourself, and set method.step_factor=off",
+            )
+        return self._steps.factor
+
+    def state(self) -> dict[str, Any]:
+        """Return the entry for `Replica.schedule`, if there is one."""
+        return {STORED: self._steps.state()} if self._knows_safe else {}
+
+    def close(self) -> None:
+        """Leave the optimizers as they were."""
+        self._steps.close()
+
+    def _describe_steps(self) -> str | None:
+        if (course := self._course) is None or course.steps is None:
+            return None
+        sizes, alone = course.batching.sizes, f"{course.steps} steps"
+        if course.is_by_epochs and self._has_whole_data:
+            epochs = course.steps / course.batching.epoch_steps
+            alone = f"{round(epochs * _epoch_steps_alone(course, course.size))} steps"
+        elif course.is_by_epochs:
+            alone = "only this site's data"
+        whole, own = f"{sum(sizes)}", f"a batch of {course.size}"
+        if self._has_whole_data is None:
+            whole, own = f"{len(sizes)} times the program's", "its own batch"
+        return (
+            f"{course.steps} steps for each of {len(sizes)} site{'s' * (len(sizes) > 1)}, with a "
+            f"global batch of {whole} (the program alone: {alone}, with {own})"
+        )
+
+    def _describe_factor(self, *, is_on: bool) -> str | None:
+        if not is_on:
+            return "no step factor" if self._course else None
+        if self._course is None:
+            return "no step factor, as --rounds or train.tokens give the run's length"
+        if self._planned <= 1:
+            return "no step factor, as these sites take no steps away"
+        return self._steps.describe(self._planned)
+
+
+def _epoch_steps_alone(course: Course, size: int) -> int:
+    steps = course.batching.examples / size
+    return math.floor(steps) if course.batching.drops_last else math.ceil(steps)

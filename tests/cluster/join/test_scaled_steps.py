@@ -1,0 +1,156 @@
+"""The step factor in programs. With a constant gradient, Adam moves a weight by its rate."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+import gossamer as gm
+from gossamer.cluster.join.scaled_steps import ScaledSteps
+from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.storage.selection import read_label
+from gossamer.methods import RECOMMENDED, build_method
+from gossamer.utils.checkpoint_folders import complete
+from gossamer.utils.run_files import worker_folder
+from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+from harnesses.thread_sites import thread_sites
+
+RATE, H = 1e-3, 5
+DILOCO = gm.DiLoCo(inner_steps=H, step_factor="auto")
+
+
+def weight():
+    own = nn.Parameter(torch.ones(2, 2))
+    own.grad = torch.ones(2, 2)
+    return own
+
+
+def factor_of(step, own):
+    before = own.detach().clone()
+    step()
+    return round(float((before - own.detach()).mean()) / RATE, 2)
+
+
+def scaled(*optimizers, cut=3.0):
+    steps = ScaledSteps(optimizers)
+    steps.cut, steps.safe = cut, 5 * RATE
+    steps.begin()
+    return steps
+
+
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+def test_only_the_step_itself_sees_the_factor(kind):
+    a, b, c, rate, seen = weight(), weight(), weight(), kind(RATE), []
+    adam = torch.optim.Adam([{"params": [a]}, {"params": [b]}], rate, fused=True)
+    sgd = torch.optim.SGD([c], RATE)
+
+    def look(*_):
+        seen.append(adam.param_groups[1]["lr"])
+
+    adam.register_step_post_hook(look)
+    steps = scaled(sgd, adam)
+    assert factor_of(lambda: adam.step(look), a) == 3
+    steps.cut = 8.0
+    assert factor_of(lambda: adam.step(closure=look), b) == 5
+    assert factor_of(sgd.step, c) == 1
+    assert [own is rate for own in seen] == [True] * 4 and float(rate) == pytest.approx(RATE)
+    steps.close()
+    assert factor_of(adam.step, a) == 1
+
+
+def test_a_joiner_has_the_factor_of_a_site_that_has_seen_the_peak():
+    owns = weight(), weight()
+    first, second = (torch.optim.Adam([own], 2 * RATE) for own in owns)
+    steps, joiner = scaled(first, cut=8.0), scaled(second, cut=8.0)
+    first.step()
+    joiner.safe = 0.0
+    joiner.load(steps.state())
+    first.param_groups[0]["lr"] = second.param_groups[0]["lr"] = RATE
+    assert factor_of(first.step, owns[0]) == factor_of(second.step, owns[1]) > 2
+
+
+def test_it_applies_once_under_accelerate_and_a_gradient_scaler():
+    accelerate = pytest.importorskip("accelerate")
+    own, scaler = weight(), torch.amp.GradScaler("cpu", init_scale=2.0)
+    optimizer = accelerate.Accelerator(cpu=True).prepare(torch.optim.Adam([own], RATE))
+    scaled(optimizer, cut=2.0)
+    for value, factor in (float("inf"), 0), (1.0, 2):
+        optimizer.zero_grad()
+        scaler.scale(own.sum() * value).backward()
+        assert factor_of(lambda: scaler.step(optimizer), own) == factor
+        scaler.update()
+        assert optimizer.state_dict()["param_groups"][0]["lr"] == RATE
+
+
+def test_a_compiled_step_with_a_tensor_follows_the_cut_without_compiling_again():
+    own = weight()
+    optimizer = torch.optim.Adam([own], torch.tensor(RATE))
+    steps, step = scaled(optimizer), torch.compile(optimizer.step, backend="eager")
+    assert factor_of(step, own) == factor_of(step, own) == 3
+    steps.cut = 2.0
+    with torch.compiler.set_stance("fail_on_recompile"):
+        assert factor_of(step, own) == 2
+
+
+def factors_of(folder, method, *, shard=True, steps=None, lost_after=None, ranks=1, examples=160):
+    """Return the factors of the steps on each rank of the first of two sites."""
+
+    def train(worker, site):
+        model, factors = nn.ParameterList([weight()]), []
+        optimizer = torch.optim.Adam(model.parameters(), RATE)
+        given = {"model": model, "optimizer": optimizer}
+        given["folder"] = folder / "run" if ranks == 1 else None
+        run = gm.join(address, worker=worker, site=site, **given)
+        loader = run.prepare(DataLoader(range(examples), 4 // site.size), shard=shard)
+        batches = iter(loader) if steps else None
+        try:
+            for _ in run.steps(steps) if steps else run.epochs(1):
+                for _ in [next(batches)] if steps else loader:
+                    if worker and len(factors) == lost_after:
+                        run.finish(MemoryError())
+                        return factors
+                    factors.append(factor_of(optimizer.step, model[0]))
+                    assert optimizer.param_groups[0]["lr"] == RATE
+                    run.step(1.0 + worker)
+        finally:
+            run.finish(MemoryError())
+        return factors
+
+    sites = [*(thread_sites(ranks) if ranks > 1 else [ALONE]), ALONE]
+    with (
+        patch("gossamer.cluster.join.run.site_of", lambda site: site),
+        coordinator_and_syncers(folder, method, workers=2, rounds=None) as address,
+        ThreadPoolExecutor(len(sites)) as threads,
+    ):
+        return list(threads.map(train, [0] * ranks + [1], sites, timeout=PATIENCE_S))[:ranks]
+
+
+def test_sites_that_divide_an_epoch_double_their_steps_until_one_is_lost(tmp_path, notices):
+    (factors,) = factors_of(tmp_path, DILOCO, lost_after=H + 2)
+    assert set(factors[: 2 * H]) == {2} and set(factors[-H:]) == {1}
+    assert notices.texts("steps_and_batch")[0].startswith(
+        "20 steps for each of 2 sites, with a global batch of 8 (the program alone: 40 steps, with "
+        "a batch of 4); step factor 2 "
+    )
+    _, newest = max(complete(worker_folder(tmp_path / "run", 0)).items())
+    assert read_label(newest)["schedule"]["step_factor"]["safe_rate"] == 0.005
+
+
+@pytest.mark.parametrize(
+    ("method", "given"),
+    [(DILOCO, {"steps": 10}), (DILOCO, {"shard": False}), (gm.DiLoCo(inner_steps=H), {})],
+)
+def test_no_factor_without_a_cut_or_the_setting(tmp_path, notices, method, given):
+    assert set(factors_of(tmp_path, method, examples=80, **given)[0]) == {1}
+    assert "no step factor" in notices.texts("steps_and_batch")[0]
+
+
+def test_the_default_gives_all_ranks_the_same_factor(tmp_path):
+    method = build_method(RECOMMENDED, {"inner_steps": H})
+    first, second = factors_of(tmp_path, method, ranks=2, examples=800)
+    assert first == second and 1 < max(first) <= 2
