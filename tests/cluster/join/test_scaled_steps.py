@@ -87,6 +87,7 @@ def test_it_applies_once_under_accelerate_and_a_gradient_scaler():
         assert optimizer.state_dict()["param_groups"][0]["lr"] == RATE
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method`")
 def test_a_compiled_step_with_a_tensor_follows_the_cut_without_compiling_again():
     own = weight()
     optimizer = torch.optim.Adam([own], torch.tensor(RATE))
