@@ -87,6 +87,6 @@ def test_the_accounts_see_what_is_wrong() -> None:
         accounts.check(result)
     accounts.shares.pop()
     life = accounts.lives[0]
-    accounts.lives[0] = Life(life.learner, life.life, True, life.versions, (0, *life.tokens[1:]))
+    accounts.lives[0] = Life(life.learner, life.life, True, life.versions, (1, *life.tokens[1:]))
     with pytest.raises(InvariantViolated, match="pending tokens"):
         accounts.check(result)

@@ -338,7 +338,8 @@ class Checkpoints:
         with suppress(OSError):  # the disk is full or read-only: the next checkpoint says so
             self._acquire_lock()
         if self._lock is not None:
-            for folder in sweep(self.root, self.stem):
+            stems = dict.fromkeys((self.stem, ROUND_PREFIX))  # a syncer keeps rounds too
+            for folder in [found for stem in stems for found in sweep(self.root, stem)]:
                 notify(
                     "checkpoint_damaged", f"{folder} has no state.json; this checkpoint is removed"
                 )

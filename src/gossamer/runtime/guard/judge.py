@@ -329,8 +329,12 @@ class Judge:
             if not self._spec.num_syncers and any(peer.trains for peer in behind):
                 until_s = loop.time() + timeout_s
             agrees = norm <= RATIO * median_low([peer.norms.newest for peer in peers] or [0.0])
-            if not behind or agrees or loop.time() >= until_s:
+            if not behind or agrees:
                 break
+            if loop.time() >= until_s:
+                # A learner measures only when it is pulled, so one that is behind proves nothing.
+                as_far = [peer for peer in peers if peer not in behind]
+                return as_far if as_far and self._spec.num_syncers else peers
             if is_doubtful and (self._board.is_timed or self._spec.num_syncers):
                 return [peer for peer in peers if peer not in behind]
             self._progress.count()
