@@ -9,12 +9,14 @@ import pytest
 
 from harnesses.order_scenarios import H, Sites
 from harnesses.order_site import BATCH
+from harnesses.tiers import scheduled
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
 
 
-def test_a_site_reaches_its_loop_while_the_other_does_no_step(tmp_path: Path) -> None:
-    with Sites(tmp_path, "recommended") as sites:
+@pytest.mark.parametrize("ranks", [1, *scheduled(2)])
+def test_a_site_reaches_its_loop_while_the_other_does_no_step(tmp_path: Path, ranks: int) -> None:
+    with Sites(tmp_path, "recommended", ranks=ranks) as sites:
         sites.begin(2)
         for step in (1, 22):  # in the first round, and in a later one
             sites.train_to(step)
@@ -42,7 +44,7 @@ def test_a_run_resumes_with_other_workers_and_inner_steps(tmp_path: Path) -> Non
                 sites.train_to(step)
                 sites.stop()
         sites.end()
-        sites.check(repeats_max=2 * BATCH * H)  # of the site that was dropped
+        sites.check()
         summary = json.loads((tmp_path / "run/worker-000/summary.json").read_text())
         assert sites.trained(2) and summary["train_loss"] < 0.2  # from about 1
         assert "starts again from" not in sites.output()  # the syncer has kept its merges
