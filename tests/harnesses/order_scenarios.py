@@ -43,6 +43,7 @@ class Sites:
         self.started: list[subprocess.Popen[bytes]] = []
         self.living: dict[int, dict[Path, subprocess.Popen[bytes]]] = {}  # by site and notes
         self.kept: dict[Path, int] = {}  # by notes: the rounds that are in the model
+        self.uncertain: list[int] = []  # of killed learners' unsaved steps, which may be merged
         self.gate(0)
 
     def __enter__(self) -> Sites:
@@ -153,6 +154,9 @@ class Sites:
         for notes, process in self.living.pop(site).items():
             process.kill()
             self.kept[notes] = int(max(disk.rglob("round-*[0-9]")).name.removeprefix("round-"))
+            if self.has_syncer and self.syncer.poll() is None:
+                steps = map(json.loads, notes.read_text().splitlines())
+                self.uncertain += [n for at, _, own in steps if at >= self.kept[notes] for n in own]
         return disk
 
     def stop(self) -> None:
@@ -183,7 +187,8 @@ class Sites:
 
     def check(self, *, repeats_max: int = 0) -> str:
         counts, wanted = Counter(self.trained()), Counter([*range(EXAMPLES)] * 2)
-        skipped, repeated = (wanted - counts).total(), (counts - wanted).total()
+        skipped = (wanted - counts - Counter(self.uncertain)).total()
+        repeated = (counts - wanted).total()
         line = f"{skipped} skipped and {repeated} repeated of {wanted.total()}"
         assert not skipped and repeated <= repeats_max, line
         return line
