@@ -37,6 +37,16 @@ def test_a_rate_is_raised_by_the_cut_as_far_as_is_safe(kind):
     assert factor(1e-5, 1e-5, cut=0.5) == pytest.approx(1)
 
 
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+@pytest.mark.parametrize(
+    ("peak", "safe", "auto"), [(3e-4, 1e-4, 1), (1e-6, 1e-4, 1), (3e-4, 0, 1), (3e-4, 6e-4, 4)]
+)
+def test_a_rate_without_headroom_decays_as_written_unless_always(kind, peak, safe, auto):
+    for always, factor in (False, auto), (True, 4):
+        used = scaled_rate(kind(3e-5), kind(3e-4), cut=4, peak=peak, safe=safe, always=always)
+        assert float(used) == pytest.approx(factor * 3e-5)
+
+
 @pytest.mark.parametrize(("size", "dtype"), [(0.01, torch.bfloat16), (100, torch.int8)])
 def test_adapters_go_by_the_frozen_weights_even_if_those_are_quantised(size, dtype):
     model = nn.Module()
@@ -46,11 +56,11 @@ def test_adapters_go_by_the_frozen_weights_even_if_those_are_quantised(size, dty
     assert safe_rate(model) == pytest.approx(5 * safe_rate(nn.ParameterList([matrix(1, 0.01)])))
 
 
-def simulated_factors(monkeypatch, settings, tokens, **more):
+def simulated_factors(monkeypatch, settings, tokens, train=None, **more):
     """Return the factors of all workers' steps, in order."""
     factors = []
     monkeypatch.setattr(InnerOptimizer, "step", lambda _, rate: factors.append(rate / RATE))
-    training = Training(learning_rate=RATE, schedule="constant", tokens=tokens)
+    training = Training(learning_rate=RATE, tokens=tokens, **train or {"schedule": "constant"})
     run(DecoupledDiLoCo(**METHOD | settings), workers=2, training=training, **more)
     return [round(factor, 2) for factor in factors]
 
@@ -69,6 +79,13 @@ def test_workers_that_divide_tokens_have_the_cut_of_the_fastest(
 ):
     factors = simulated_factors(monkeypatch, settings, tokens, timing=Timing(speeds=speeds))
     assert max(factors) == factor and set(factors[-30:-10]) == {factor}
+
+
+@pytest.mark.parametrize(("setting", "last"), [("auto", 0.1), ("always", 0.2)])
+def test_a_simulation_with_sgd_needs_always(monkeypatch, setting, last):
+    train = {"optimizer": "sgd", "schedule_steps": 10}
+    factors = simulated_factors(monkeypatch, {"step_factor": setting}, 1000, train)
+    assert (max(factors), factors[-10]) == (1, last)
 
 
 def test_the_factor_follows_workers_that_join_and_leave(monkeypatch):

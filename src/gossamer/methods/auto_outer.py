@@ -32,16 +32,21 @@ class OuterMethod(Method):
     )
     outer_learning_rate: Annotated[float, Scope.CHANGEABLE] = outer_learning_rate()
     outer_momentum: Annotated[float, Scope.CHANGEABLE] = outer_momentum()
-    step_factor: Annotated[Literal["off", "auto"], Scope.CHANGEABLE] = Field(
+    step_factor: Annotated[Literal["off", "auto", "always"], Scope.CHANGEABLE] = Field(
         "off",
         description="\"auto\": where workers divide a program's epochs or a recipe's `tokens`, and "
         "so take fewer steps than one alone, lengthen the inner steps by up to that ratio, as far "
-        'as is safe; "off": use the learning rate as it is',
+        'as is safe; "always": also delay the decay of rates that are too high for that, as in '
+        'training from scratch; "off": use the learning rate as it is',
     )
 
     @property
     def scales_steps(self) -> bool:
-        return self.step_factor == "auto"
+        return self.step_factor != "off"
+
+    @property
+    def always_scales(self) -> bool:
+        return self.step_factor == "always"
 
     @model_validator(mode="after")
     def _auto_has_no_values(self) -> Self:

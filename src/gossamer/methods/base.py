@@ -409,10 +409,6 @@ class Method(Settings):
         """Return whether workers step at their own pace, until `Replica.rounds_passed` rises."""
         return False
 
-    def merges_often(self, num_workers: int) -> bool:
-        """Return whether merges come by `gossamer.mixing.interval`, once `outer` is resolved."""
-        return False
-
     def unmerged_steps(self, state: MethodState) -> int:
         """Return a worker's newest steps that would be lost with it, at a boundary."""
         return 0
@@ -449,6 +445,11 @@ class Method(Settings):
     @property
     def scales_steps(self) -> bool:
         """Return whether inner steps get the factor of `gossamer.training.step_factor`."""
+        return False
+
+    @property
+    def always_scales(self) -> bool:
+        """Return whether rates without headroom get that factor too, as they fall."""
         return False
 
     @property

@@ -382,6 +382,7 @@ class DecoupledDiLoCo(OuterMethod):
             )
             notify_once("merges_averaged", text, severity="info")
         rule = self._rule(ctx)
+        ctx.replica.always_scales = self.always_scales
         given = ctx, state_of(LearnerState, state), rule, self.cut(ctx.replica.layout)
         if (stepwise := self._stepwise_learner(ctx, rule)) is None:
             await DefaultLearner(*given).run()

@@ -200,7 +200,8 @@ def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> Simulation
     about = Start(method=run.method.name, workers=run.num_workers, seed=run.seed)
     is_new = run.engine.real and not resumes
     notes = [outer_note(run.method, run.num_workers, run.num_rounds)]
-    notes += [run.engine.factor_note()] if run.method.scales_steps else []
+    if run.method.scales_steps:
+        notes.append(run.engine.factor_note(always=run.method.always_scales))
     if is_new and any(notes):
         about["note"] = "; ".join(filter(None, notes))
     run.emit("start", dict(about))

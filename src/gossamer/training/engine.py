@@ -506,18 +506,22 @@ class Engine:
             return rate
         peak = self.training.learning_rate
         highest = rate if step < self.training.warmup_steps else peak
-        return scaled_rate(rate, highest, cut=cut, peak=peak, safe=self._safe_rate)
+        return scaled_rate(
+            rate, highest, cut=cut, peak=peak, safe=self._safe_rate, always=replica.always_scales
+        )
 
     def _cut(self, speedup: float) -> float:
         """Return the steps of one worker alone for each of the fastest's; rounds cut none."""
         training = self.training
         return speedup * share_of_largest(training.batch_sizes or [1]) if training.tokens else 1.0
 
-    def factor_note(self) -> str:
+    def factor_note(self, *, always: bool) -> str:
         """Return the line about the step factor, for a method that has it."""
         if (cut := self._cut(self.training.workers)) <= 1:
             return "no step factor: workers take fewer steps only if they divide train.tokens"
-        return describe_factor(cut=cut, peak=self.training.learning_rate, safe=self._safe_rate)
+        return describe_factor(
+            cut=cut, peak=self.training.learning_rate, safe=self._safe_rate, always=always
+        )
 
     def _check_finite(self, what: str, value: Number, replica: Replica) -> None:
         """Raise `NonFiniteError` unless a number is finite, now or when `_deferred_checks` ends."""

@@ -48,6 +48,7 @@ class Replica:
         rate_sum: the sum of the learning rates of this round's steps; the update guard resets it.
         step_factor: by which a program's latest step was longer than its `learning_rate` says.
         speedup: all learners' steps for each step of the fastest; 1 unless the method scales steps.
+        always_scales: see `Method.always_scales`.
         update_scale: how many times as long as usual an update may be, as merges are late.
         slices: (working slices, all slices); batches shrink in that proportion.
         share_of_run: position in the schedule, from 0 to 1, where all learners share the run's
@@ -98,6 +99,7 @@ class Replica:
     rate_sum: float = 0.0
     step_factor: float = 1.0
     speedup: float = 1.0
+    always_scales: bool = False
     update_scale: float = 1.0
     rounds_passed: int | None = None
     on_settled: Callable[[int, bool], None] = lambda steps, are_lost: None

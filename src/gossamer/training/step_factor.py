@@ -6,7 +6,8 @@ Sites that divide a program's data take fewer steps than the program alone, by a
     min(cut * rate, headroom * highest rate so far),   headroom = max(1, safe rate / peak rate)
 
 Adam moves a weight by about its rate, so the *safe rate* is a small share of a typical weight.
-Other optimizers have no headroom. `benchmarks/same_model` has the evidence.
+A group at that rate or above, or of another optimizer, has no headroom. It gets no factor, unless
+the setting is "always": the formula then delays its decay. `benchmarks/same_model` has the evidence.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ _USUAL_WEIGHT = 0.02
 _SAMPLED = 1 << 16  # values of a matrix
 
 
-def scaled_rate(rate: Rate, highest: Rate, *, cut: float, peak: float, safe: float) -> Rate:
+def scaled_rate(
+    rate: Rate, highest: Rate, *, cut: float, peak: float, safe: float, always: bool = False
+) -> Rate:
     """Return the rate to step with; tensors are not read, as that would wait for their device.
 
     Args:
@@ -42,7 +45,8 @@ def scaled_rate(rate: Rate, highest: Rate, *, cut: float, peak: float, safe: flo
     least: Any = torch.clamp_max if isinstance(rate, Tensor) else min
     most: Any = torch.clamp_min if isinstance(rate, Tensor) else max
     raised = least(highest * (safe / peak), safe) if peak else safe
-    scaled: Rate = least(rate * max(1.0, cut), most(highest, raised))
+    applies = always or (peak < safe and highest < safe)
+    scaled: Rate = least(rate + rate * applies * max(0.0, cut - 1), most(highest, raised))
     return scaled
 
 
@@ -78,8 +82,15 @@ def _magnitude(matrix: Tensor, assumed: float) -> float:
     return size if math.isfinite(size) else assumed
 
 
-def describe_factor(*, cut: float, peak: float, safe: float) -> str:
+def describe_factor(*, cut: float, peak: float, safe: float, always: bool) -> str:
     """Return the factor in words, for a schedule with this peak."""
+    if peak >= safe and not always:
+        why = (
+            f"a rate of {peak:g} is high for these weights"
+            if safe
+            else "it needs Adam and matrices"
+        )
+        return f"no step factor, as {why} (method.step_factor=always delays the rate's decay)"
     factor = scaled_rate(peak, peak, cut=cut, peak=peak, safe=safe) / peak if peak else cut
     later = f" at the peak rate, and up to {cut:.3g} as the rate falls" * (factor < 0.99 * cut)
     return f"step factor {factor:.3g}{later} (method.step_factor=off for none)"

@@ -98,12 +98,14 @@ def test_a_compiled_step_with_a_tensor_follows_the_cut_without_compiling_again()
         assert factor_of(step, own) == 2
 
 
-def factors_of(folder, method, *, shard=True, steps=None, lost_after=None, ranks=1, examples=160):
+def factors_of(
+    folder, method, *, is_sgd=False, shard=True, steps=None, lost_after=None, ranks=1, examples=160
+):
     """Return the factors of the steps on each rank of the first of two sites."""
 
     def train(worker, site):
         model, factors = nn.ParameterList([weight()]), []
-        optimizer = torch.optim.Adam(model.parameters(), RATE)
+        optimizer = (torch.optim.SGD if is_sgd else torch.optim.Adam)(model.parameters(), RATE)
         given = {"model": model, "optimizer": optimizer}
         given["folder"] = folder / "run" if ranks == 1 else None
         run = gm.join(address, worker=worker, site=site, **given)
@@ -115,8 +117,9 @@ def factors_of(folder, method, *, shard=True, steps=None, lost_after=None, ranks
                     if worker and len(factors) == lost_after:
                         run.finish(MemoryError())
                         return factors
-                    factors.append(factor_of(optimizer.step, model[0]))
-                    assert optimizer.param_groups[0]["lr"] == RATE
+                    rate = optimizer.param_groups[0]["lr"] = RATE * (1 if factors else 2)
+                    factors.append(factor_of(optimizer.step, model[0]) * RATE / rate)
+                    assert optimizer.param_groups[0]["lr"] == rate
                     run.step(1.0 + worker)
         finally:
             run.finish(MemoryError())
@@ -149,6 +152,12 @@ def test_sites_that_divide_an_epoch_double_their_steps_until_one_is_lost(tmp_pat
 def test_no_factor_without_a_cut_or_the_setting(tmp_path, notices, method, given):
     assert set(factors_of(tmp_path, method, examples=80, **given)[0]) == {1}
     assert "no step factor" in notices.texts("steps_and_batch")[0]
+
+
+@pytest.mark.parametrize(("setting", "later"), [("auto", 1), ("always", 2)])
+def test_a_falling_rate_of_sgd_is_held_only_on_request(tmp_path, setting, later):
+    method = gm.DiLoCo(inner_steps=H, step_factor=setting)
+    assert factors_of(tmp_path, method, is_sgd=True, examples=40) == [[1] + [later] * 4]
 
 
 def test_the_default_gives_all_ranks_the_same_factor(tmp_path):

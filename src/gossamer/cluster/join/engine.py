@@ -351,7 +351,9 @@ class UserEngine:
         self._kept = KeptState(self.values.model, self.site, self.values.names)
         self.replica.kept_numel_max = self._kept.numel_max
         given = self.values.model, self.optimizer, self.site, self.position
-        self._cut = StepCut(*given, has_whole_data=self.has_whole_data)
+        self._cut = StepCut(
+            *given, has_whole_data=self.has_whole_data, always=self.replica.always_scales
+        )
         self._steps = StepCheck(self.values.model)
         if self.optimizer is not None:
             self.optimizer.mark_points()

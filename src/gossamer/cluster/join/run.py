@@ -481,6 +481,7 @@ class Run(Registration):
             self._own.position = Position(self._course(), self._site.broadcast)
         data = self._declared_data
         self._own.has_whole_data = None if data is None else data.is_shared
+        self._own.replica.always_scales = self._method.always_scales
         self._own.own_data = self._own_data(self._state.loaders())
         self._watchdog = RankWatchdog(self._own)
         self._phase = _Phase.INSIDE

@@ -38,12 +38,13 @@ class ScaledSteps:
     """The hooks on all of a program's optimizers, on one rank.
 
     Attributes:
-        cut, safe: see `scaled_rate`.
+        cut, safe, always: see `scaled_rate`.
         has_stepped: a step has passed the hooks.
     """
 
     cut = 1.0
     safe = 0.0
+    always = False
     has_stepped = False
 
     def __init__(self, optimizers: Sequence[Any]) -> None:
@@ -81,13 +82,22 @@ class ScaledSteps:
         )
         return max([1.0, *filter(None, factors)])
 
+    def _limits(self) -> list[tuple[float, float]]:
+        """Return the peak and the safe rate of each group that has a rate."""
+        pairs = (pair for index in range(len(self._optimizers)) for pair in self._paired(index))
+        return [(own.peak, self._safe_for(g)) for g, own in pairs if g.get("lr") is not None]
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether a cut gives any group a factor."""
+        return any(self.always or peak < safe for peak, safe in self._limits())
+
     def describe(self, cut: float) -> str:
-        """Return the factor in words, for the first group that has a rate."""
-        for index in range(len(self._optimizers)):
-            for group, rates in self._paired(index):
-                if group.get("lr") is not None:
-                    return describe_factor(cut=cut, peak=rates.peak, safe=self._safe_for(group))
-        return "no step factor, as the run has no `optimizer=` of PyTorch with a learning rate"
+        """Return the factor in words, for the group with the most headroom."""
+        if not (limits := self._limits()):
+            return "no step factor, as the run has no `optimizer=` of PyTorch with a learning rate"
+        peak, safe = max(limits, key=lambda own: own[0] and own[1] / own[0])
+        return describe_factor(cut=cut, peak=peak, safe=safe, always=self.always)
 
     def state(self) -> dict[str, Any]:
         """Return what checkpoints and joiners get, as JSON."""
@@ -136,7 +146,9 @@ class ScaledSteps:
             is_tensor = isinstance(own, Tensor)
             rates.highest = own.clamp_min(rates.highest) if is_tensor else max(own, rates.highest)
             safe = self._safe_for(group)
-            used = scaled_rate(own, rates.highest, cut=self.cut, peak=rates.peak, safe=safe)
+            used = scaled_rate(
+                own, rates.highest, cut=self.cut, peak=rates.peak, safe=safe, always=self.always
+            )
             if is_tensor and isinstance(rates.used, Tensor):  # compiled code has its address
                 used = rates.used.copy_(used)
             rates.own, rates.used, group["lr"] = own, used, used

@@ -24,6 +24,7 @@ class StepCut:
 
     Args:
         has_whole_data: the program alone would read all sites' data; None without a loader.
+        always: see `Method.always_scales`.
     """
 
     def __init__(
@@ -34,10 +35,12 @@ class StepCut:
         position: Position | None,
         *,
         has_whole_data: bool | None,
+        always: bool,
     ) -> None:
         self._model, self._site, self._position = model, site, position
         self._has_whole_data = has_whole_data
         self._steps = ScaledSteps(() if optimizer is None else optimizer.optimizers)
+        self._steps.always = always
         self._planned = 1.0  # the cut with the planned sites, at equal speeds
         self._course: Course | None = None  # if the program's own length ends the run
         if position is not None and position.course.steps not in (None, ENDLESS):
@@ -83,12 +86,13 @@ class StepCut:
         if self._speedup is None or self._steps.cut <= 1:
             return 1.0
         self._num_cut_steps += 1
-        if self._num_cut_steps == _UNSEEN_STEPS_MAX and not self._steps.has_stepped:
+        is_unseen = self._num_cut_steps == _UNSEEN_STEPS_MAX and not self._steps.has_stepped
+        if is_unseen and self._steps.has_effect:
             notify_of_site(
                 self._site,
                 "steps_not_scaled",
-                "the step factor is not applied, as the optimizer's step is compiled, in a CUDA "
-                "graph, or not PyTorch's. Give a compiled one `lr=torch.tensor(...)`; or raise the "
+                "the step factor is not applied, as the optimizer's step is compiled or in a CUDA "
+                "graph. Give a compiled one `lr=torch.tensor(...)`; or raise the "
                 "rate yourself, and set method.step_factor=off",
             )
         return self._steps.factor

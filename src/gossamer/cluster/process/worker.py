@@ -438,7 +438,8 @@ class WorkerProcess(Process, Worker):
         self._replica.skipped_steps = self._rollbacks[-1].skipped_steps if self._rollbacks else 0
         is_first = entry.start == "seed" and self.index == 0
         if is_first and self.job.method.scales_steps and isinstance(self._engine, Engine):
-            notify("step_factor", self._engine.factor_note(), severity="info")
+            note = self._engine.factor_note(always=self.job.method.always_scales)
+            notify("step_factor", note, severity="info")
         return entry
 
     # ---------------------------------------------------------------------------------- coordinator
