@@ -423,6 +423,23 @@ def test_closing_ends_tasks_and_generators_without_a_warning() -> None:
         loop.call_at_ns(10**9, print)
 
 
+def test_closing_a_generator_runs_no_later_timers() -> None:
+    loop = VirtualLoop()
+
+    async def numbers() -> AsyncIterator[int]:
+        yield 1
+
+    kept = numbers()
+
+    async def main() -> None:
+        await anext(kept)
+        loop.call_later(5, lambda: None)
+
+    loop.run_until_complete(main())
+    loop.close()
+    assert loop.time() == 0
+
+
 def test_a_generator_that_is_dropped_is_closed_by_the_loop(loop: VirtualLoop) -> None:
     ended: list[float] = []
 

@@ -402,6 +402,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         errors = self._cancel_tasks()
         if self._generators:
             task = self.create_task(self.shutdown_asyncgens())
+            task.add_done_callback(self._stop_when_done)  # timers may go on for ever
             self._run(max_events=_TEARDOWN_EVENTS_MAX)
             task.cancel()
             errors += self._cancel_tasks()
