@@ -50,6 +50,11 @@ jobs:
           - fault_plans.py --seeds 0-499 --slow
           - fault_plans.py --seeds 0-499 --faulty
           - fault_plans.py --seeds 0-999 --progress
+          - model_plans.py marks --seeds 0-999
+          - model_plans.py marks --seeds 0-199 --method factored_gossip
+          - model_plans.py marks --seeds 0-199 --method gasloc
+          - model_plans.py marks --seeds 0-199 --method local_mixvr
+          - model_plans.py losses --seeds 0-29
           - decoupled_soak.py plans --seeds 300
           - kill_everything.py --method diloco --kills 50
           - kill_everything.py --method decoupled_diloco --kills 50

@@ -124,12 +124,12 @@ class Account:
             self.claim = replace(self.claim, unmerged=unmerged.spans)
 
     def missed(self, absent: Collection[int]) -> int:
-        """Return the places of absent sites that were due and are not known to be trained."""
+        """Return the places, lost here or due at absent sites, that are not known to be trained."""
         claim, division = self.claim, self.claim.division
         if claim.is_asynchronous:  # the shards of sites that were lost earlier are dealt out
             absent = {*absent} & {*self._sites()}
         due = Ranges.union(division.shard(site, 0, claim.step) for site in absent)
-        return len(due - Ranges.of(claim.done + self.answer.taken))
+        return len((due - Ranges(self.answer.taken) | self._lost) - Ranges(claim.done))
 
     def complete_round(
         self, index: int, step: int, trained: Ranges, skipped: Ranges, *, is_spread: bool = True

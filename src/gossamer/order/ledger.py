@@ -64,7 +64,10 @@ class DataLedger:
         if claim.is_asynchronous:
             trained = Ranges.union([taken, *(Ranges(own.unmerged) for own in claims)])
             self._step = max(self._step, division.step_after(len(trained - cursors_in(trained))))
-        taken |= Ranges.union(Ranges.of(own.held) for own in claims)
+        # The merges of a site that trains on outdate the unmerged steps of those that have ended.
+        outdates = bool(claim.merged and claim.wish)
+        holders = [own for own in claims if not (outdates and own.has_ended) or own is claim]
+        taken |= Ranges.union(Ranges.of(own.held) for own in holders)
         grant = Grant()
         if has_all and claim.wish is not None:
             grant = self._grant(worker, claim.wish, taken, sites)
@@ -90,9 +93,7 @@ class DataLedger:
         """Return the claims of the other sites that have yet to reach the run's end."""
         others = self._claims.keys() & {*sites.running} - {worker}
         each = self._claims.items()
-        return {
-            site: own for site, own in each if site in others and not 0 < own.last_step <= own.step
-        }
+        return {site: own for site, own in each if site in others and not own.has_ended}
 
     def _forget_lost(self, sites: Sites) -> None:
         for other, incarnation in list(self._incarnations.items()):

@@ -66,6 +66,11 @@ class Claim:
     is_behind: bool = False
     wish: Wish | None = None
 
+    @property
+    def has_ended(self) -> bool:
+        """Return whether the site has passed a boundary after its last step."""
+        return 0 < self.last_step <= self.step
+
     def holding(self, grant: Grant) -> Claim:
         """Return the claim of a site that has received a grant."""
         if not grant.places:

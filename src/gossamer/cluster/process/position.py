@@ -221,7 +221,8 @@ class Position:
             replica.steps_completed = queue.step
             claims.account.settle(claims.account.num_steps - unmerged)
             places = (NONE, NONE) if self.course.is_asynchronous else self._take_places(queue)
-            is_spread = is_last or not self._num_members or reaches_all(self._num_members)
+            is_kept = is_last and (all_leave or queue.is_over)  # by a resume or the final average
+            is_spread = is_kept or not self._num_members or reaches_all(self._num_members)
             claims.account.complete_round(round_index, queue.step, *places, is_spread=is_spread)
             claims.has_news.set()
             has_data = self.course.shares_data or self.course.cursor is not None
@@ -229,6 +230,10 @@ class Position:
                 waits = all_leave or not self.course.is_asynchronous
                 await claims.send(until=lambda own: own.is_settled or not waits)
         replica.schedule[ORDER] = claims.account.state()
+
+    def lose_unmerged(self) -> None:
+        """Count the site's unmerged steps as not trained, as the final model is without them."""
+        self.claims.account.settle(self.claims.account.num_steps, are_lost=True)
 
     async def check_coverage(self) -> str | None:
         """Tell of examples that were not trained on; return a failure if they exceed a round."""
@@ -247,8 +252,9 @@ class Position:
         if not course.shares_data or not (count := await self.claims.count_skipped(queue.sharers)):
             return None
         text = (
-            f"{count} examples were not trained on: their site was lost in the last round, or "
-            f"while the coordinator was away. A run that resumes with more epochs trains them"
+            f"{count} examples were not trained on: their site was lost or cut off in the last "
+            f"round, or while the coordinator was away. A run that resumes with more epochs trains "
+            f"them"
         )
         notify("examples_skipped", text)
         return text if count > course.inner_steps * sum(course.batching.sizes) else None

@@ -133,7 +133,8 @@ class UserWorkerProcess(WorkerProcess):
             await self._train_and_average(state)
             await self._evaluator.await_pooled()
             if self.position is not None:
-                self.drift = self.drift or await self.position.check_coverage()
+                failure = await self.position.check_coverage()  # it warns beside another, too
+                self.drift = self.drift or failure
             await self._serve_late_sites()
         finally:
             if self.position is not None:
@@ -183,8 +184,9 @@ class UserWorkerProcess(WorkerProcess):
         self, position: Position, ctx: WorkerContext, state: MethodState
     ) -> None:
         leaves, is_end = self._is_last(state), state.rounds_completed >= ctx.num_rounds
-        # Unmerged steps reach the final average. Own data resumes only with this checkpoint.
-        keeps = is_end or (leaves and not position.course.shares_data)
+        # Unmerged steps reach a mean of the replicas. Own data resumes only with this checkpoint.
+        is_averaged = is_end and not self._method.starts_from_syncers(ctx.num_workers)
+        keeps = is_averaged or ((leaves or is_end) and not position.course.shares_data)
         view = self._newest_view()
         await position.pass_boundary(
             self._replica,
@@ -322,6 +324,8 @@ class UserWorkerProcess(WorkerProcess):
         except OutOfSync:
             self._check_none_finished()  # if one has, there is no run left to join again
             raise
+        if self.position is not None and self.peer_id not in workers:
+            self.position.lose_unmerged()
         retired = {peer.worker for peer in self._newest_view().peers if peer.retired}
         expected = {*range(ctx.num_workers), *last.members.workers} - retired
         if missing := [str(w) for w in sorted(expected) if w not in workers]:
