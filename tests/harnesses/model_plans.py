@@ -1,0 +1,288 @@
+"""Random fault plans for programs with a data order, and rules that look at the model."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pydoc_data.topics import topics
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.process.position import Course
+from gossamer.errors import check
+from gossamer.measure.settings import Measure
+from gossamer.methods import RECOMMENDED, find_method
+from gossamer.methods.base import Method
+from gossamer.order.division import Batching
+from gossamer.sim.compute import Timing
+from gossamer.sim.faults.settings import CrashAt, Faults
+from gossamer.sim.listener import NullListener
+from gossamer.sim.network.links import Network
+from gossamer.sim.simulate import SimulationResult, simulate
+from gossamer.sim.syncers import Syncers
+from gossamer.training.settings import Training
+from harnesses.draws import Draw
+from harnesses.notices import noticed
+from harnesses.simulated_programs import Programs
+
+SYSTEMS = (RECOMMENDED, "factored_gossip", "gasloc", "local_mixvr")
+STEP_S = 0.25  # at speed 1
+REPEATS_MAX = 1.5  # merge intervals
+FINAL_RATIO_MAX, RETURN_RATIO_MAX = 1.02, 1.05
+_MARK, _FAINTEST = 2**-6, 2e-6  # on weights of 1, where rounding leaves 1e-7
+_ROUNDS_WATCHED = 5  # after a syncer's return
+
+
+class Marks:
+    """A task in which each place of the data order moves a weight of its own, in two tensors."""
+
+    batch_size = 2
+
+    def __init__(self, places: int) -> None:
+        self._places = places
+        self.drawn: dict[int, list[int]] = defaultdict(lambda: [0, 1])
+
+    def build(self) -> nn.Module:
+        return nn.ParameterList(torch.ones(self._places) for _ in range(2))
+
+    def loss(self, model: Any, batch: Tensor) -> Tensor:
+        return (model[0] + model[1]).index_select(0, batch).sum()
+
+    def train_batch(self, worker: int, step: int) -> Tensor:
+        return torch.tensor(self.drawn[worker])
+
+    def eval_batches(self) -> list[Tensor]:
+        return [torch.tensor([0])]
+
+
+class Letters:
+    """A task that predicts a letter of Python's help texts from the six before it."""
+
+    batch_size = 32
+
+    def __init__(self) -> None:
+        text = " ".join(" ".join(topics.values()).upper().split()).encode("ascii", "ignore")
+        windows = (torch.tensor(list(text)) % 64).unfold(0, 7, 1)
+        order = torch.randperm(len(windows), generator=torch.Generator().manual_seed(0))
+        self._held_out, self._examples = windows[order[:2000]], windows[order[2000:]]
+        self.drawn: dict[int, list[int]] = defaultdict(lambda: [*range(self.batch_size)])
+
+    def build(self) -> nn.Module:
+        layers = nn.Linear(72, 64), nn.GELU(), nn.Linear(64, 64)
+        return nn.Sequential(nn.Embedding(64, 12), nn.Flatten(), *layers)
+
+    def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(model(batch[:, :-1]), batch[:, -1])
+
+    def train_batch(self, worker: int, step: int) -> Tensor:
+        return self._examples[self.drawn[worker]]
+
+    def eval_batches(self) -> list[Tensor]:
+        return [self._held_out]
+
+
+@dataclass(frozen=True)
+class Plan:
+    """One run of two epochs; the same for the same system and seed."""
+
+    seed: int
+    method: Method
+    rounds: int
+    speeds: tuple[float, ...]
+    faults: Faults
+    latency_s: float = 0.01
+
+    def course(self, size: int) -> Course:
+        """Return the programs' data, whose last step of an epoch is not full."""
+        method, workers = self.method, len(self.speeds)
+        steps = self.rounds * method.inner_steps
+        return Course(
+            batching=Batching(steps // 2 * workers * size - 1, (size,) * workers),
+            size=size,
+            prefetched=self.seed % 3,
+            steps=steps,
+            rounds=self.rounds,
+            inner_steps=method.inner_steps,
+            is_by_epochs=True,
+            is_asynchronous=method.is_asynchronous(workers),
+            shares_data=True,
+            keeps_steps=method.makes_own_steps or method.num_syncers > 0,
+        )
+
+
+def random_plan(system: str, seed: int, rounds: int = 6, inner_steps: int = 4) -> Plan:
+    """Return a plan with one to four faults, a third of them around the last round."""
+    draw, (kind, preset) = Draw("model plan", seed), find_method(system)
+    workers, fragments = draw.choice([2, 2, 3]), draw.choice([1, 2])
+    merges = {"fragments": fragments} if system == RECOMMENDED else {}
+    method = kind(**preset | merges | {"inner_steps": inner_steps})
+    speeds = (1.0, *(draw.choice([1.0, 1.0, 0.7, 1 / 3]) for _ in range(workers - 1)))
+    pace = sum(speeds) / workers if method.num_syncers else min(speeds)
+    round_s = method.inner_steps * STEP_S / pace
+    stays = draw.randint(0, workers - 1)  # so that the run can end
+    faults: dict[str, list[dict[str, Any]]] = defaultdict(list)
+    kinds = ["crashes", "crashes", "stuck", "hangs", "outages", "joins", "leaves", "hub", "hub"]
+    for name in [draw.choice(kinds) for _ in range(draw.randint(1, 4))]:
+        start_s = round_s * draw.uniform(draw.choice([0.1, 0.1, rounds - 1]), rounds + 0.2)
+        length_s = round_s * draw.uniform(0.1, draw.choice([1, max(10, rounds)]))
+        added = [workers + method.num_syncers + n for n in range(len(faults["joins"]))]
+        worker = draw.choice([*range(workers), *added])
+        fault, loses_disk = {"start": start_s}, draw.random() < 0.3
+        crash = fault | {"return_after": length_s, "loses_disk": loses_disk}
+        if name == "hub":  # the coordinator with its syncer
+            faults["coordinator_restarts"].append(fault | {"duration": length_s})
+            faults["crashes"] += [crash | {"worker": workers}] * method.num_syncers
+        elif name == "crashes":
+            for_good = {"return_after": None} if draw.random() < 0.3 else {}
+            own = {"loses_disk": False} if worker == stays else for_good
+            faults[name].append(crash | own | {"worker": worker})
+        elif name == "joins":
+            faults[name].append(fault)
+        elif name == "leaves":
+            faults[name].append(fault | {"worker": (stays + 1) % workers})
+        else:
+            faults[name].append(fault | {"worker": worker, "duration": length_s})
+    return Plan(seed, method, rounds, speeds, Faults(**faults), draw.choice([0.001, 0.01, 0.05]))
+
+
+@dataclass
+class Findings:
+    """What a plan that keeps the rules has shown: counts to add up, and ratios."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    ratios: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
+
+    def hold(self, name: str, ratio: float, most: float) -> None:
+        """Note a ratio. Raises `InvariantViolated` if it is above `most`."""
+        check(ratio <= most, f"{name}: {ratio:.3f}, and at most {most} is allowed")
+        self.ratios[name].append(ratio)
+
+
+class _Trial(NullListener):
+    """A plan's run on a task."""
+
+    def __init__(self, plan: Plan, task: Marks | Letters) -> None:
+        self.plan, self._task = plan, task
+        self.programs = Programs(plan.course(task.batch_size), task.drawn)
+        self.after_step: Callable[[], None] = lambda: None
+        # By fragment: the time and the learners of each merge.
+        self.merges: dict[int, list[tuple[float, list[int]]]] = defaultdict(list)
+
+    def on_steps(self, num_steps: int) -> None:
+        self.after_step()
+
+    def run(self, training: Training) -> SimulationResult:
+        plan, save = self.plan, Syncers._after_merge
+
+        async def note_merge(syncers: Syncers, ctx: Any, state: Any) -> None:
+            learners = (state.merged_in[state.newest] == state.step).nonzero().flatten().tolist()
+            self.merges[state.newest].append((ctx.now(), learners))
+            await save(syncers, ctx, state)
+
+        with self.programs.as_workers(), patch.object(Syncers, "_after_merge", note_merge):
+            return simulate(
+                method=plan.method,
+                task=self._task,
+                workers=len(plan.speeds),
+                rounds=plan.rounds,
+                seed=plan.seed,
+                training=training,
+                network=Network(latency=plan.latency_s, deadline=8),
+                timing=Timing(step_time=STEP_S, speeds=plan.speeds),
+                faults=plan.faults,
+                measure=Measure(every=0),
+                checkpoint_every=1 if plan.faults.has_crashes else None,
+                listener=self,
+            )
+
+    def resumes_s(self) -> list[float]:
+        return [own["time_s"] for own in self.programs.run.history if own["kind"] == "resumed"]
+
+    def intervals_repeated(self, kill: CrashAt) -> float:
+        """Return the killed process's steps that were done again, in its merge intervals.
+
+        The interval is the one that the kill falls into, or the one before if that was longer.
+        """
+        steps, worker, speeds = self.programs.steps, kill.worker, self.plan.speeds
+        kills_s = [own.start for own in self.plan.faults.crashes if own.worker == worker]
+        began_s = max((at_s for at_s in kills_s if at_s < kill.start), default=0)
+        own = [
+            step for step in steps if step.worker == worker and began_s < step.at_s <= kill.start
+        ]
+        # A run that has lost all sites goes back to a checkpoint, which is another rule's subject.
+        end_s = min((at_s for at_s in self.resumes_s() if at_s > kill.start), default=math.inf)
+        later = {place for step in steps if kill.start < step.at_s < end_s for place in step.places}
+        if not (repeated := sum(not later.isdisjoint(step.places) for step in own)):
+            return 0.0
+        step_s, intervals = STEP_S / (speeds[worker] if worker < len(speeds) else 1), []
+        for merges in self.merges.values() or [[]]:
+            had_s = [at_s for at_s, learners in merges if worker in learners and at_s <= kill.start]
+            before_s, last_s = [0, 0, *had_s][-2:]
+            next_s = min((at_s for at_s, _ in merges if at_s > kill.start), default=kill.start)
+            intervals += [
+                sum(before_s < step.at_s <= last_s for step in own),
+                sum(last_s < step.at_s for step in own) + (next_s - kill.start) / step_s,
+            ]
+        return repeated / max(1, *intervals)
+
+
+def check_marks(plan: Plan) -> Findings:
+    """Raise `InvariantViolated` if marks are lost without a word, or a kill repeats too much."""
+    places, found = 2 * plan.course(Marks.batch_size).batching.examples, Findings()
+    trial = _Trial(plan, Marks(places))
+    plain = (
+        {}
+        if plan.method.makes_own_steps
+        else {"optimizer": "sgd", "weight_decay": 0, "clip_norm": 0}
+    )
+    with noticed() as notices:
+        result = trial.run(Training(learning_rate=_MARK, schedule="constant", **plain))
+    marks = (torch.stack([*result.averaged.values()]) - 1).abs().amin(0)
+    missing = (marks < _FAINTEST).nonzero().flatten().tolist()
+    says_so = "examples_skipped" in notices.codes
+    check(says_so or not missing, f"{len(missing)} marks are lost without a word: {missing[:6]}")
+    found.counts["says that examples are missing"] += says_so
+    found.counts["says so, and none is"] += says_so and not missing
+    found.counts["spoilt, and none is missing"] += trial.programs.is_spoilt and not missing
+    found.counts["resumes after losing all sites"] += bool(trial.resumes_s())
+    for kill in plan.faults.crashes if plan.method.num_syncers else ():
+        if kill.worker not in trial.programs.run.syncers:
+            found.hold("merge intervals repeated", trial.intervals_repeated(kill), REPEATS_MAX)
+    return found
+
+
+def check_losses(plan: Plan) -> Findings:
+    """Raise `InvariantViolated` if the end, or a syncer's return, spoils a language model."""
+    trial, found = _Trial(plan, Letters()), Findings()
+    programs, round_s = trial.programs, plan.method.inner_steps * STEP_S
+    crashes = [own for own in plan.faults.crashes if own.worker == len(plan.speeds)]
+    returns_s = [own.start + own.return_after for own in crashes]
+    curve: list[tuple[float, float]] = []  # time and loss, around those returns
+
+    def best_loss(workers: Any) -> float:
+        engine, other = programs.run.engine, programs.run.replicas[0]
+        replicas = [programs.trained[worker] for worker in {*workers} & {*programs.trained}]
+        return min(engine.evaluate(own, other.buffers, other.counters).loss for own in replicas)
+
+    def watch() -> None:
+        now_s = programs.run.loop.time()
+        is_near = any(-1 < (now_s - at_s) / round_s < _ROUNDS_WATCHED for at_s in returns_s)
+        if is_near and programs.steps and (not curve or now_s > curve[-1][0] + round_s / 6):
+            # Only of sites that train: a paused one would hide what the merges do to the others.
+            curve.append((now_s, best_loss(step.worker for step in programs.steps[-5:])))
+
+    trial.after_step = watch
+    result = trial.run(Training(learning_rate=3e-3))
+    ratio = result.summary["eval_loss"] / best_loss(result.workers)
+    found.hold("final loss to the best replica's", ratio, FINAL_RATIO_MAX)
+    for back_s in returns_s:
+        before = [loss for at_s, loss in curve if at_s <= back_s]
+        after = [loss for at_s, loss in curve if 0 < at_s - back_s < _ROUNDS_WATCHED * round_s]
+        if before and after:
+            found.hold("loss after a return to before", max(after) / before[-1], RETURN_RATIO_MAX)
+    return found

@@ -1,0 +1,256 @@
+"""Simulated workers that take their examples from the data order, as `gm.join` programs do.
+
+`Position`, its account, queue and claims, and the `DataLedger` are the product's. This file stands
+in for the user's loop and for the call to the coordinator, on the virtual clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+from torch import Tensor
+
+from gossamer.cluster.process.position import Course, Position
+from gossamer.cluster.process.user_worker import UserWorkerProcess
+from gossamer.comm.context import MethodState
+from gossamer.errors import OutOfSync, check
+from gossamer.mixing.final_model import FinalWeights
+from gossamer.order.ledger import DataLedger, Sites
+from gossamer.order.messages import Answer, Claim
+from gossamer.runtime.context import WorkerContext
+from gossamer.sim import world
+from gossamer.sim.clock import VirtualLoop
+from gossamer.sim.run_state import RunState
+from gossamer.sim.trainer import SimTrainer, _joined
+from gossamer.sim.worker import SimWorker
+from gossamer.training.replica import TrainReport
+
+_POLL_S = 0.5
+_TIME_MAX_S = 3000  # regular claims hide a deadlock from the clock
+
+
+class Step(NamedTuple):
+    """A step that a site has completed."""
+
+    at_s: float
+    worker: int
+    places: list[int]
+
+
+@dataclass
+class Programs:
+    """The programs of one run.
+
+    Args:
+        drawn: by worker, the places of its step under way, of which the task makes a batch.
+        trained: by worker, its parameters after its newest step.
+        done: the workers that wait for the final average, or have it.
+        is_spoilt: a site has called its result so.
+    """
+
+    course: Course
+    drawn: dict[int, list[int]]
+    steps: list[Step] = field(default_factory=list)
+    trained: dict[int, Tensor] = field(default_factory=dict)
+    done: set[int] = field(default_factory=set)
+    ledgers: dict[object, DataLedger] = field(default_factory=dict)  # one a coordinator's process
+    is_spoilt: bool = False
+    run: RunState = field(init=False)
+
+    @contextmanager
+    def as_workers(self) -> Iterator[None]:
+        """Let a simulation in this block have these programs as its workers."""
+        with ExitStack() as stack:
+            for owner, name, value in (
+                (world, "SimWorker", partial(_Site, self)),
+                (asyncio, "run_coroutine_threadsafe", _Asked),
+                (VirtualLoop, "call_soon_threadsafe", VirtualLoop.call_soon),
+            ):
+                stack.enter_context(patch.object(owner, name, value))
+            yield
+
+
+class _UserThread:
+    """A thread for calls that block. It runs only while the event loop stands still."""
+
+    current = threading.local()
+
+    def __init__(self) -> None:
+        self.pool = ThreadPoolExecutor(1, initializer=setattr, initargs=(self.current, "own", self))
+        self._waits: SimpleQueue[Any] = SimpleQueue()
+        self._goes_on: SimpleQueue[bool] = SimpleQueue()
+
+    async def call(self, work: Callable[..., Any], *args: Any) -> Any:
+        result = self.pool.submit(work, *args)
+        result.add_done_callback(lambda _: self._waits.put(None))
+        while (wait := self._waits.get()) is not None:
+            try:
+                await wait()
+            except asyncio.CancelledError:
+                self._goes_on.put(False)
+                self._waits.get()
+                raise
+            self._goes_on.put(True)
+        return result.result()
+
+    def wait(self, task: asyncio.Task[Any], timeout_s: float | None) -> None:
+        self._waits.put(partial(asyncio.wait, [task], timeout=timeout_s))
+        if not self._goes_on.get():
+            raise asyncio.CancelledError
+
+
+class _Asked(Future[Any]):
+    """A coroutine's result, for which the user's thread waits in virtual time."""
+
+    def __init__(self, work: Coroutine[Any, Any, Any], loop: VirtualLoop) -> None:
+        super().__init__()
+        self._task = loop.create_task(work)
+        self._task.add_done_callback(
+            lambda task: self.cancel() if task.cancelled() else self.set_result(task.result())
+        )
+
+    def result(self, timeout: float | None = None) -> Any:
+        if not self.done():
+            _UserThread.current.own.wait(self._task, timeout)
+        return super().result(0)
+
+
+class _Client:
+    """A site's calls to the coordinator's ledger."""
+
+    def __init__(self, site: _Site) -> None:
+        self._site, self._run = site, site.programs.run
+
+    @property
+    def connected(self) -> bool:
+        plan, now_ns = self._run.plan, self._run.loop.time_ns()
+        is_cut = plan.outages[self._site.peer_id].covered_until(now_ns) > now_ns
+        return not is_cut and not self._site._coordinator._is_away
+
+    def check_reach(self) -> None:
+        """Wait for the coordinator without a limit."""
+
+    async def claim_data(self, claim: Claim) -> Answer | None:
+        run, site = self._run, self._site
+        check(run.loop.time() < _TIME_MAX_S, "the run does not end")
+        await run.thaw(site.peer_id)
+        await asyncio.sleep(run.settings.network.latency)
+        membership, phases = run.membership, ("joining", "running", "finished")
+        seats = [own for own in membership.seats if own.role == "worker" and own.phase in phases]
+        sites = Sites(
+            incarnations={own.worker: own.incarnation for own in seats},
+            running=[own.worker for own in seats if own.phase == "running"],
+            present=membership.log.present(claim.round).workers,
+            members=lambda index: membership.log.of_round(index).workers,
+        )
+        if not self.connected or sites.incarnations.get(site.peer_id) != site.incarnation:
+            return None
+        ledger = site.programs.ledgers.setdefault(membership, DataLedger())
+        answer = ledger.answer(site.peer_id, claim, sites)
+        await asyncio.sleep(run.settings.network.latency)
+        return answer if self.connected else None
+
+
+class _Loop(SimTrainer):
+    """A user's loop: a turn has as many steps as the position gives it."""
+
+    def __init__(self, site: _Site, ctx: WorkerContext) -> None:
+        super().__init__(site._run, site._boundaries, site._replica)
+        self._site, self._ctx = site, ctx
+
+    async def _call(self, used: int, work: Callable[..., bool], *args: int) -> bool:
+        """Call the position; in the thread, which is slow, if the queue may ask for places."""
+        course, queue = self._site.in_data.course, self._site.in_data.queue
+        if course.is_asynchronous and queue.peek(used + 1 + course.prefetched):
+            return work(*args)
+        return await self._site.thread.call(work, *args)
+
+    async def _turn(self, num_steps: int) -> AsyncIterator[None]:
+        site, replica = self._site, self._replica
+        position, programs, worker = site.in_data, site.programs, site.peer_id
+        position.follow(position.take_entry(), replica.steps_completed)
+        goes_on = await self._call(0, position.begin_turn, num_steps, self._ctx.round_index)
+        position.show_in(replica)
+        while goes_on:
+            places = programs.drawn[worker] = list(position.queue.peek(0).places)
+            position.queue.num_drawn = 1
+            yield
+            programs.steps.append(Step(self._run.loop.time(), worker, places))
+            programs.trained[worker] = replica.parameters.clone()
+            goes_on = await self._call(1, position.advance)
+            position.show_in(replica)
+
+    async def train(self, num_steps: int) -> TrainReport:
+        step = super().train
+        reports = [await step(1) async for _ in self._turn(num_steps)]
+        return _joined(reports) if reports else TrainReport(0, 0.0, 0)
+
+    async def gradients(
+        self, points: Sequence[Tensor], num_batches: int
+    ) -> tuple[list[Tensor], TrainReport]:
+        step = super().gradients
+        steps = [await step(points, 1) async for _ in self._turn(num_batches)]
+        gradients, reports = zip(*steps, strict=True)
+        return [sum(own) / len(steps) for own in zip(*gradients, strict=True)], _joined(reports)
+
+
+class _Site(SimWorker):
+    """A simulated process with the data order of a `UserWorkerProcess`."""
+
+    def __init__(self, programs: Programs, *args: Any) -> None:
+        super().__init__(*args)
+        self.programs, programs.run = programs, self._run
+        self.in_data = Position(programs.course, lambda told: told())
+        self._client = _Client(self)
+
+    def _new_context(self) -> WorkerContext:
+        ctx = super()._new_context()
+        ctx._trainer = _Loop(self, ctx)
+        return ctx
+
+    async def _run_method(self, state: MethodState) -> None:
+        await self._run_as_member(UserWorkerProcess._enter_order(self, self.in_data, state))
+        self.thread = _UserThread()
+        repeating = asyncio.create_task(self.in_data.claims.repeat())
+        try:
+            await super()._run_method(state)
+            if not self._method.workers_agree:
+                await self._run_as_member(self._wait_for_others())
+            failure = await self.in_data.check_coverage()
+            self.programs.is_spoilt |= bool(self.drift or failure)
+        except (asyncio.CancelledError, OutOfSync):
+            self.programs.done.discard(self.peer_id)
+            raise
+        finally:
+            self.in_data.claims.is_closed = True
+            repeating.cancel()
+            self.thread.pool.shutdown(wait=False)
+
+    async def _wait_for_others(self) -> None:
+        """Wait as for the final average, which the simulator takes of those that have finished."""
+        self.programs.done.add(self.peer_id)
+        self._run.in_method.discard(self.peer_id)
+        self._run.notify_syncers()
+        while {*self._newest_view().running_workers()} - self.programs.done:
+            self.progress.count()
+            await asyncio.sleep(_POLL_S)
+        await self._run.thaw(self.peer_id)
+        if self._method.num_syncers:
+            run, done = self._run, sorted(self.programs.done)
+            records = [run.anchored[worker].record for worker in done]
+            weights = FinalWeights(records, None, lambda m: run.replicas[done[m]].parameters)
+            if weights.lacks_work_of(done.index(self.peer_id)):
+                self.in_data.lose_unmerged()
+
+    async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
+        await UserWorkerProcess._pass_boundary(self, self.in_data, ctx, state)
+        await super()._boundary(ctx, state)

@@ -1,0 +1,87 @@
+"""Fault plans that judge the model; `tests/stress/model_plans.py` runs many more."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+
+from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
+from gossamer.errors import InvariantViolated
+from gossamer.methods import RECOMMENDED
+from gossamer.order.account import Account
+from gossamer.sim.faults.settings import Faults
+from harnesses.model_plans import SYSTEMS, Plan, check_losses, check_marks, random_plan
+
+SAYS_SO = "says that examples are missing"
+
+
+def written_plan(system: str, speeds: tuple[float, ...], **faults: object) -> Plan:
+    return replace(random_plan(system, 0), speeds=speeds, faults=Faults(**faults))
+
+
+def hub_outage(start_s: float, length_s: float) -> dict[str, list[dict[str, float]]]:
+    return {
+        "coordinator_restarts": [{"start": start_s, "duration": length_s}],
+        "crashes": [{"worker": 2, "start": start_s, "return_after": length_s}],
+    }
+
+
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_each_example_reaches_the_final_model_or_the_run_says_so(system: str) -> None:
+    for seed in range(8 if system == RECOMMENDED else 3):
+        check_marks(random_plan(system, seed))
+
+
+def test_the_others_make_up_for_a_site_that_has_ended_during_an_outage() -> None:
+    plan = written_plan(RECOMMENDED, (1, 1 / 3), **hub_outage(2, 7))
+    assert not check_marks(plan).counts[SAYS_SO]
+
+
+def test_a_site_that_dies_after_ending_without_a_merge_is_not_lost_silently() -> None:
+    faults = hub_outage(2, 30)
+    faults["crashes"].append({"worker": 0, "start": 10})
+    assert check_marks(written_plan(RECOMMENDED, (1, 1 / 3), **faults)).counts[SAYS_SO]
+
+
+@pytest.mark.parametrize("worker", range(3))  # one of them has no partner in its last round
+def test_a_drained_site_takes_no_examples_with_it_in_gossip(worker: int) -> None:
+    plan = written_plan("factored_gossip", (1, 1, 1), leaves=[{"worker": worker, "start": 1.5}])
+    assert not check_marks(plan).counts[SAYS_SO]
+
+
+def test_the_rules_find_steps_that_count_too_early_or_too_late() -> None:
+    plan = written_plan(RECOMMENDED, (1, 1), crashes=[{"worker": 1, "start": 3.7}])
+    check_marks(plan)
+    settle, next_claim = Account.settle, Account.next_claim
+
+    def too_early(own, wish=None):
+        return replace(next_claim(own, wish), merged=own.claim.merged + own.claim.held)
+
+    def too_late(own, steps, **how):
+        return settle(own, steps - 8, **how)
+
+    for name, defect, found in (
+        ("next_claim", too_early, "without a word"),
+        ("settle", too_late, "intervals repeated"),
+    ):
+        with patch.object(Account, name, defect), pytest.raises(InvariantViolated, match=found):
+            check_marks(plan)
+
+
+def test_an_outage_spoils_no_language_model_unless_its_merge_overshoots(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    plan = replace(
+        random_plan(RECOMMENDED, 0, 5, 30), speeds=(1, 1), faults=Faults(**hub_outage(5, 22))
+    )
+    assert len(check_losses(plan).ratios) == 2
+    step = OuterStep.__call__
+
+    def overshoot(own, slices, delta):
+        step(own, slices, delta * (3 if own.occasion.kind == MergeKind.OVERDUE else 1))
+
+    monkeypatch.setattr(OuterStep, "__call__", overshoot)
+    with pytest.raises(InvariantViolated, match="after a return"):
+        check_losses(plan)
