@@ -18,6 +18,7 @@ from gossamer.training.settings import Training
 from harnesses.decoupled_runs import mean, run
 from harnesses.goodput_cases import LoadedLinks, marked_steps
 
+RARE = OuterValues(0.7, 0.6)
 AUTO = {"merge_every": "auto", "outer": "auto", "merge": "average"}
 
 
@@ -43,7 +44,7 @@ def test_a_long_run_merges_less_often_and_at_last_as_diloco_does() -> None:
 @pytest.mark.parametrize("interval", [2, 10])
 def test_a_steady_gradient_moves_the_weights_as_far_at_any_interval(interval: int) -> None:
     point, steps, memory = torch.zeros(1), 1000, 0.15
-    step = OuterStep(point, torch.zeros(1), OuterValues(1.0, 0.0), steps, portable=False)
+    step = OuterStep(point, torch.zeros(1), OuterValues(1.0, 0.0), steps, RARE, portable=False)
     for done in range(interval, steps + 1, interval):
         step.occasion = Occasion(steps=interval, progress=WHOLE_RUN * done // steps)
         step([slice(0, 1)], torch.tensor([-interval / steps]))
@@ -67,3 +68,14 @@ def test_a_momentum_of_the_other_outer_step_is_cleared(was: bool, is_frequent: b
     method = Resumed(inner_steps=8, update_guard=False, **AUTO if is_frequent else {})
     run(method, workers=2, rounds=2, training=Training(learning_rate=1e-9))
     assert (states[-1].point.mean() < -0.3) == (was == is_frequent)
+
+
+def test_rare_merges_take_nesterovs_step() -> None:
+    point, reference = torch.zeros(3), torch.zeros(3, requires_grad=True)
+    optimizer = torch.optim.SGD([reference], *RARE, nesterov=True)
+    step = OuterStep(point, torch.zeros(3), OuterValues(1.0, 0.0), 1000, RARE, portable=False)
+    step.occasion = Occasion(steps=40)
+    for reference.grad in torch.linspace(-1, 2, 12).view(4, 3):
+        step([slice(0, 3)], reference.grad)
+        optimizer.step()
+    torch.testing.assert_close(point, reference.detach())

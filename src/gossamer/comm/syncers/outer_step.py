@@ -18,6 +18,7 @@ from gossamer.training.layout import blocks_of, pieces_in
 from gossamer.utils.tensors import as_one_call
 
 _TREND_SHARE = 0.15  # of the run, that the trend remembers
+_FREQUENT_STEPS, _RARE_STEPS = 15, 30
 
 
 class MergeKind(IntEnum):
@@ -46,8 +47,11 @@ class OuterStep:
 
         v <- v + (1 - exp(-h / (0.15 n))) (Delta / h - v);   Theta <- Theta - lr (Delta + h v t / n)
 
+    Where a slow link makes h long, the three coefficients pass into those of Nesterov's step.
+
     Args:
         run_steps: n; None unless merges are frequent.
+        rare: the values of that step.
         portable: see `nesterov_step_`.
     """
 
@@ -55,6 +59,7 @@ class OuterStep:
     momentum: Tensor
     values: OuterValues
     run_steps: int | None
+    rare: OuterValues
     portable: bool
     occasion: Occasion = field(default_factory=Occasion)
 
@@ -80,9 +85,13 @@ class OuterStep:
 
     @as_one_call
     def _follow_trend(self, slices: Sequence[slice], delta: Tensor, run_steps: int) -> None:
-        steps, rate = max(1, self.occasion.steps), self.values.outer_learning_rate
-        new = -math.expm1(-steps / (_TREND_SHARE * run_steps))
-        ahead = steps * min(1.0, self.occasion.progress / WHOLE_RUN)
+        steps, (rare_rate, momentum) = max(1, self.occasion.steps), self.rare
+        progress = min(1.0, self.occasion.progress / WHOLE_RUN)
+        frequent = 1.0, -math.expm1(-steps / (_TREND_SHARE * run_steps)), progress
+        nesterov = rare_rate, 1 - momentum, momentum / (1 - momentum)
+        share = min(1.0, max(0.0, (steps - _FREQUENT_STEPS) / (_RARE_STEPS - _FREQUENT_STEPS)))
+        rate, new, gain = (a + share * (b - a) for a, b in zip(frequent, nesterov, strict=True))
+        rate, ahead = rate * self.values.outer_learning_rate, steps * gain
         for piece, part in pieces_in(slices, delta):
             for point, trend, block in blocks_of(self.point[piece], self.momentum[piece], part):
                 fused_add_(trend.mul_(1 - new), block, new / steps)

@@ -41,7 +41,7 @@ from gossamer.comm.syncers.shards import (
 from gossamer.comm.syncers.token_budget import Tally, budget_of
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import APART_STEPS, merge_fragment, weights_if_apart
-from gossamer.outer.rule import OuterValues
+from gossamer.outer.rule import OuterValues, outer_rule
 from gossamer.training.layout import gather, has_blocks, new_like
 from gossamer.utils.host_memory import keeping_blocks
 
@@ -104,8 +104,9 @@ class SyncerFragments:
             state.momentum.zero_()
         state.has_trend = rule.is_frequent
         run_steps = ctx.num_rounds * rule.schedule.period if rule.is_frequent else None
+        rare = outer_rule(ctx.num_workers, ctx.num_rounds, rule.schedule.period)
         outer = self._outer = OuterStep(
-            state.point, state.momentum, values, run_steps, portable=rule.beside
+            state.point, state.momentum, values, run_steps, rare, portable=rule.beside
         )
         self._may_be_apart = self._are_apart = False  # its replicas; see `weights_if_apart`
         self._share = 1.0  # of the merge under way; see `_share_of`
