@@ -7,7 +7,8 @@ Sites that divide a program's data take fewer steps than the program alone, by a
 
 Adam moves a weight by about its rate, so the *safe rate* is a small share of a typical weight.
 A group at that rate or above, or of another optimizer, has no headroom. It gets no factor, unless
-the setting is "always": the formula then delays its decay. `benchmarks/same_model` has the evidence.
+the setting is "always": the formula then delays its decay.
+`benchmarks/same_model` has the evidence.
 """
 
 from __future__ import annotations

@@ -15,6 +15,7 @@ from gossamer.cluster.join.scaled_steps import ScaledSteps
 from gossamer.cluster.join.site import ALONE
 from gossamer.cluster.storage.selection import read_label
 from gossamer.methods import RECOMMENDED, build_method
+from gossamer.order.queue import StepQueue
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import worker_folder
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
@@ -158,6 +159,14 @@ def test_no_factor_without_a_cut_or_the_setting(tmp_path, notices, method, given
 def test_a_falling_rate_of_sgd_is_held_only_on_request(tmp_path, setting, later):
     method = gm.DiLoCo(inner_steps=H, step_factor=setting)
     assert factors_of(tmp_path, method, is_sgd=True, examples=40) == [[1] + [later] * 4]
+
+
+def test_the_guard_expects_the_longer_updates_of_a_run_that_grows(tmp_path, monkeypatch):
+    monkeypatch.setattr(StepQueue, "stride", property(lambda own: 20 if own.step >= 3 * H else 1))
+    monkeypatch.setattr("gossamer.cluster.join.step_cut.safe_rate", lambda _: 1.0)
+    assert factors_of(tmp_path, DILOCO)[0][-1] == 40
+    journal = "".join(path.read_text() for path in tmp_path.glob("run/worker-*/*.jsonl"))
+    assert journal and "updates_jumped" not in journal and "update_rejected" not in journal
 
 
 def test_the_default_gives_all_ranks_the_same_factor(tmp_path):

@@ -293,3 +293,19 @@ def test_lightnings_schedule_by_epoch_follows_a_restart_at_an_epochs_end(tmp_pat
     assert [own[:3] for own in again.notes] == [
         (step, step // H, 0.1 / 2 ** (step // H)) for step in range(H, 3 * H)
     ]
+
+
+@both
+def test_the_step_factor_reaches_the_optimizer_and_not_the_program(tmp_path, fit, monkeypatch):
+    used, kind = [], torch.optim.SGD if fit is lightning else torch.optim.AdamW
+    collect = kind._init_group
+
+    def noting(optimizer, group, *more):
+        used.append(group["lr"])
+        return collect(optimizer, group, *more)
+
+    monkeypatch.setattr(kind, "_init_group", noting)
+    method = gm.DiLoCo(inner_steps=H, step_factor="always")
+    site, _ = together(tmp_path, fit, [Site(), Site()], method=method, epochs=1)
+    check_rates(site, 9)
+    assert sorted(set(used)) == pytest.approx([0.2 * left / 9 for left in range(1, 5)] + [0.1])
