@@ -642,6 +642,8 @@ class WorkerContext(Outlet, Mail):
                 await self._parts.refresh(slices)
         if turn.writes or turn.reads:
             turn.on_copied(await self.compute(turn.exchange, replica.parameters))
+        if turn.buffers is not None:
+            await self.compute(turn.buffers.apply, replica.buffers, replica.counters)
         rounds_passed, done = replica.rounds_passed, 0
         while has_steps:
             began_s = self.now()

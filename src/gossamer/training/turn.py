@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from gossamer.training.layout import add_to_, gather, scatter
@@ -20,6 +21,24 @@ class Write(NamedTuple):
     replaces: bool = False
 
 
+class BufferWrite(NamedTuple):
+    """New values for a replica's float buffers, NaN where they stay; lower bounds of its counters."""
+
+    floats: Tensor
+    counters: Tensor
+
+    @classmethod
+    def blank(cls, floats: Tensor, counters: Tensor) -> BufferWrite:
+        """Return the write that leaves such vectors as they are."""
+        least = torch.iinfo(counters.dtype).min
+        return cls(torch.full_like(floats, torch.nan), torch.full_like(counters, least))
+
+    def apply(self, floats: Tensor, counters: Tensor) -> None:
+        """Change the two vectors."""
+        floats.copy_(torch.where(self.floats.isnan(), floats, self.floats))
+        counters.copy_(torch.maximum(counters, self.counters))
+
+
 @dataclass(eq=False, kw_only=True)
 class Turn:
     """One hand-off of the model: `writes`, then copies of `reads`, then steps.
@@ -28,6 +47,7 @@ class Turn:
     count from the turn's start. Both callbacks run in its event loop, before the turn ends.
 
     Args:
+        buffers: applied before the first step.
         reads: the slices of each copy; they cover whole tensors, as those of `writes` do, which
             must not overlap.
         on_copied: takes the copies for its own, as soon as they can be read.
@@ -41,6 +61,7 @@ class Turn:
     """
 
     writes: Sequence[Write] = ()
+    buffers: BufferWrite | None = None
     reads: Sequence[Sequence[slice]] = ()
     on_copied: Callable[[list[Tensor]], None] = lambda copies: None
     limit: int = 0

@@ -49,6 +49,7 @@ class SiteCommand:
     in_parts: bool = False
     # "train" and "exchange"
     limit: int | None = None
+    writes_buffers: bool = False
     writes: Sequence[tuple[Sequence[int], bool]] = ()
     reads: Sequence[Sequence[int]] = ()
     # "over"

@@ -39,9 +39,10 @@ from gossamer.training.layout import (
     plain_name,
 )
 from gossamer.training.tensor_kinds import exported_tensors, overlapping
+from gossamer.training.turn import BufferWrite
 from gossamer.utils.forks import inherited, private
 from gossamer.utils.heartbeat import beat
-from gossamer.utils.streams import queue_copy
+from gossamer.utils.streams import queue_copy, used_here
 from gossamer.utils.tensors import as_one_call
 
 MasterWeights = Callable[[], Mapping[str, Tensor]]
@@ -384,6 +385,19 @@ class UserParameters:
         """Copy the model's buffers to their flat vectors."""
         self._buffers = self._buffers.moved_with(self.model)
         self._buffers.store(self.model, self.floats, self.integers)
+
+    def write_buffers(self, write: BufferWrite | None) -> None:
+        """Apply rank 0's write to the model's buffers, without waiting for their device."""
+        write = write or BufferWrite.blank(self.floats, self.integers)
+        for vector in write:
+            self._site.copy_first(used_here(vector))
+        self._buffers = self._buffers.moved_with(self.model)
+        device = next(iter(self._buffers.floats.values()), self.floats).device
+        write = BufferWrite(*(queue_copy(own, device) if own.is_cpu else own for own in write))
+        floats, counters = map(torch.empty_like, write)
+        self._buffers.store(self.model, floats, counters)
+        write.apply(floats, counters)
+        self._buffers.load(self.model, floats, counters)
 
     def queue_buffers(self, device: torch.device) -> Callable[[], object]:
         """Begin `take_buffers`; call the result when the model's device has done its work."""

@@ -100,7 +100,13 @@ class TurnEngine(UserEngine):
         turn = self._turn
         writes = [(self._slots_of(write.slices), write.replaces) for write in turn.writes]
         reads = [self._slots_of(slices) for slices in turn.reads]
-        return replace(command, limit=turn.limit, writes=writes, reads=reads)
+        return replace(
+            command,
+            limit=turn.limit,
+            writes=writes,
+            reads=reads,
+            writes_buffers=turn.buffers is not None,
+        )
 
     def _slots_of(self, slices: Sequence[slice]) -> list[int]:
         key = tuple([(part.start, part.stop) for part in slices])
@@ -137,6 +143,8 @@ class TurnEngine(UserEngine):
             super()._begin_turn(command)
             return
         self._exchange(command, then=partial(self._load_state, command))
+        if command.writes_buffers:
+            self.values.write_buffers(self._turn.buffers if self.site.is_leader else None)
         self._begin_steps(command)
         self._is_ahead, self._is_last = True, command.limit <= 1
         self._behind = set(self._all_slots)

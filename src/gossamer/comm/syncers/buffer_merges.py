@@ -19,6 +19,7 @@ from gossamer.comm.syncers.letters import Letter, LetterContext
 from gossamer.comm.syncers.shards import in_charge
 from gossamer.comm.traffic import CONTROL
 from gossamer.mixing.merge import weighted_average
+from gossamer.training.turn import BufferWrite
 from gossamer.utils.tensors import is_finite
 
 _KIND = "buffers"
@@ -35,12 +36,7 @@ class LearnerBuffers:
         self._round_steps = round_steps
         self._ctx = ctx
         self._state = state
-        self._chunks = [
-            chunk
-            for vector in (ctx.replica.buffers, ctx.replica.counters)
-            if vector.numel() and not vector.is_meta
-            for chunk in torch.split(vector, max(_CHUNK_VALUES, -(-len(vector) // _CHUNKS_MAX)))
-        ]
+        self._chunks = _chunks_of(ctx.replica.buffers, ctx.replica.counters)
         if not ctx.continues:
             state.buffers_sent = {}
             for index in range(len(self._chunks)):
@@ -68,18 +64,29 @@ class LearnerBuffers:
         """Return whether `receive` has work."""
         return bool(self._chunks) and any(kind == _KIND for _, kind, _ in self._ctx.arrived())
 
-    async def receive(self) -> None:
-        """Apply the means that have come; between turns."""
+    async def receive(self) -> BufferWrite:
+        """Take the means that have come, for the turn that begins now."""
         ctx, state = self._ctx, self._state
-        await ctx.refresh_parameters(())  # the buffers come with any slices
+        write = await ctx.compute(BufferWrite.blank, ctx.replica.buffers, ctx.replica.counters)
+        targets = _chunks_of(*write)
         for syncer, kind, index in ctx.arrived():
             mean = ctx.poll(syncer, kind, index) if kind == _KIND else None
             known = state.buffers_sent.get(str(index))
             if mean and known and mean.step == known["step"] and _fits(mean, self._chunks[index]):
                 sent = state.residuals.pop(f"{_SENT}{index}")
-                await ctx.compute(_apply, self._chunks[index], mean.payload, sent)
+                await ctx.compute(_enter, targets[index], mean.payload, sent)
                 next_step = state.step + _KEPT_RATIO * (state.step - mean.step)
                 known.update(counts=1, step=-1, next=next_step)
+        return write
+
+
+def _chunks_of(*vectors: Tensor) -> list[Tensor]:
+    return [
+        chunk
+        for vector in vectors
+        if vector.numel() and not vector.is_meta
+        for chunk in torch.split(vector, max(_CHUNK_VALUES, -(-len(vector) // _CHUNKS_MAX)))
+    ]
 
 
 def _fits(letter: Letter, like: Tensor) -> bool:
@@ -88,11 +95,10 @@ def _fits(letter: Letter, like: Tensor) -> bool:
     return is_alike and (not values.is_floating_point() or is_finite(values))
 
 
-def _apply(own: Tensor, mean: Tensor, sent: Tensor) -> None:
-    mean = mean.to(own.device)
-    new = mean if own.is_floating_point() else torch.maximum(own, mean)
+def _enter(target: Tensor, mean: Tensor, sent: Tensor) -> None:
+    mean = mean.to(target.device)
     # Where the learners agreed, a later change stays, such as a mask that the program has set.
-    own.copy_(torch.where(mean == sent.to(own.device), own, new))
+    target.copy_(torch.where(mean == sent.to(target.device), target, mean))
 
 
 async def merge_buffers(ctx: LetterContext, awaited: Callable[[], list[int]]) -> None:

@@ -119,9 +119,6 @@ class DefaultLearner(Learner):
                     async with self.lock:
                         await self._finish_work()
                     self._has_work.set()
-                if self._has_buffers:
-                    await self._buffers.receive()
-                    self._has_buffers = self._buffers.have_come()
                 await self._take_turn(self.length.steps_left())
             async with self.lock:  # work that was begun is finished
                 for task in beside:
@@ -208,7 +205,10 @@ class DefaultLearner(Learner):
 
     async def _take_turn(self, limit: int) -> None:
         """Hand the model over, for the work that is due and then at most `limit` steps."""
-        state = self.state
+        state, buffers = self.state, None
+        if limit and self._has_buffers:
+            buffers = await self._buffers.receive()
+            self._has_buffers = self._buffers.have_come()
         writes = self._take_writes()
         self._take_pulls()
         self._show_speedup()
@@ -227,6 +227,7 @@ class DefaultLearner(Learner):
         self._turn_began = state.step
         self._turn = Turn(
             writes=writes,
+            buffers=buffers,
             reads=[self.fragments[p].slices for p in due],
             on_copied=on_copied,
             limit=limit,
