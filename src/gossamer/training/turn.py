@@ -22,7 +22,7 @@ class Write(NamedTuple):
 
 
 class BufferWrite(NamedTuple):
-    """New values for a replica's float buffers, NaN where they stay; lower bounds of its counters."""
+    """New values of the float buffers, NaN where they stay, and lower bounds of the counters."""
 
     floats: Tensor
     counters: Tensor
