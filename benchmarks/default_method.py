@@ -7,7 +7,7 @@ learning rate that is best for one site. A run ends when it reaches the target, 
 as one site. Runs that the file of results holds are not repeated.
 
 Syncers split no tensor, and one of the MLP's five has over half of its values. The large model that
-it stands for has many, so for spread syncers its matrices are also stored as blocks of rows.
+it stands for has many, so for more than five syncers its matrices are stored as blocks of rows.
 """
 
 from __future__ import annotations
@@ -211,11 +211,9 @@ def main() -> None:
     for task, sites, links in product(options.tasks, options.sites, LINKS):
         cell = {"task": task, "sites": sites, "links": links}
         chosen = [f"{name}:inner_steps={h}" for name, hs in CHOICES[links].items() for h in hs]
-        spread = (TENSORS, sites) if links == "slow" and sites > TENSORS else ()
-        presets = {"": PRESET} | {
-            f", {count} spread syncers": f"{PRESET}:syncers={count},syncers_at=sites"
-            for count in spread
-        }
+        presets = {"": PRESET}
+        if links == "slow" and sites > TENSORS:
+            presets[", spread syncers"] = f"{PRESET}:syncers={sites},syncers_at=sites"
         others = options.methods or chosen
         found = {
             name: [

@@ -1,6 +1,6 @@
 """`make demo`: real processes train a language model, and one of them is killed and returns.
 
-The program runs four commands of Gossamer, and prints each command first. Its arguments change the
+The program runs five commands of Gossamer, and prints each command first. Its arguments change the
 recipe, demo.toml:
 
     python examples/demo.py train.workers=2 train.rounds=60
@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from gossamer import cli
@@ -34,6 +36,20 @@ def gossamer(*arguments: str | Path) -> None:
     print(f"$ {gossamer_command(*arguments)}", flush=True)
     if code := cli.run([str(argument) for argument in arguments]):
         sys.exit(code)
+
+
+@contextmanager
+def in_background(log: Path, *arguments: str | Path) -> Iterator[None]:
+    """Run a command on another core, and wait for it at the end. Exit if it fails."""
+    print(f"$ {gossamer_command(*arguments)} > {log} &", flush=True)
+    command = [sys.executable, "-m", "gossamer", *arguments]
+    with log.open("w") as file, subprocess.Popen(command, stdout=file, stderr=file) as process:
+        try:
+            yield
+            if process.wait():
+                sys.exit(f"error: the command in the background has failed; see {log}")
+        finally:
+            process.kill()
 
 
 def kill_worker(run: Path, after_round: int, ended: threading.Event) -> None:
@@ -79,19 +95,18 @@ def crash_line(run: Path) -> str:
     return f"Worker {KILLED_WORKER} was killed, and trained again from round {rounds[0]} on."
 
 
-def comparison(run: Path, alone: Path) -> str:
-    """Return the losses of the run and of its baseline, and the terms of that comparison."""
+def comparison(run: Path, alone: Path, longer: Path) -> str:
+    """Return the losses of the run and of its baselines, and the terms of that comparison."""
     from gossamer.report.run_folder import RunFolder
 
-    ours, single = RunFolder(run).summary(), RunFolder(alone).summary()
-    steps = ours["rounds"] * ours["inner_steps"]
+    ours, short, long = (RunFolder(folder).summary() for folder in (run, alone, longer))
+    steps, workers = ours["rounds"] * ours["inner_steps"], ours["workers"]
     return (
-        f"Loss on held-out text after {steps} steps (lower is better):\n"
-        f"  {ours['eval_loss']:.3f}  {ours['workers']} workers\n"
-        f"  {single['eval_loss']:.3f}  one worker alone\n"
-        f"In those steps the {ours['workers']} workers together trained on "
-        f"{ours['tokens'] / single['tokens']:.1f} times as much text as one worker.\n"
-        f"Both runs have the same seed, learning rate and batch size per worker."
+        f"Loss on held-out text (lower is better):\n"
+        f"  {ours['eval_loss']:.3f}  {workers} workers, about {steps} steps each\n"
+        f"  {short['eval_loss']:.3f}  one worker alone, as many steps\n"
+        f"  {long['eval_loss']:.3f}  one worker alone, as much text: {workers * steps} steps\n"
+        f"All runs have the same seed, learning rate and batch size per worker."
     )
 
 
@@ -105,24 +120,36 @@ def main(changes: Sequence[str]) -> None:
     recipe = load_recipe(RECIPE, changes)
     if recipe.train.workers <= KILLED_WORKER:
         raise ConfigError("train.workers: the demo kills a worker, so it needs 2 or more, got 1")
+    if recipe.train.tokens is not None:
+        raise ConfigError("train.tokens: the demo derives it; give train.rounds instead")
     folder = claim_next("first")
     run, alone, page = folder / "together", folder / "alone", folder / "report.html"
 
     say(f"{recipe.train.workers} worker processes train one language model on Shakespeare's plays.")
-    launch_with_crash(run, changes, recipe.train.rounds)
+    train, longer = recipe.train, folder / "alone-longer"
+    all_rounds = train.workers * train.rounds
+    tokens = all_rounds * recipe.method.inner_steps * train.batch_size * train.sequence_length
+    # With a budget, the others make up for the killed worker.
+    budget = [f"train.tokens={tokens}"] if recipe.method.ends_by_tokens else []
+    launch_with_crash(run, [*changes, *budget], train.rounds)
 
-    say("For comparison, one worker takes the same number of steps alone.")
-    baseline = with_changes(with_one_worker(recipe), ["run.world=sim", "run.play=false"])
-    (folder / "alone.toml").write_text(dump_recipe(baseline))
-    gossamer("train", folder / "alone.toml", "--out", alone)
+    say("For comparison, one worker trains alone: on as much text, and for as many steps.")
+    baseline = with_changes(
+        with_one_worker(recipe), ["run.world=sim", "run.play=false", "measure.every=0"]
+    )
+    (file := folder / "alone.toml").write_text(dump_recipe(baseline))
+    length = f"--set=train.rounds={all_rounds}"
+    with in_background(longer.with_suffix(".log"), "train", file, length, "--out", longer):
+        gossamer("train", file, "--out", alone)
 
-    say("The report shows the loss, the crash and the timeline of each worker.")
-    gossamer("report", run, "--out", page)
+        say("The report shows the loss, the crash and the timeline of each worker.")
+        gossamer("report", run, "--out", page)
 
-    say("The workers' model writes. A model this small learns short words, but no grammar.")
-    gossamer("sample", run, "--length", "300", "--temperature", "0.6")
+        say("The workers' model writes. A model this small learns short words, but no grammar.")
+        gossamer("sample", run, "--length", "300", "--temperature", "0.6")
+        say("Waiting for the one worker that trains on as much text.")
 
-    say(f"{crash_line(run)}\n{comparison(run, alone)}")
+    say(f"{crash_line(run)}\n{comparison(run, alone, longer)}")
     say(
         f"Open the report in a browser: {page.resolve().as_uri()}\n"
         "Next, after `. .venv/bin/activate`:\n"

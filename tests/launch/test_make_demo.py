@@ -38,7 +38,14 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
     assert "Worker 1 was killed, and " + "trained again" * has_returned in done.stdout
 
     assert alone.summary()["tokens"] == 6 * 30 * 4 * 16 < run.summary()["tokens"]
-    for label, result in (("2 workers", run), ("one worker alone", alone)):
+    longer = RunFolder(folder / "alone-longer")
+    assert longer.summary()["tokens"] == 2 * alone.summary()["tokens"]
+    assert run.summary()["tokens"] == pytest.approx(longer.summary()["tokens"], rel=0.2)
+    for label, result in (
+        ("2 workers", run),
+        ("one worker alone, as many steps", alone),
+        ("one worker alone, as much text", longer),
+    ):
         loss = result.summary()["eval_loss"]
         assert loss < LETTER_ENTROPY
         assert f"{loss:.3f}  {label}" in done.stdout
