@@ -50,7 +50,8 @@ def test_no_hand_set_value_beats_the_search(changes: dict[str, Any], method: str
     ("expected", "sites", "changes"),
     [
         ("recommended", 3, {}),
-        ("decoupled_diloco", 2, LORA),
+        ("recommended", 2, LORA),
+        ("decoupled_diloco", 2, LORA | {"network": "200kbit/s"}),  # with int4
         ("GlobalM1", 8, {"network": "250Mbit/s", "spread_syncers": False}),
         *scheduled(("gasloc", 4, {"network": ["10Gbit/s"] * 3 + ["15Mbit/s"]})),
     ],
@@ -128,7 +129,7 @@ def test_merges_are_as_rare_as_in_a_simulation() -> None:
         rounds=8, network=asked.links(1), timing=asked.timing(), measure=Measure(every=0),
         numerics="none",
     ).summary  # fmt: skip
-    steps = 8 * 30 * 24 / summary["records"]["merged_learners"]["count"]
+    steps = 8 * 30 * 24 / (summary["records"]["merged_learners"]["count"] - 24)  # the last merge
     assert steps > 60
     assert estimate(asked, "decoupled_diloco").effective_steps == pytest.approx(steps, rel=0.05)
     at_a_site = estimate(asked.changed({"coordinator_host": ""}), "decoupled_diloco")
@@ -174,9 +175,14 @@ def test_syncers_are_spread_only_where_their_link_is_the_limit() -> None:
         assert "--method" not in prepare
 
 
-@pytest.mark.parametrize(("rate", "is_spread"), [("100Gbit/s", False), ("250Mbit/s", True)])
-def test_the_preset_merges_as_often_as_in_a_simulation(rate: str, is_spread: bool) -> None:
-    sizes = {"parameters": "1B", "tokens": "360M", "step_tokens": "2M", "step_time": "2s"}
+@pytest.mark.parametrize(
+    ("size", "rate", "is_spread"),
+    [("30M", "100Gbit/s", False), ("7B", "100Gbit/s", False), ("1B", "250Mbit/s", True)],
+)
+def test_the_preset_merges_as_often_as_in_a_simulation(
+    size: str, rate: str, is_spread: bool
+) -> None:
+    sizes = {"parameters": size, "tokens": "360M", "step_tokens": "2M", "step_time": "2s"}
     asked = question(**sizes, network=rate, codec="int8", spread_syncers=is_spread)
     asked = asked.changed({"inner_steps": 30})
     settings = planned_settings(asked, "recommended") | {"codec": "none", "codec_down": "none"}

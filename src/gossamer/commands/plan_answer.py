@@ -300,7 +300,8 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
         )
         lines += _spread_lines(question, shown, syncer)
         if shown.effective_steps > _NOTICEABLE * shown.inner_steps:
-            limit = "its cores" if syncer.cores >= question.syncer_cores else "the links"
+            is_busy = syncer.cores >= question.syncer_cores
+            limit = "its cores" if is_busy else "the links and the model's size"
             lines.append(
                 f"The syncer merges only every {shown.effective_steps:,.0f} steps, as {limit} "
                 f"allow no more. The extra tokens include that."

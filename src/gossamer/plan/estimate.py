@@ -54,7 +54,7 @@ _CODEC = ":codec="
 # Settings for sites of unequal speed, where a method has them.
 _SETTINGS: dict[str, dict[str, Any]] = {
     "gasloc": {"local_steps": "by_time"},
-    "decoupled_diloco": {"merge": PRESETS[RECOMMENDED][1]["merge"]},
+    "decoupled_diloco": {key: PRESETS[RECOMMENDED][1][key] for key in ("merge", "step_factor")},
 }
 # Methods that never send anything: one worker's optimizers, to compare others with.
 _ALONE = {"mu2_sgd", "anytime_sgd", "storm"}

@@ -62,7 +62,7 @@ def searched(asked: tuple[Question, str], limit_s: float = math.inf) -> RunEstim
 
 def _with_best_syncers(question: Question, method: str, limit_s: float) -> RunEstimate:
     found = _searched(question, method, limit_s)
-    is_open = "spread_syncers" not in question.model_fields_set and question.num_sites > 2
+    is_open = "spread_syncers" not in question.model_fields_set
     if is_open and evidence_name(method) == evidence_name(RECOMMENDED):
         with suppress(ConfigError):  # the model has too few tensors
             spread = _searched(question.changed({"spread_syncers": True}), method, limit_s)

@@ -12,6 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from statistics import median_low
 
+from gossamer.comm.syncers.overlap import OPEN_VALUES_MAX
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
@@ -30,7 +31,7 @@ class MergeCycle:
     """One merge of the whole model.
 
     Args:
-        time_s: the shortest duration that the links and the syncer's cores allow.
+        time_s: the shortest duration that the links, the pulls and the syncer's cores allow.
         kept: the share of the tokens from learners whose answers come in time.
     """
 
@@ -82,7 +83,10 @@ def merge_cycle(question: Question, method: Method, network: Network, round_s: f
     shares = question.shares()
     most = max(parts.values()) * question.num_trained
     arithmetic_s = syncer_cpu_s(most, sites) / question.syncer_cores
+    # A pull is answered when a step ends, and a syncer awaits only so many values at once.
+    at_once = 1 + OPEN_VALUES_MAX * merges * len(hosts) // (sites * question.num_trained)
+    pulls_s = merges / at_once * round_s / method.inner_steps
     return MergeCycle(
-        time_s=max(arithmetic_s, *times.values()),
+        time_s=max(arithmetic_s, pulls_s, *times.values()),
         kept=1 - sum(shares[site] for site, time_s in times.items() if time_s > awaited_s),
     )
