@@ -158,7 +158,8 @@ def two_sites(**changes: Any) -> Question:
         ("diloco", "fp32", (8 + 5) / 2),  # all wait for the site of two ranks
         ("diloco", "bf16", (1.5 * 8 + 5) / 2),
         ("data_parallel", "fp32", (10 * 8 + 3) / 2),  # an exchange in each step
-        ("decoupled_diloco", "fp32", ((2 + 4) / 2 + (2 + 4) / 8) / 2),  # each site for itself
+        # Each site for itself; 24 fragments, two at a time, take 12 steps.
+        ("decoupled_diloco", "fp32", (2 * 10 / 12 + 4) * (1 / 2 + 1 / 8) / 2),
     ],
 )
 def test_the_pause_lengthens_each_round(method: str, dtype: str, pause_s: float) -> None:
