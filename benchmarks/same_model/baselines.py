@@ -17,6 +17,7 @@ from pathlib import Path
 from statistics import mean
 
 import torch
+
 from tasks import TASKS, Task
 
 RESULTS = Path(__file__).parents[1] / "results" / "same_model_baselines.jsonl"
