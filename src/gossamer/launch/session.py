@@ -51,6 +51,7 @@ _LINES = {
     "device": "trains on {message}",
     **DEATH_LINES,
     "out_of_sync": "joins again: {reason}",
+    "note": "says: {message}",
     "disk": "says: {message}",
     "warning": "warns: {message}",
 }

@@ -51,7 +51,7 @@ def event_line(
     if line is not None:
         return line
     shown = {k: v for k, v in fields.items() if v is not None and not isinstance(v, Mapping)}
-    if set(shown) == {"message"}:
+    if set(shown) == {"message"} or kind == "note":
         return f"{kind}: {shown['message']}"
     parts = [name(shown.pop("worker"))] if "worker" in shown else []
     parts += [f"{k} {v:.4g}" if isinstance(v, float) else f"{k} {v}" for k, v in shown.items()]

@@ -67,7 +67,7 @@ from gossamer.membership.protocol import (
 from gossamer.membership.records import Offer
 from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.mixing.final_model import Anchored
-from gossamer.notices import notify
+from gossamer.notices import NoticeRecord, notify
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.data_balance import DatasetSize, activity_with_work
@@ -439,7 +439,7 @@ class WorkerProcess(Process, Worker):
         is_first = entry.start == "seed" and self.index == 0
         if is_first and self.job.method.scales_steps and isinstance(self._engine, Engine):
             note = self._engine.factor_note(always=self.job.method.always_scales)
-            notify("step_factor", note, severity="info")
+            self._emit(*NoticeRecord("step_factor", note, "info").event())  # launchers print events
         return entry
 
     # ---------------------------------------------------------------------------------- coordinator
