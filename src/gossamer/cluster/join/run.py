@@ -578,18 +578,17 @@ class Run(Registration):
             return
         process = self._process
         if process is not None:
-            process.loop_has_ended = True
+            process.ending.loop = "ended"
             text = f"this loop has ended after {self._position()}; waiting for the round's end"
             notify("loop_ended", text, severity="info")
         while self._own.skip_turn():
-            if self._site.sum([process is not None and process.others_train_on])[0]:
+            if self._site.sum([process is not None and process.ending.loop == "ended alone"])[0]:
                 return
         self._raise_failure()
 
     def _finish_at_exit(self, pid: int, earlier: BaseException | None) -> None:
-        if (
-            os.getpid() == pid and self._phase is not _Phase.LEFT
-        ):  # a loader's forks inherit this call
+        # A loader's forks inherit this call.
+        if os.getpid() == pid and self._phase is not _Phase.LEFT:
             error = _uncaught()
             self._finish(None if error is earlier else error)
 
@@ -747,7 +746,7 @@ class Run(Registration):
             raise ConfigError("run.end_early is for a run under way, inside `with gm.join(...)`")
         self._has_asked_to_end = True
         if self._process is not None:
-            self._in_network_thread(self._process.end_early, str(reason))
+            self._in_network_thread(self._process.ending.ask, str(reason))
 
     def _using_shared_model(self) -> contextlib.AbstractContextManager[None]:
         """Return the context for a Trainer's own evaluation; called on all ranks."""

@@ -8,6 +8,7 @@ tape. A worker that comes too late for it gets the model as `late_sites` says, a
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -24,7 +25,7 @@ from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners
-from gossamer.cluster.process.worker import CLOSE_GRACE_S, REPORT_PAUSE_S, WorkerProcess
+from gossamer.cluster.process.worker import CLOSE_GRACE_S, WorkerProcess
 from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.results import read_final, read_summary
 from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
@@ -44,7 +45,6 @@ class UserWorkerProcess(WorkerProcess):
     _unsent_copy: tuple[int, bytes] | None = None  # the newest `small_copy`, with its round
     _sending_copies: asyncio.Task[None] | None = None
     _has_small_state = True  # as far as is known: objects in `state=` that are cheap to take
-    others_train_on = False  # after this worker's loop has ended
     _handed: tuple[Tensor, Tensor] | None = None  # the final model, while it waited
     position: Position | None = None  # of a program that has given its length or its loader
 
@@ -82,6 +82,8 @@ class UserWorkerProcess(WorkerProcess):
             "run_id": self.run_id,
             "rounds_completed": rounds,
             "came_late": True,
+            "train_loss": math.nan,  # programs print it
+            **self.progress.totals(),
         }
 
     def _load_final_model(self) -> bool:
@@ -170,13 +172,11 @@ class UserWorkerProcess(WorkerProcess):
         if self.position is not None:
             await self._pass_boundary(self.position, ctx, state)
         await super()._boundary(ctx, state)
-        if self.loop_has_ended and state.rounds_completed < ctx.num_rounds:
+        if self.ending.loop != "trains" and state.rounds_completed < ctx.num_rounds:
             # Learners do not reach their boundaries together, so those ahead get a round more.
             limit = min(state.rounds_completed + bool(ctx.syncers), ctx.num_rounds)
-            if await self._all_loops_end(limit):
-                self.end_early("the loops of all sites have ended")
-            else:
-                self.others_train_on = True
+            timeout_s = self.job.settings.keepalive_s
+            await self.ending.await_loops(self._client, self.peer_id, limit, timeout_s)
         if state.rounds_completed < ctx.num_rounds and await self._ends_early(state):
             await self._measure(state.rounds_completed, is_end=True)
 
@@ -242,45 +242,17 @@ class UserWorkerProcess(WorkerProcess):
             copy, self._unsent_copy = self._unsent_copy, None
             await self._client.copy_state(*copy)
 
-    async def _all_loops_end(self, rounds: int) -> bool:
-        """Wait to see whether the others' loops end before any has completed so many rounds."""
-        self.progress.report_now.set()
-        while self._client.connected and self._newest_view().early_end is None:
-            self.progress.count()  # it is not this worker that holds the run up
-            with suppress(TimeoutError):  # the coordinator is away
-                async with asyncio.timeout(self.job.settings.keepalive_s):
-                    rows = (await self._client.status()).workers
-                workers = [row for row in rows if (row.role, row.phase) == ("worker", "running")]
-                others = [row for row in workers if row.worker != self.peer_id]
-                done = [row.rounds_completed for row in others if not row.loop_has_ended]
-                if not done or max(done) >= rounds:
-                    return not done
-            await asyncio.sleep(REPEAT_S / 4)
-        return self._client.connected
-
-    def end_early(self, reason: str) -> None:
-        """Ask the coordinator to end the run for all; see `gossamer.membership.early_end`."""
-        if self._newest_view().early_end is None:
-            self._asks_to_end = reason
-            self.progress.report_now.set()
-
     def _on_view(self, view: View) -> None:
         super()._on_view(view)
-        if view.early_end is not None:
-            self._asks_to_end = None
-            self.progress.report_now.set()
+        self.ending.on_view(view)
 
     async def _ends_early(self, state: MethodState) -> bool:
         """Hold while an early end is being decided; if it is at this boundary, end the method."""
-        index = self._next_boundary = state.rounds_completed
-        while (end := self._newest_view().early_end) is None or end.round is None:
-            if end is None and (self._asks_to_end is None or not self._client.connected):
-                break
-            self._client.check_reach()
-            self.progress.count()  # it is not this worker that holds the run up
-            await asyncio.sleep(REPORT_PAUSE_S)
+        index = state.rounds_completed
+        await self.ending.hold(self._client, index)
+        end = self._newest_view().early_end
         if end is None or index < (1 if self._method.num_syncers else self._last_round):
-            self._next_boundary += 1
+            self.ending.next_boundary += 1
             return False
         assert self._ctx is not None
         is_saved = not index or self._is_due(index)

@@ -31,6 +31,7 @@ from gossamer.cluster.process import lending
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.delivery import ModelDelivery
+from gossamer.cluster.process.early_ending import EarlyEnding
 from gossamer.cluster.process.evaluation import Evaluator
 from gossamer.cluster.process.norm_board import StatusNormBoard
 from gossamer.cluster.process.save_schedule import SaveSchedule
@@ -108,7 +109,6 @@ class WorkerProcess(Process, Worker):
 
     finished = "did the last round"
     handles_signals = False  # in a user's program: they call `end_within`
-    loop_has_ended = False  # of a user's program; see `Figures`
     _second_signal_note = " (Ctrl-C again: at once)"
 
     _checkpoints: WorkerCheckpoints | None = None
@@ -117,13 +117,11 @@ class WorkerProcess(Process, Worker):
     _delivery: ModelDelivery | None = None  # of the models in its folder
     _evaluator: Evaluator  # of the method's present run
     _running_state: MethodState | None = None  # while the method runs
-    _asks_to_end: str | None = None  # the reason, until the coordinator has it
     _boundary_step = 0  # steps completed at the last boundary
     _held_out: float | None = None  # the newest loss
     _loan: lending.Loan | None = None  # with which it has joined
     _remainder_bytes = 0  # as last sent to the syncers
     loader_length: int | None = None  # of a program's loader in `state=`
-    _next_boundary = 0  # the first at which it can still hold for an early end
 
     def __init__(
         self,
@@ -142,6 +140,7 @@ class WorkerProcess(Process, Worker):
         if folder is not None and isinstance(self._engine, Engine):
             check_export(self._engine)
         self.show_progress = print_progress if is_supervised() else None
+        self.ending = EarlyEnding(self.progress, self._newest_view)
         self._requested_index = worker
         self._reserved_index = 0
         self._digests = digests
@@ -489,9 +488,7 @@ class WorkerProcess(Process, Worker):
             progress=progress.counter,
             busy=busy,
             starting=progress.starting,
-            loop_has_ended=self.loop_has_ended,
-            asks_to_end=self._asks_to_end,
-            holds_at=self._next_boundary if self._newest_view().early_end else None,
+            **self.ending.for_report(),
             **progress.of_waiting(),
             **progress.of_failures(),
             unreached=self._transport.unreached,
@@ -657,7 +654,7 @@ class WorkerProcess(Process, Worker):
 
     def _new_context(self) -> WorkerContext:
         ctx = super()._new_context()
-        self._next_boundary = 0
+        self.ending.next_boundary = 0
         self._client.held_out = ()  # the run may have gone back
         self._evaluator = Evaluator(
             self._engine,
@@ -683,7 +680,7 @@ class WorkerProcess(Process, Worker):
     def _hands_on(self, state: MethodState) -> bool:
         """Return whether the state at the coming boundary may be saved, donated or the result."""
         index, view = state.rounds_completed, self._newest_view()
-        may_end = self._is_last(state) or self.loop_has_ended or self._asks_to_end or view.early_end
+        may_end = self._is_last(state) or self.ending.is_possible
         is_kept = index >= self._last_round or self._is_due(index) or self._holds_copies
         return bool(may_end or is_kept or view.joining_workers())
 
