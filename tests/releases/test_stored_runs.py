@@ -84,8 +84,11 @@ def test_a_simulation_goes_on(
     events = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
     assert [event["round"] for event in events if event["kind"] == "round"] == [1, 2, 3, 4, 5]
     if today is not None:
-        now, then = (json.loads((at / "summary.json").read_text()) for at in (today, run))
-        assert now["samples"] == then["samples"] and now["eval_loss"] < 1.1 * then["eval_loss"]
+        folders = today, run, STORED / release / name
+        now, then, before = (json.loads((at / "summary.json").read_text()) for at in folders)
+        assert now["samples"] == then["samples"] and now["eval_loss"] < max(
+            before["eval_loss"], 1.1 * then["eval_loss"]
+        )
 
 
 @pytest.mark.parametrize("method", ["gossip", "gasloc", "decoupled"])

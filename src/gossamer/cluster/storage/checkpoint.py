@@ -84,7 +84,8 @@ KEPT_VERSION = 3  # of a worker's with kept tensors, which a reader of version 1
 USER_VERSION = 4  # of a worker's with the user's state, likewise
 CODEC_VERSION = 5  # of a state with the optional fields of a codec's differences
 ORDER_VERSION = 6  # of a worker's with its account of the data order
-MERGES_VERSION = 7  # of a learner's with merges of buffers, and a syncer's with kinds of merges
+MERGES_VERSION = 7  # of a syncer's with kinds of merges, and of a worker's with these keys:
+_SINCE_MERGES = {"buffers_sent", "stale_steps", "speedup_percent", "step_factor"}
 VERSIONS = tuple(range(SCHEMA_VERSION, MERGES_VERSION + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.final_model`
@@ -128,7 +129,7 @@ class Snapshot(NamedTuple):
             document["schema_version"] = CODEC_VERSION
         if ORDER in replica.schedule:
             document["schema_version"] = ORDER_VERSION
-        if {"buffers_sent", "stale_steps"} & document["state"].keys():
+        if _SINCE_MERGES & {*document["state"], *replica.schedule}:
             document["schema_version"] = MERGES_VERSION
         return cls(state.rounds_completed, tensors, document)
 
