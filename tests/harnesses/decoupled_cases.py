@@ -30,6 +30,7 @@ from harnesses.accounts import AccountedDiLoCo
 from harnesses.draws import Draw
 
 ROUNDS = 8
+FREQUENT_MERGES = {"merge_every": "auto", "outer_learning_rate": 1.0, "outer_momentum": 0.0}
 
 
 class Poisoned(TinyMLP):
@@ -223,6 +224,12 @@ def with_rare_checkpoints(case: Case) -> Case:
     faults = case.faults.model_copy(update={"crashes": (*case.faults.crashes, *crashes)})
     end_s = max(case.quiet_after_s, start_s + 8 + (case.network.deadline or 0))
     return replace(case, faults=faults, quiet_after_s=end_s, checkpoint_every=every)
+
+
+def with_frequent_merges(case: Case) -> Case:
+    """Return a case of the default rule with the merges of the preset `recommended`."""
+    settings = case.method.model_dump(exclude_unset=True)
+    return replace(case, method=AccountedDiLoCo(**settings | FREQUENT_MERGES))
 
 
 def with_default_rule(case: Case) -> Case:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.process.position import Course
-from gossamer.errors import check
+from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
 from gossamer.methods import RECOMMENDED, find_method
 from gossamer.methods.base import Method
@@ -241,7 +241,12 @@ def check_marks(plan: Plan) -> Findings:
         else {"optimizer": "sgd", "weight_decay": 0, "clip_norm": 0}
     )
     with noticed() as notices:
-        result = trial.run(Training(learning_rate=_MARK, schedule="constant", **plain))
+        try:
+            result = trial.run(Training(learning_rate=_MARK, schedule="constant", **plain))
+        except RunFailed as error:
+            if "has a checkpoint of it" not in str(error):
+                raise
+            return Findings(Counter(["fails, as no site has a state left"]))
     marks = (torch.stack([*result.averaged.values()]) - 1).abs().amin(0)
     missing = (marks < _FAINTEST).nonzero().flatten().tolist()
     says_so = "examples_skipped" in notices.codes

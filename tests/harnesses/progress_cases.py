@@ -28,6 +28,7 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 from gossamer.training.settings import Training
 from harnesses.accounts import AccountedDiLoCo
+from harnesses.decoupled_cases import FREQUENT_MERGES
 from harnesses.draws import Draw
 
 INNER_STEPS, STEP_S = 4, 1.0
@@ -47,7 +48,7 @@ KINDS: tuple[tuple[str, dict[str, Any]], ...] = (
     ("decoupled_diloco", {"syncers": 2, "syncers_divide": "learners"}),
     ("factored_gossip", {"mix1": "pair"}),
     ("decoupled_diloco", {"due_steps": 2}),
-    ("decoupled_diloco", {"codec": "int8", "codec_down": "int8"}),
+    ("decoupled_diloco", {"codec": "int8", "codec_down": "int8"} | FREQUENT_MERGES),
     ("gasloc", {}),
     ("local_mixvr", {}),
     ("diloco", {}),

@@ -40,6 +40,7 @@ from harnesses.decoupled_cases import (
     Poisoned,
     random_case,
     with_default_rule,
+    with_frequent_merges,
     with_rare_checkpoints,
 )
 
@@ -53,6 +54,7 @@ def plans(first: int, count: int) -> dict[str, Any]:
     began = time.process_time()
     for seed in range(first, first + count):
         case = with_default_rule(random_case(seed)) if seed % 4 < 2 else random_case(seed)
+        case = with_frequent_merges(case) if seed % 8 in (4, 5) else case
         case = with_rare_checkpoints(case) if seed % 3 == 0 else case
         try:
             result = case.run()
