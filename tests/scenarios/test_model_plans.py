@@ -45,6 +45,11 @@ def test_a_site_that_dies_after_ending_without_a_merge_is_not_lost_silently() ->
     assert check_marks(written_plan(RECOMMENDED, (1, 1 / 3), **faults)).counts[SAYS_SO]
 
 
+def test_slow_sites_tell_a_new_coordinator_what_a_killed_fast_one_had_merged() -> None:
+    (repeated,) = check_marks(random_plan(RECOMMENDED, 174)).ratios["merge intervals repeated"]
+    assert 0 < repeated <= 1.5
+
+
 @pytest.mark.parametrize("worker", range(3))  # one of them has no partner in its last round
 def test_a_drained_site_takes_no_examples_with_it_in_gossip(worker: int) -> None:
     plan = written_plan("factored_gossip", (1, 1, 1), leaves=[{"worker": worker, "start": 1.5}])

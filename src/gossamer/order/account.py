@@ -85,6 +85,7 @@ class Account:
             step=claim.step if division == claim.division else division.first_step,
             done=done.spans,
             merged=(Ranges.of(claim.merged + answer.merged) - done).spans,
+            ahead=answer.ahead,
         ).holding(answer.grant)
         if answer.has_all:
             self._count, self._lane = (answer.step, self._num_claimed), None

@@ -75,11 +75,13 @@ class DataLedger:
             taken |= Ranges(grant.places)
         done = Ranges.union(own for index, own in self._done.items() if index <= claim.round)
         merged = self._done[claim.round + 1] - done if claim.is_asynchronous else NONE
+        ahead = Ranges.union(self._done.values() if claim.is_asynchronous else ()) - done - merged
         will_be_asked_for = claim.is_asynchronous and self._other_askers(worker, sites)
         return Answer(
             division=division,
             done=done.spans,
             merged=merged.spans,
+            ahead=(max(self._done), ahead.spans),
             taken=taken.spans,
             grant=grant,
             overdue=0 if will_be_asked_for else len(self._free(claim, claim.step, taken, sites)),
@@ -108,7 +110,7 @@ class DataLedger:
             self._division, self._step = None, 0
         self._claims[worker] = claim
         self._incarnations[worker] = sites.incarnations[worker]
-        for index, spans in enumerate((claim.done, claim.merged), claim.round):
+        for index, spans in (claim.round, claim.done), (claim.round + 1, claim.merged), claim.ahead:
             self._done[index] = self._done.get(index, NONE) | Ranges.of(spans)
         oldest = min(other.round for other in self._claims.values()) - _ROUNDS_KEPT
         old = [self._done.pop(index) for index in list(self._done) if index <= oldest]

@@ -43,6 +43,8 @@ class Claim:
         inner_steps, last_step: the steps of a round and of the run; 0 until the site has entered.
         done: the places that it knows to be trained, by any site, up to that round.
         merged: those that it knows to be merged in the round after, which a rollback undoes.
+        ahead: a later round, and the places that faster sites have merged up to it. It only keeps
+            them for the next coordinator, as those sites may be gone by then.
         held: the places that it was granted, and that are neither.
         unmerged: those of them that it has trained.
         epoch: the newest of which it was granted places.
@@ -60,6 +62,7 @@ class Claim:
     last_step: int = 0
     done: Spans
     merged: Spans = ()
+    ahead: tuple[int, Spans] = (0, ())
     held: Spans = ()
     unmerged: Spans = ()
     epoch: int = -1
@@ -86,6 +89,7 @@ class Answer:
     Args:
         division: the run's; None until it is decided.
         done, merged: as in `Claim`, for the claim's round.
+        ahead: as in `Claim`.
         taken: the places that are done in any round, or that a site holds.
         overdue: the number of places that were due by the claim's step, and that nobody has.
         step: the run's, from the examples that all asynchronous sites have trained.
@@ -97,6 +101,7 @@ class Answer:
     division: Division | None = None
     done: Spans = ()
     merged: Spans = ()
+    ahead: tuple[int, Spans] = (0, ())
     taken: Spans = ()
     grant: Grant = Grant()
     overdue: int = 0
