@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo 'make demo         four processes train on the shipped text; one is killed and returns'
-	@echo 'make test         every test; with TIER=full, every case of each too'
+	@echo 'make test         the tests, with a sample of their cases; TIER=full: all cases'
 	@echo 'make quick        the first tests of each file, in about two minutes'
 	@echo 'make sites        sites in namespaces, Slurm, Kubernetes and torchtitan (Debian, as root)'
 	@echo 'make lint         ruff and mypy'

@@ -59,7 +59,7 @@ def replay(
     ] = None,
     json: JsonOption = False,
 ) -> None:
-    """Replay a run of real processes on this machine, bit for bit.
+    """Replay a recipe's run of real processes on this machine, bit for bit.
 
     It uses the events that the processes recorded. The output says for each worker whether its
     parameters are the same as in the run, and lists the failures.

@@ -15,8 +15,14 @@ Update      The default rule, without `due_steps` (`gossamer.comm.syncers.overla
                                   v_p     <- mu v_p + Delta_p
                                   Theta_p <- Theta_p - lr (Delta_p + mu v_p);  broadcast Theta_p
             A learner's last merge, and the first after an outage: Theta_p <- Theta_p - Delta_p
+            Changing buffers are averaged once in a round. The final model is Theta.
 
-            The paper's rule, with `due_steps`, has the same merge and outer step:
+            The preset has `merge_every` = "auto": the run's length and a merge's cost give an
+            interval of at most H (`gossamer.mixing.interval`), and a slow trend replaces v
+            (`gossamer.comm.syncers.outer_step`). Its `step_factor` raises the inner rate where
+            learners divide a fixed amount of data (`gossamer.training.step_factor`).
+
+            The paper's rule, with `due_steps`, has the same merge and Nesterov step:
             syncer:               wait for K reports, then for a grace window; pull from those M_t
             learner, tau steps after the pull:   theta_p <- a theta_p + (1 - a) Theta_p
 
@@ -50,9 +56,10 @@ Departures  The default rule is not the paper's, which loses work on links that 
             Buffers are each learner's. `codec_down` encodes the outer step, which the syncer takes
             as it is decoded (`gossamer.comm.syncers.downlink`).
 
-Syncers     one, or several that divide the fragments. Or, as in the paper, one at each learner's
-            site: `syncers` = M, `syncers_divide` = "learners", `codec` = "int4". They all-reduce
-            outer gradients, and hold copies of one state (`gossamer.comm.syncers.shards`).
+Syncers     one, or several that divide the fragments, also at the sites (`syncers_at`). Or, as in
+            the paper, one for each learner: `syncers` = M, `syncers_divide` = "learners", `codec` =
+            "int4". Those all-reduce outer gradients, and hold copies of one state
+            (`gossamer.comm.syncers.shards`).
 
 Reduces to  diloco     when K = M, P = 1, tau = 0 and merge = "average", at equal speeds
             itself with one syncer, where several divide the learners, with `due_steps`, no codec
@@ -72,10 +79,10 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
             merges of a fragment it takes what a learner has last received, with v = 0. A
             learner that ends after rounds without any merge spoils the run's result. Where
             syncers divide the learners, the next one does the work of one that is away. A
-            learner that diverges sends nothing more. One that returns has the run's state, and
-            counts from zero; what its death cost is recorded (`lost_tokens`), unless no process is
-            left to do so. Learners that were not planned join at any time in the same way: they
-            replay what was merged while the state came, and no merge waits for them.
+            learner that diverges sends nothing more. One that returns, or was not planned, counts
+            from zero, and no merge waits for it. By default a real one starts from the syncers'
+            weights; otherwise it copies a donor, and replays what was merged meanwhile. What a
+            death cost is recorded (`lost_tokens`), unless no process is left to do so.
 """
 
 from __future__ import annotations
