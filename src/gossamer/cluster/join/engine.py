@@ -96,7 +96,6 @@ class UserEngine:
     """Turns the method's steps into the loop's, if the program has given its length or loader."""
     has_whole_data: bool | None = None
     """See `StepCut`."""
-    _cut: StepCut  # from `begin` on
     share_of_run: float | None = None
     """Of the tokens that end the run, as of this turn; None if rounds end it."""
     step_offset: int | None = None
@@ -145,6 +144,7 @@ class UserEngine:
         self._own_schedule = self.replica.schedule
         self._own_kept = self.replica.kept
         self._kept: KeptState | None = None  # from `begin` on
+        self._cut = StepCut(model, None, site, None, has_whole_data=None, always=False)  # likewise
         self._frozen = FrozenCheck()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
