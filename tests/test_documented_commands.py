@@ -42,6 +42,8 @@ def test_a_written_program_exists_and_takes_its_arguments(
     if program == "-m":
         assert importlib.util.find_spec(arguments[0])
         return
+    if (place, line) == ("1-your-program.md", "train.py"):
+        return  # the page has this program, and test_documented_programs.py runs it
     assert not any(map(PLACEHOLDER.fullmatch, arguments)), "nobody can paste a placeholder"
     path, parse = ROOT / program, argparse.ArgumentParser.parse_args
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 import tomllib
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +21,11 @@ from harnesses.written_commands import ROOT, understand
 
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 PROGRAMS = {  # by page, what its program prints
-    "README.md": r"torch\.Size\(\[4, ",
     "docs/how-to/compare.md": r"eval_loss[\s\S]*Name: train_loss",
     "docs/how-to/images.md": r"^(0\.9|1\.0)",
     "docs/how-to/write-a-method.md": r"^0\.[6-9].*\nnone 0\.[5-9].* 0\nint8 0\.[5-9].* 0\n",
     "docs/how-to/write-a-task.md": r"^accuracy 0\.[89].*\nJS distance 0\.[01]",
-    "docs/tutorial/4-own-model.md": r"^loss 0\.0",
+    "docs/tutorial/2-simulator.md": r"torch\.Size\(\[4, ",
 }
 SECTIONS = [
     f"docs/how-to/{name}.md"
@@ -128,6 +129,18 @@ def test_the_tutorial_can_be_followed(
             code = run([*words, *shorter])
             learned_nothing = shorter and code == RUN_FAILED  # in so few steps
             assert code == 0 or learned_nothing, (line, capsys.readouterr().err)
+
+
+def test_the_first_tutorials_program_learns_and_its_model_loads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Alone and without its pauses; the model that it saves stands for the export."""
+    train, load = blocks("docs/tutorial/1-your-program.md", "python")
+    monkeypatch.setattr(gm, "join", partial(gm.join, folder=tmp_path))
+    exec(re.sub(r"time\.sleep.*", "", train), {})
+    monkeypatch.chdir(tmp_path / "worker-000")
+    exec(load, {})
+    assert float(capsys.readouterr().out.split()[-1]) == pytest.approx(math.sin(1), abs=0.1)
 
 
 @pytest.mark.parametrize("is_alone", [False, True])

@@ -136,9 +136,9 @@ def methods(
     for label, (base, settings) in PRESETS.items():
         console.print(f"    {label}: {base} with {_written(settings)}", soft_wrap=True)
     console.print(
-        "\nGive no method, and `launch` and `prepare` take the preset `recommended`. Choose "
-        "another only if the coordinator's machine cannot hold its syncer, or with many sites on "
-        "slow links; `gossamer plan` then names one."
+        "\nGive no method, and `launch` and `prepare` take the preset `recommended`. If its "
+        "syncer needs too much memory or bandwidth, give `prepare` --spread-syncers, or choose "
+        "another method; `gossamer plan` compares them."
     )
 
 
