@@ -72,6 +72,19 @@ def test_programs_agree_on_the_same_model(name: str) -> None:
     assert workers == ((1,) if name == "cut off for long" else (0, 1))
 
 
+def test_workers_that_never_joined_add_nothing_to_the_final_traffic() -> None:
+    case = CASES["cut off for long"]
+
+    def sent(num_peers: int) -> int:
+        async def work(ctx, round_):
+            ctx.end_method()
+            await average_replicas(ctx, round_, False, num_peers, case.learners[ctx.worker][1])
+
+        return run_workers(2, work, task=TwoValues()).ledger.total()
+
+    assert sent(1000) == sent(2) > 0
+
+
 def test_a_simulation_ends_with_the_syncers_model(monkeypatch: pytest.MonkeyPatch) -> None:
     states, run_syncer = [], DecoupledDiLoCo.run_syncer
 

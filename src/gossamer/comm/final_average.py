@@ -47,7 +47,7 @@ async def average_replicas(
     if anchored is None:
         round_, workers = await _average_parameters(ctx, round_, has_drifted, num_peers)
     else:
-        round_, workers = await _agree_on_final_model(ctx, round_, anchored, num_peers, steps)
+        round_, workers = await _agree_on_final_model(ctx, round_, anchored, steps)
     await synchronise_buffers(ctx, round_, round_.members.workers)
     # A failed link leaves buffers apart there. Otherwise the averages below change no bit.
     if not buffer_marks.compares_buffers(replica):
@@ -110,12 +110,15 @@ async def _average_parameters(
 
 
 async def _agree_on_final_model(
-    ctx: Context, round_: Round, own: Anchored, num_peers: int, steps: Iterator[int]
+    ctx: Context, round_: Round, own: Anchored, steps: Iterator[int]
 ) -> tuple[Round, tuple[int, ...]]:
     """Sum the learners' terms of the final model; return as `_average_parameters` does."""
     replica = ctx.replica
+    # A table has a row for each member, so all must first have the same members.
+    roll_call = torch.zeros(1, device=replica.parameters.device)
+    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), roll_call)
     while True:  # the weights change if a member is lost
-        round_, weights = await _final_weights(ctx, round_, own, num_peers, next(steps))
+        round_, weights = await _final_weights(ctx, round_, own, next(steps))
         members = round_.members.workers
         index = members.index(ctx.worker)
         terms = [
@@ -135,7 +138,7 @@ async def _agree_on_final_model(
 
 
 async def _final_weights(
-    ctx: Context, round_: Round, own: Anchored, num_peers: int, step: int
+    ctx: Context, round_: Round, own: Anchored, step: int
 ) -> tuple[Round, FinalWeights]:
     """Exchange the members' records and samples, as the rows of a table."""
     record, parameters = own.record, ctx.replica.parameters
@@ -144,11 +147,12 @@ async def _final_weights(
         lambda: gathered(gather(parameters, sample_slices(len(parameters)))).tolist()
     )
     row = torch.tensor(counts + sample, dtype=torch.float64, device=parameters.device)
-    table = row.new_zeros(num_peers, len(row))
-    table[ctx.worker] = row
+    listed = round_.members.workers
+    table = row.new_zeros(len(listed), len(row))
+    table[listed.index(ctx.worker)] = row
     round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), table.view(-1), step=step)
     members = round_.members.workers
-    rows, records = table.cpu()[list(members)] * len(members), []
+    rows, records = table.cpu()[[listed.index(m) for m in members]] * len(members), []
     for theirs in rows[:, : len(counts)].round().long():
         versions, steps, tokens = theirs[1:].view(3, -1).tolist()
         records.append(
