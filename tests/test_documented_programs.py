@@ -148,7 +148,7 @@ def test_the_first_tutorials_program_learns_and_its_model_loads(
 def test_a_written_loop_trains_to_the_end(
     page: str, is_alone: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    program = blocks(page, "python")[0]
+    program = next(iter(blocks(page, "python")), "")
     for changes in blocks(page, "diff"):
         program = "\n".join(line[1:] for line in changes.splitlines() if not line.startswith("-"))
     names: dict[str, Any] = {"gm": gm}
