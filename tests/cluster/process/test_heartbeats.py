@@ -19,7 +19,6 @@ from gossamer.cluster.export import save_model
 from gossamer.cluster.join.site import LoneProcess
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage import tensor_file
-from gossamer.errors import TooLate
 from gossamer.membership.protocol import Report
 from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
@@ -145,8 +144,7 @@ def test_a_disk_that_hangs_is_waited_for_and_then_named(
         return raw_bytes(tensor)
 
     monkeypatch.setattr(pieces, "raw_bytes", hanging)
-    with pytest.raises(TooLate):
-        workers.run()
+    assert workers.run() == [2, 2]  # the late worker gets the final model
     (loss,) = workers.losses
     assert loss.worker == 1
     assert loss.reason.startswith("no progress for 60 s in saving a checkpoint")

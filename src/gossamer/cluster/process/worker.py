@@ -252,8 +252,8 @@ class WorkerProcess(Process, Worker):
 
     def _tell_syncers(self, *, needs_merge: bool) -> None:
         """Keep the syncers that have got the same signal from ending, or release them."""
-        note = (self.incarnation,) if needs_merge else ()
         for syncer in () if self._ctx is None else self._ctx.syncers:
+            note = (self.incarnation,) if needs_merge else ()
             self._transport.post(
                 syncer, ENDING, NOTHING, step=time.monotonic_ns(), note=note, traffic=CONTROL
             )
