@@ -36,6 +36,12 @@ def test_a_slower_link_makes_them_rarer_and_loses_no_step() -> None:
     assert marked_steps(result) == 2 * 24 * 5
 
 
+def test_a_full_link_carries_answers_and_updates_at_the_same_time() -> None:
+    case = LoadedLinks(workers=2, tensors=6, rounds=12, busy=1, limit="syncer")
+    # One direction after the other would take two rounds.
+    assert mean(case.run(AUTO, numerics="none"), EFFECTIVE_STEPS) < 1.6 * 24
+
+
 def test_a_long_run_merges_less_often_and_at_last_as_diloco_does() -> None:
     assert [merge_interval(30, rounds, 0.0) for rounds in (10, 500, 5000)] == [3, 15, 30]
     assert DecoupledDiLoCo(inner_steps=30, **AUTO).outer_for(4, 5000) == (0.7, 0.9)

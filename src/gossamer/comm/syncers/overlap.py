@@ -37,6 +37,7 @@ from gossamer.mixing.schedule import Schedule
 OPEN_VALUES_MAX = 2**27
 """Values in the answers that a syncer awaits at once, beyond those of one fragment: 512 MiB."""
 
+_OPEN_SHARE = 1 / 3  # of a syncer's values, where merges are frequent
 _ROUNDS_MOVING = 2
 _ROUNDS_MOVING_MAX = 4
 _ROUNDS_SILENT = 0.5
@@ -231,8 +232,19 @@ class OverlappedPulls(Reports):
             ]
             if (sum(sizes) - max(sizes)) * len(self._reached) > OPEN_VALUES_MAX:
                 return
+            if self._is_frequent and self._is_link_taken(sum(sizes) - self._fragments[p].numel):
+                return
             self._due.remove(p)
             self._open(self._fragments[p])
+
+    def _is_link_taken(self, open_values: int) -> bool:
+        """Return whether further pulls wait, so that their answers go up while updates go down.
+
+        Fragments that are always due would else travel together, in one direction at a time, and
+        the small ones would crowd out the large.
+        """
+        own = sum(part.numel for part in self._fragments if self._shards.merges(part))
+        return open_values > _OPEN_SHARE * own
 
     def _open(self, part: Fragment) -> None:
         ctx = self._ctx
