@@ -87,7 +87,7 @@ def test_a_run_goes_on_with_another_number_of_workers(
 
 @pytest.mark.parametrize("after", [2, 4])
 @pytest.mark.parametrize("method", [p for p in BUILT if p.values[0].num_syncers])
-def test_a_run_with_syncers_refuses_another_number_of_workers(
+def test_of_runs_with_syncers_only_the_default_takes_another_number_of_workers(
     method: Method, after: int, tmp_path: Path
 ) -> None:
     def settings(workers: int) -> CoordinatorSettings:
@@ -97,9 +97,12 @@ def test_a_run_with_syncers_refuses_another_number_of_workers(
             syncers=method.num_syncers,
             rounds=ROUNDS,
             deadline=1.0,
-            configuration={},
+            configuration={"method": method.identity(), "train": {"workers": workers}},
         )
 
     saved = {"membership": {"seats": []}, "identity": settings(3).identity()}
-    with pytest.raises(ConfigError, match="another configuration: workers"):
+    if method.name == "decoupled_diloco":
+        assert settings(after).change(saved)
+        return
+    with pytest.raises(ConfigError, match="leave out --workers"):
         settings(after).change(saved)

@@ -287,7 +287,9 @@ def test_learners_that_join_later_are_replayed_as_far_as_a_slow_one_needs_them(r
 def test_rounds_that_are_on_no_tape_are_refused(tmp_path: Path) -> None:
     """The run was begun without tapes, and went on with them from round 12."""
     about = {"start": "checkpoint", "round": 12, "generation": 1}
-    part = TapedPart(tmp_path, {"place": 0, "role": "worker"}, about, None, 0)
+    part = TapedPart(
+        tmp_path, {"place": 0, "role": "worker", "workers": 1, "syncers": 0}, about, None, 0
+    )
     with pytest.raises(RunFailed, match="no tape begins before 5 rounds were done"):
         Replay([part], job_of("diloco"), until=5).run()
 

@@ -84,7 +84,7 @@ class StartStates:
         self.saved |= {
             (part.donor_name, part.about["round"])
             for part in parts
-            if part.about["start"] == "checkpoint" and part.about["donor"] is not None
+            if part.about["start"] == "checkpoint" and part.about.get("donor") is not None
         }
         self.donations: dict[tuple[int, int, int], tuple[WorkerContext, Donation]] = {}
         self.checkpoints: dict[tuple[str, int], MemoryCheckpoint] = {}
