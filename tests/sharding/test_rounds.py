@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 
 import gossamer as gm
 from gossamer.cluster.join.engine import UserEngine
+from gossamer.cluster.join.exchange import Exchange
 from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.site_path import SitePath
-from gossamer.comm.syncers import background
-from gossamer.training.layout import add_to_
 from harnesses.thread_sites import train_sites
 from harnesses.tiers import scheduled
 
@@ -66,7 +66,13 @@ def test_a_site_works_on_fragments_during_its_steps(
         codec=codec, codec_down=codec,
     )  # fmt: skip
     shifts: list[object] = []
-    monkeypatch.setattr(background, "add_to_", lambda *args: shifts.append(add_to_(*args)))
+    write = Exchange.write
+
+    def noting(*args: Any, replaces: bool) -> None:
+        shifts.extend([] if replaces else [args[1]])
+        write(*args, replaces=replaces)
+
+    monkeypatch.setattr(Exchange, "write", noting)
 
     def await_merge(engine: UserEngine) -> None:  # ever slower steps, until a merge has come
         time.sleep(0 if shifts else 0.002 * engine.steps_here**2)
