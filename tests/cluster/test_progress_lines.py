@@ -30,6 +30,12 @@ def test_a_long_round_shows_its_steps_and_a_standstill_nothing_new() -> None:
     assert list(shown([at(10)] * 200)) == [5]
 
 
+def test_the_last_line_dates_a_held_out_loss_that_is_not_the_final_models() -> None:
+    for evaluated, text in ((4, "0.9 after round 4"), (7, "0.9")):
+        end = Position(7, 7, 189, 1.0, None, None, held_out=0.9, held_out_round=evaluated)
+        assert end.line().endswith(f"held-out loss {text}")
+
+
 def test_a_rollback_is_no_part_of_the_pace() -> None:
     lines = shown([at(step) for step in (800, 900, 500, 510, 520, 530, 540)])
     assert lines[6].endswith(f"about {format_duration(46)} left")

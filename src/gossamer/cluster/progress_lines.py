@@ -36,10 +36,13 @@ class Position:
     held_out: float | None = None
     merges: int = 0
     held_out_note: str = ""  # says if that loss is not of all sites' data
+    held_out_round: int = 0
 
     def line(self, left_s: float | None = None) -> str:
         """Return the figures that are known as one line."""
         done = self.rounds_completed
+        is_outdated = self.share >= 1 and self.held_out_round < done  # not the final model's
+        when = f" after round {self.held_out_round}" if is_outdated else ""
         parts = [
             f"round {done} done (of {self.num_rounds})" if done else "first round",
             f"step {self.step}",
@@ -47,7 +50,7 @@ class Position:
             "" if self.loss is None else f"loss {self.loss:.4g}",
             ""
             if self.held_out is None
-            else f"held-out loss {self.held_out:.4g}{self.held_out_note}",
+            else f"held-out loss {self.held_out:.4g}{when}{self.held_out_note}",
             "" if self.goodput is None else f"goodput {self.goodput:.0%}",
             f"about {format_duration(left_s)} left" if left_s else "",
         ]
@@ -71,6 +74,7 @@ def position_of(status: Status) -> Position | None:
         goodput=status.goodput,
         held_out=None if status.held_out is None else status.held_out.loss,
         held_out_note=missing_note(status.held_out.missing if status.held_out else ()),
+        held_out_round=status.held_out.round if status.held_out else 0,
         merges=min((age.count for age in merges if age is not None), default=0),
     )
 

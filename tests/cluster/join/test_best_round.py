@@ -91,6 +91,15 @@ def test_the_final_model_may_be_the_best(folder: Path, gossamer: Any) -> None:
     assert exported(gossamer, "run") == (3, 3.0, 5.0)
 
 
+def test_a_final_model_that_was_not_compared_is_named(folder: Path, gossamer: Any) -> None:
+    train(6)
+    assert "not compared" not in gossamer("export", "run", "--best", "--out=all").err
+    for record in folder.rglob("best.json"):  # as a Trainer leaves it, without its last evaluation
+        record.write_text(record.read_text().replace('"judged":6', '"judged":5'))
+    said = " ".join(gossamer("export", "run", "--best", "--out=some").err.split())
+    assert "after round 5, so the final model (round 6) was not compared" in said
+
+
 def test_a_final_model_that_misses_its_bucket_is_a_failure(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

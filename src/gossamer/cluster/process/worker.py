@@ -119,6 +119,7 @@ class WorkerProcess(Process, Worker):
     _running_state: MethodState | None = None  # while the method runs
     _boundary_step = 0  # steps completed at the last boundary
     _held_out: float | None = None  # the newest loss
+    _held_out_round = 0
     _loan: lending.Loan | None = None  # with which it has joined
     _remainder_bytes = 0  # as last sent to the syncers
     loader_length: int | None = None  # of a program's loader in `state=`
@@ -543,12 +544,14 @@ class WorkerProcess(Process, Worker):
             loss=progress.loss,
             goodput=self._goodput(),
             held_out=self._held_out,
+            held_out_round=self._held_out_round,
             held_out_note=" (at this site)" if self.data_weights else "",
         )
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
         if kind == "held_out" and fields["count"]:
             self._held_out = fields["loss_sum"] / fields["count"]
+            self._held_out_round = fields["round"]
             self._hold(fields["round"], fields["loss_sum"] / fields["count"])
         super()._emit(kind, fields)
 

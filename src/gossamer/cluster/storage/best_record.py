@@ -56,10 +56,19 @@ class BestRecord(Message):
             notify("checkpoint_failed", f"cannot record the best round in {path}: {error.strerror}")
 
 
-def best_in(run: Path, run_id: str | None) -> BestRound:
-    """Return the best round by the newest record in a run's folders. Raises `ConfigError`."""
+def best_in(run: Path, run_id: str | None, final_round: int) -> BestRound:
+    """Return the best round by the newest record in a run's folders. Raises `ConfigError`.
+
+    Warns if the record ends before `final_round`, which is 0 for an unfinished run.
+    """
     folders = (run, *run.glob(WORKER_GLOB))
     verdict = BestVerdict.newest(BestRecord.read(folder, run_id).verdict for folder in folders)
     if verdict is None or verdict.best is None:
         raise ConfigError(NO_BEST)
+    if verdict.judged < final_round:
+        notify(
+            "final_not_compared",
+            f"--best: these files record no held-out loss after round {verdict.judged}, so the "
+            f"final model (round {final_round}) was not compared; leave --best out to get it",
+        )
     return verdict.best

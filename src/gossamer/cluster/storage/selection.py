@@ -152,7 +152,8 @@ def select_models(
     back, record = newest_record([*records_in(home), *stores], of_run)
     if which is not None:
         live = [m for m in models if not is_abandoned(back, m.generation or 0, m.rounds or 0)]
-        wanted = which if isinstance(which, int) else best_in(home, of_run)
+        final_round = max((m.rounds or 0 for m in live if m.is_final), default=0)
+        wanted = which if isinstance(which, int) else best_in(home, of_run, final_round)
         return _select_round(live, wanted, folders, is_valid)
     abandoned = [model for model in models if back and not _follows(model, back[-1])]
     models = [model for model in models if model not in abandoned]
