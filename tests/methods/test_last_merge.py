@@ -56,6 +56,15 @@ def test_replicas_that_have_moved_apart_are_not_averaged(monkeypatch: pytest.Mon
     assert any("too far apart" in line for line in heard.said)
 
 
+def test_a_syncer_that_is_gone_for_the_last_rounds_spoils_nothing() -> None:
+    gone, heard = Faults(crashes=[CrashAt(worker=2, start=9 * H)]), Warnings()
+    case = LoadedLinks(workers=2, inner_steps=H, rounds=12, tensors=2, busy=0.1)
+    for marks in case.run(AVERAGING, faults=gone, listener=heard).averaged.values():
+        torch.testing.assert_close(marks[marks != 0], torch.full((2 * 12 * H,), 1 / 2))
+    assert any("was away for the last 3 rounds" in line for line in heard.said)
+    assert not any("without a merge" in line for line in heard.said)
+
+
 def test_steps_from_before_a_long_pause_are_not_added() -> None:
     case = LoadedLinks(workers=2, inner_steps=H, rounds=9, tensors=1, busy=0.1)
     result = case.run(faults=Faults(hangs=(Hang(worker=1, start=H + 5.5, duration=7 * H),)))

@@ -32,6 +32,7 @@ from gossamer.comm.syncers.shards import (
 from gossamer.comm.syncers.token_budget import RoundLength
 from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.mixing.fragments import Fragment
+from gossamer.mixing.merge import APART_STEPS
 from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import TrainReport
@@ -196,8 +197,10 @@ class Learner(ABC):
     def _check_merges(self) -> None:
         """After the last round: spoil the result if merges have ceased, or never began."""
         has_merge = bool((self.state.versions > 0).any())
+        third = self.ctx.num_rounds * self.rule.schedule.period // 3
+        harmless = min(APART_STEPS, third) if self.rule.due_steps is None else 0
         for syncers in dict.fromkeys(map(self._syncers_of, self.fragments)):
-            self.merges.check(syncers, has_merge=has_merge)
+            self.merges.check(syncers, has_merge=has_merge, harmless_steps=harmless)
 
     def _discard_unmerged(self) -> None:
         """Record the work that is lost with this learner: all that it has not sent."""

@@ -152,11 +152,12 @@ class MergeWatch:
         """The longest time that any syncer has last taken from one merge to the next."""
         return max((merge.took_s for merge in self._last.values()), default=0.0)
 
-    def check(self, syncers: tuple[int, ...], *, has_merge: bool) -> None:
+    def check(self, syncers: tuple[int, ...], *, has_merge: bool, harmless_steps: int = 0) -> None:
         """After the last round: spoil the result if merges of these syncers have ceased.
 
         Args:
             has_merge: the learner's values include any merge, also from before this process.
+            harmless_steps: the longest absence of a syncer that the final model makes up for.
         """
         ctx = self._ctx
         last = self._last.get(syncers, self._first)
@@ -167,6 +168,13 @@ class MergeWatch:
             return
         if not set(syncers) & set(ctx.present_syncers()):
             cause = "it is away"
+            if has_merge and self._steps - last.steps <= harmless_steps:
+                ctx.warn_once(
+                    "ended without syncer",
+                    f"syncer {syncers[0] - ctx.num_workers} was away for the last {rounds} rounds: "
+                    f"the final model has the average of the workers' steps since",
+                )
+                return
         # On a slow link all merges may take longer than the deadline.
         elif rounds > _ROUNDS_UNMERGED and passed_s > max(ctx.deadline, 3 * last.took_s):
             cause = "the link to it is broken or too slow"
