@@ -1,22 +1,16 @@
 """What each task reaches without Gossamer: alone, alone for the sites' time, and with DDP.
 
-    SAME_MODEL_DATA=FOLDER python benchmarks/same_model/baselines.py [TASK ...]
-
-`task_data.py` says what the folder holds. DDP is computed as one machine with all sites' batch.
+DDP is computed as one machine with all sites' batch.
 Runs that the file of results holds are not repeated: delete a task's lines when you change it.
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 import math
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from statistics import mean
-
-import torch
 
 from tasks import TASKS, Task
 
@@ -27,12 +21,16 @@ SEEDS = (0, 1, 2)
 Score = dict[str, float]
 
 
+def stored(path: Path, run: dict[str, object]) -> Score | None:
+    """Return a run's score from a file of results, if it is there."""
+    rows = map(json.loads, path.read_text().splitlines() if path.exists() else ())
+    return next((row["score"] for row in rows if row["run"] == run), None)
+
+
 def cached(path: Path, run: dict[str, object], compute: Callable[[], Score]) -> Score:
     """Return a run's score from a file of results, to which it is added if it is new."""
-    for line in path.read_text().splitlines() if path.exists() else ():
-        row = json.loads(line)
-        if row["run"] == run:
-            return dict(row["score"])
+    if score := stored(path, run):
+        return score
     score = compute()
     with path.open("a") as file:
         print(json.dumps({"run": run, "score": score}), file=file)
@@ -72,31 +70,3 @@ def best_rate(name: str, sites: int = 1) -> float:
     while (better := min(rate, rate / 2, rate * 2, key=loss)) != rate:
         rate = better
     return rate
-
-
-def baselines(name: str, sites: int, seed: int) -> dict[str, Score]:
-    """Return the scores with which a run on `sites` sites is compared."""
-    return {
-        "alone": baseline(name, seed),
-        "alone, same time": baseline(name, seed, cut=sites),
-        "DDP": baseline(name, seed, batch=sites),
-        "DDP, best rate": baseline(name, seed, batch=sites, rate=best_rate(name, sites)),
-    }
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("tasks", nargs="*", default=list(TASKS), help=", ".join(TASKS))
-    names = parser.parse_args().tasks
-    if unknown := [name for name in names if name not in TASKS]:
-        parser.error(f"unknown tasks: {', '.join(unknown)}; choose from {', '.join(TASKS)}")
-    torch.set_num_threads(1)
-    for name in names:
-        for sites in SITES:
-            runs = [baselines(name, sites, seed) for seed in SEEDS]
-            cells = [f"{row} {mean(run[row]['loss'] for run in runs):.3f}" for row in runs[0]]
-            print(f"{name}, {sites} sites: {'; '.join(cells)} (x {best_rate(name, sites):g})")
-
-
-if __name__ == "__main__":
-    main()

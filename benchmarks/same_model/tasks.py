@@ -23,6 +23,11 @@ ADAMW = partial(torch.optim.AdamW, weight_decay=0.01, fused=True)
 SGD = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True)
 
 
+def rate_share(step: int, steps: int) -> float:
+    """Return a step's share of the peak rate: a linear warm-up, and a linear decay to zero."""
+    return max(0, min((step + 1) / (WARM_UP * steps), 1, (steps - step) / ((1 - WARM_UP) * steps)))
+
+
 @dataclass(frozen=True, kw_only=True)
 class Task:
     """A training program; `dataclasses.replace` gives it another rate or batch size."""
@@ -32,7 +37,7 @@ class Task:
     batch_size: int
     learning_rate: float
     epochs: int = 1
-    optimizer_type: Callable[..., Optimizer] = ADAMW
+    optimizer_type: partial[Optimizer] = ADAMW
     is_fine_tuning: bool = False
 
     @property
@@ -51,9 +56,7 @@ class Task:
         return self.optimizer_type(trained, lr=self.learning_rate)
 
     def scheduler(self, optimizer: Optimizer, steps: int) -> LambdaLR:
-        """Return a linear warm-up and a linear decay to zero, over `steps` steps."""
-        rise, fall = WARM_UP * steps, (1 - WARM_UP) * steps
-        return LambdaLR(optimizer, lambda t: max(0, min((t + 1) / rise, 1, (steps - t) / fall)))
+        return LambdaLR(optimizer, lambda step: rate_share(step, steps))
 
     def batches(self, seed: int) -> Tensor:
         """Return the examples' numbers in all epochs, as [steps, batch_size]."""

@@ -1,0 +1,52 @@
+"""The benchmark at equal epochs trains the program that it is compared with."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from harnesses.written_commands import ROOT
+
+FOLDER = ROOT / "benchmarks" / "same_model"
+# In a process of its own, as the benchmark's modules have common names.
+SHORT_RUNS = f"""
+import sys
+sys.path.insert(0, {str(FOLDER)!r})
+import baselines, simulated, tasks
+from gossamer.training.engine import Engine
+
+task = tasks.TASKS["short"] = tasks._characters(8, 240)(batch_size=2, learning_rate=1e-2)
+steps, loss, step = [], tasks.Task.loss, Engine._step
+tasks.Task.loss = lambda *given: steps.append([given[2][0].tolist(), 0]) or loss(*given)
+
+def noted(engine, replica):
+    step(engine, replica)
+    steps[-1][1] = replica.learning_rate
+
+Engine._step = noted
+score = simulated.simulate(simulated.Cell("short", 2))
+batches, rates = zip(*(each for each in steps if each[1]))
+assert list(batches) == task.data().train[task.batches(0)][0].tolist()
+assert list(rates) == [1e-2 * tasks.rate_share(n, 120) for n in range(120)]
+assert score["loss"] < baselines.train(task, 0, 30)["loss"]
+"""
+
+pytestmark = pytest.mark.usefixtures("warm_python")
+
+
+def output_of(*arguments: str) -> str:
+    done = subprocess.run([sys.executable, *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def test_the_sites_get_the_examples_and_rates_of_the_program_alone() -> None:
+    output_of("-c", SHORT_RUNS)
+
+
+def test_the_page_has_the_table_of_the_stored_runs() -> None:
+    headline = output_of(str(FOLDER / "table.py"), "--show").strip().split("\n\n")[0]
+    assert "transformer_long" in headline
+    assert headline in (ROOT / "docs" / "performance.md").read_text("utf-8")
