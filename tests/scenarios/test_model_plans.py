@@ -50,6 +50,10 @@ def test_slow_sites_tell_a_new_coordinator_what_a_killed_fast_one_had_merged() -
     assert 0 < repeated <= 1.5
 
 
+def test_a_grant_that_never_arrives_is_trained_without_the_coordinator() -> None:
+    assert not check_marks(random_plan(RECOMMENDED, 386)).counts[SAYS_SO]
+
+
 @pytest.mark.parametrize("worker", range(3))  # one of them has no partner in its last round
 def test_a_drained_site_takes_no_examples_with_it_in_gossip(worker: int) -> None:
     plan = written_plan("factored_gossip", (1, 1, 1), leaves=[{"worker": worker, "start": 1.5}])

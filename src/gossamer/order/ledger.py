@@ -40,6 +40,7 @@ class DataLedger:
         self._claims: dict[int, Claim] = {}
         self._incarnations: dict[int, int] = {}
         self._served: dict[int, int] = {}  # by worker: the step up to which it has had its share
+        self._sent: dict[int, Ranges] = {}  # by worker: a grant that no claim has confirmed yet
         self._done: dict[int, Ranges] = {}  # by round
         self._step = 0  # the run's; it stands still while lost places are trained again
 
@@ -73,6 +74,9 @@ class DataLedger:
             grant = self._grant(worker, claim.wish, taken, sites)
             self._claims[worker] = claim.holding(grant)
             taken |= Ranges(grant.places)
+        # A grant may never arrive, so a site that goes on alone must not count on the others'.
+        self._sent[worker] = Ranges(grant.places) if claim.is_asynchronous else NONE
+        unsure = Ranges.union(self._sent.get(site, NONE) for site in self._claims if site != worker)
         done = Ranges.union(own for index, own in self._done.items() if index <= claim.round)
         merged = self._done[claim.round + 1] - done if claim.is_asynchronous else NONE
         ahead = Ranges.union(self._done.values() if claim.is_asynchronous else ()) - done - merged
@@ -82,7 +86,7 @@ class DataLedger:
             done=done.spans,
             merged=merged.spans,
             ahead=(max(self._done), ahead.spans),
-            taken=taken.spans,
+            taken=(taken - unsure).spans,
             grant=grant,
             overdue=0 if will_be_asked_for else len(self._free(claim, claim.step, taken, sites)),
             step=self._step,

@@ -90,7 +90,7 @@ class Answer:
         division: the run's; None until it is decided.
         done, merged: as in `Claim`, for the claim's round.
         ahead: as in `Claim`.
-        taken: the places that are done in any round, or that a site holds.
+        taken: the places that are done in any round, or that a site is known to hold.
         overdue: the number of places that were due by the claim's step, and that nobody has.
         step: the run's, from the examples that all asynchronous sites have trained.
         sites: those that train.
