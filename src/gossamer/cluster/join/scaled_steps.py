@@ -80,7 +80,7 @@ class ScaledSteps:
             self.cut if isinstance(group.own, Tensor) else group.own and group.used / group.own
             for group in groups
         )
-        return max([1.0, *filter(None, factors)])
+        return float(max([1.0, *filter(None, factors)]))
 
     def _limits(self) -> list[tuple[float, float]]:
         """Return the peak and the safe rate of each group that has a rate."""
@@ -121,7 +121,8 @@ class ScaledSteps:
         return zip(groups, known, strict=False)
 
     def _before_step(self, index: int, args: Any, named: dict[str, Any]) -> Any:
-        if is_initialized() and is_current_stream_capturing():  # a graph would fix the factor
+        has_cuda = is_initialized()  # type: ignore[no-untyped-call]  # torch leaves it untyped
+        if has_cuda and is_current_stream_capturing():  # a graph would fix the factor
             return None
         self.has_stepped = True
         self._scale(index)
@@ -168,5 +169,5 @@ def _hook(call: Callable[..., Any], *, has_tensors: bool) -> Callable[..., Any]:
     def unless_compiled(_: object, args: Any, named: Any) -> Any:
         return None if torch.compiler.is_compiling() else call(args, named)
 
-    hook: Callable[..., Any] = torch.compiler.disable(always) if has_tensors else unless_compiled
-    return hook
+    disable: Callable[..., Callable[..., Any]] = torch.compiler.disable
+    return disable(always) if has_tensors else unless_compiled
