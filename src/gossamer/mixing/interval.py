@@ -14,7 +14,7 @@ _STEPS_LEAST = 3  # for the pull, for the update, and one on the merged values
 _LOOP_SHARE = 0.05  # of the loop's time, that merges may take
 _FRAGMENT_S = 0.006  # two hand-offs, and letters that hold the interpreter's lock
 _VALUE_S = 0.5e-9  # copies between a GPU and its host
-_CPU_VALUE_S = 10e-9  # a loop on the CPU also shares its cores with the codecs
+_CPU_VALUE_S = 20e-9  # a loop on the CPU also shares its cores with the codecs
 
 
 def merge_cost_s(num_values: float, num_fragments: int, *, is_on_cpu: bool = False) -> float:
