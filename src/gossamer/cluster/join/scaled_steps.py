@@ -89,7 +89,7 @@ class ScaledSteps:
 
     @property
     def has_effect(self) -> bool:
-        """Whether a cut gives any group a factor."""
+        """Return whether a cut gives any group a factor."""
         return any(self.always or peak < safe for peak, safe in self._limits())
 
     def describe(self, cut: float) -> str:

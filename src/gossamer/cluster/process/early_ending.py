@@ -34,7 +34,7 @@ class EarlyEnding:
 
     @property
     def is_possible(self) -> bool:
-        """Whether the coming boundary may be the last."""
+        """Return whether the coming boundary may be the last."""
         return bool(self.loop != "trains" or self._reason or self._view().early_end)
 
     def for_report(self) -> dict[str, Any]:
