@@ -76,3 +76,18 @@ def test_status_and_page_say_that_the_length_is_awaited(tmp_path, capsys):
         assert cli.run(["status", address]) == 0
         assert "how long they train" in capsys.readouterr().out
         assert "how long they train" in _follow([address], None, None)().html()
+
+
+@pytest.mark.scheduled
+@pytest.mark.usefixtures("warm_python", "undrawn_figures")
+def test_a_spoilt_result_stays_spoilt_until_the_run_trains_on(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(PROGRAM.format(10))
+    assert cli.run(["launch", "--workers", "2", "--out", "run", "--", "python", "train.py"]) == 0
+    summary = Path("run/summary.json")
+    summary.write_text(json.dumps(json.loads(summary.read_text()) | {"failure": "data is lost"}))
+    assert cli.run(["launch", "--resume", "run"]) == 3
+    assert "spoilt: data is lost" in capsys.readouterr().err
+    assert json.loads(summary.read_text())["failure"] == "data is lost"
+    Path("train.py").write_text(PROGRAM.format(20))
+    assert cli.run(["launch", "--resume", "run"]) == 0

@@ -15,6 +15,7 @@ from gossamer.cluster.changes import check_changes
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.cluster.storage.folder_settings import configurations_in
+from gossamer.cluster.storage.results import read_summary
 from gossamer.deployment import coordinator_of
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.events import Failed
@@ -96,6 +97,7 @@ class ProgramPlan:
         folder: the run's folder.
         run_id: the id of the run to resume; None: a new one.
         first_round: the round that it resumes from.
+        earlier: the summary of its former end, whose failure stands unless it trains on.
     """
 
     asked: LaunchedProgram
@@ -103,6 +105,7 @@ class ProgramPlan:
     run_id: str | None = None
     step_offsets: dict[int, int] = field(default_factory=dict)
     first_round: int = 0
+    earlier: dict[str, Any] = field(default_factory=dict)
 
 
 def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) -> ProgramPlan:
@@ -163,11 +166,12 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     if asked.rounds is not None and asked.rounds < start[1]:
         raise ConfigError(f"--rounds {asked.rounds}: {start[1]} are done; give as many or more")
     FolderLock(folder).release()  # which refuses before anything is changed
+    earlier = read_summary(folder)
     clear(folder)
     (folder / SUMMARY).unlink(missing_ok=True)
     _write_settings(folder, asked)
     offsets = step_offsets(folder, asked.workers, new, None if method.num_syncers else start[1])
-    return ProgramPlan(asked, folder, start[0], offsets, start[1])
+    return ProgramPlan(asked, folder, start[0], offsets, start[1], earlier)
 
 
 def _with_outer_values(asked: LaunchedProgram, kept: OuterValues | None = None) -> LaunchedProgram:
@@ -432,6 +436,8 @@ class ProgramSession(Session):
             "failure": status.failure or None,
             "status": status.model_dump(mode="json"),
         }
+        if not status.failure and summary["rounds"] == self._plan.earlier.get("rounds"):
+            summary["failure"] = self._plan.earlier.get("failure")
         write_atomically(self._plan.folder / SUMMARY, to_json(summary, indent=2) + "\n")
         return summary
 

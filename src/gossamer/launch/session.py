@@ -146,7 +146,7 @@ class Session(ABC):
             summary = await self._finish()  # its evaluations belong in the history
         finally:
             await self._coordinator.close(0.2)
-        if failure := self._coordinator.status().failure:
+        if failure := summary["failure"]:
             raise RunFailed(f"{SPOILT}: {failure}")
         return summary
 
