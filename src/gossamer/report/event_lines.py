@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from gossamer.events import cause_of_end
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 from gossamer.utils.fingerprint import changes_line
 from gossamer.utils.units import format_bytes
@@ -106,5 +107,5 @@ def _run_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
         case "retired", {"reason": reason}:
             return f"{who} is retired: {reason}"
         case "ended_early", {"round": index, "reason": reason}:
-            return f"the run ends after round {index}, as {who} has asked: {reason}"
+            return f"the run ends after round {index}, as {cause_of_end(who, reason)}"
     return None

@@ -23,7 +23,7 @@ from gossamer.cluster.join.evaluation import (
     sums_of,
 )
 from gossamer.cluster.join.loop import Loops
-from gossamer.cluster.join.loop_exit import is_left_by_break
+from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break
 from gossamer.cluster.join.options import NEEDS_ADDRESS, allowance_s
 from gossamer.cluster.join.parameters import unwrapped
 from gossamer.cluster.join.tensor_parallel import data_rank, ranks_per_batch
@@ -54,6 +54,7 @@ class AloneRun(Loops):
 
     _given_model: nn.Module | None = None
     _optimizers: Sequence[object] = ()
+    _is_exiting = False
     is_alone = True
     num_workers = 1
     batch_sizes = tokens = None
@@ -106,7 +107,9 @@ class AloneRun(Loops):
 
     def finish(self, error: BaseException | None = None) -> None:
         """End the training, and save the model unless an `error` has ended it. Idempotent."""
-        if error is None and not self.over:
+        self._at_exit.cancel()
+        is_clean = error is None or (is_clean_exit(error) and self.steps_completed)
+        if is_clean and not self.over:
             self._started()
             self._ends_early = True
             self._end_round()
@@ -266,18 +269,24 @@ class AloneRun(Loops):
         self._results.begin(is_leader=self._rank == 0)
         if self._rank == 0:
             notify("trains_alone", self._announcement(), severity="info")
+        if self._results.home is not None:
+            self._at_exit.register(self._finish_at_exit)
         try:
             yield
         except GeneratorExit:  # after an error other ranks may not take part in a save
             if is_left_by_break():
                 self.finish()
-            elif not self.over and self._results.home is not None:
-                notify(
-                    "left_early",
-                    f"the loop was left after {self.steps_completed} of {steps} steps, so no model "
-                    f"is saved unless `run.finish()` follows; `run.end_early()` ends a run",
-                )
             raise
+        self._at_exit.cancel()
+
+    def _finish_at_exit(self, error: BaseException | None, is_clean: bool) -> None:
+        self._evaluate = None  # the program may have closed its data and its process group
+        self._is_exiting = True
+        if is_clean:
+            self.finish()
+        elif error is None and not self.over:
+            done = f"{self.steps_completed} of {self.num_steps} steps"
+            notify("left_early", f"the program has stopped after {done}, and no model is saved")
 
     def _announcement(self) -> str:
         text = "training alone, without checkpoints: no launcher or address was given"
@@ -313,7 +322,7 @@ class AloneRun(Loops):
 
     def _sum(self, values: list[float]) -> list[float]:
         """Return the sums over the data-parallel ranks."""
-        if self._size == 1:
+        if self._is_exiting or self._size == 1:
             return values
         has_gloo = "gloo" in dist.get_backend_config(self._given_group)
         device = "cpu" if has_gloo else torch.accelerator.current_accelerator()

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from functools import cached_property
 from numbers import Real
 from typing import Any, TypeVar
 
 from gossamer.cluster.join.loaders import LoaderRun, PreparedLoader, prepared_loader
+from gossamer.cluster.join.loop_exit import ExitHandler, Loop
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import SiteData
 from gossamer.notices import notify
@@ -19,12 +20,6 @@ T = TypeVar("T")
 
 BETWEEN_EPOCHS_S = 3600.0  # for which the others wait; `Run.busy` allows more
 _STARTED = -1  # what a loop yields first, once the run has started
-
-
-def _started(loop: Iterator[int]) -> Iterator[int]:
-    """Return a loop whose run has started, so that the program can read its position."""
-    next(loop)
-    return loop
 
 
 def _count(name: str, given: object) -> int:
@@ -150,7 +145,7 @@ class Loops(ABC):
             )
         self._loader.accumulate = _count("accumulate", accumulate)
         self._loader.use_epochs()
-        return _started(self._epochs(self._loader, count))
+        return Loop(self._epochs(self._loader, count), self._at_exit)
 
     def steps(self, count: int, *, accumulate: int = 1, inclusive: bool = False) -> Iterator[int]:
         """Start the run, yield its step before each of the loop's, and finish it.
@@ -167,7 +162,7 @@ class Loops(ABC):
         count, accumulate = _count("run.steps", count), _count("accumulate", accumulate)
         if self._loader is not None:
             self._loader.accumulate = accumulate
-        return _started(self._steps(count, inclusive=inclusive))
+        return Loop(self._steps(count, inclusive=inclusive), self._at_exit)
 
     def enumerate(self, loader: Iterable[T]) -> Iterator[tuple[int, T]]:
         """Yield the prepared loader's batches, each after its position in the run's epoch.
@@ -185,15 +180,15 @@ class Loops(ABC):
                 left = queue.settings.division.end_of(self._given_epoch) - queue.step
             yield max(0, epoch_steps - max(1, left)) * accumulate + number % accumulate, batch
 
-    def _steps(self, count: int, *, inclusive: bool) -> Iterator[int]:
+    def _steps(self, count: int, *, inclusive: bool) -> Generator[int]:
         with self._training(count, None):
             if self._queue() is not None:
                 self._begin_pass(None)  # for a batch that the program draws ahead of its loop
             yield _STARTED
-            while (queue := self._queue()) is not None:
+            while (step := self._next_step()) is not None:
                 calls = self._num_step_calls
                 self._begin_pass(None)
-                yield queue.step
+                yield step
                 if calls == self._num_step_calls:
                     self._check_steps(calls)
                     self._pass_step()
@@ -201,7 +196,7 @@ class Loops(ABC):
                 self._has_reported_end = False  # one more step is no mistake
                 yield count
 
-    def _epochs(self, loader: PreparedLoader, count: int) -> Iterator[int]:
+    def _epochs(self, loader: PreparedLoader, count: int) -> Generator[int]:
         with self._training(count * loader.batching().epoch_steps, count), self._pause:
             yield _STARTED
             while (epoch := self._epoch()) is not None:
@@ -218,6 +213,14 @@ class Loops(ABC):
                         "this loop has left an epoch before its loader ended, so that epoch comes "
                         "again for the remaining batches; for a shorter run use `run.steps(n)`",
                     )
+
+    def _next_step(self) -> int | None:
+        """Return the run's step; None after the last."""
+        return None if (queue := self._queue()) is None else queue.step
+
+    @cached_property
+    def _at_exit(self) -> ExitHandler:
+        return ExitHandler()
 
     @cached_property
     def _pause(self) -> ExitStack:

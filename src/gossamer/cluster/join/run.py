@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import math
 import operator
-import os
 import sys
 import threading
 import warnings
@@ -41,7 +40,7 @@ from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.job import UserJob, saving_warning
-from gossamer.cluster.join.loop_exit import is_left_by_break
+from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break, uncaught
 from gossamer.cluster.join.options import (
     Options,
     allowance_s,
@@ -349,11 +348,6 @@ def _is_built(model: nn.Module | None) -> bool:
     return bool(trained) and not any(own.is_meta for own in trained)
 
 
-def _uncaught() -> BaseException | None:
-    """Return the last exception that Python has printed because nothing caught it."""
-    return getattr(sys, "last_value", None)
-
-
 class _Phase(Enum):
     """The state of a `Run`. Every way to end goes from `INSIDE` to `LEFT`, through `_leave`."""
 
@@ -378,7 +372,7 @@ class Run(Registration):
     _phase = _Phase.NEW
     _last_loss: Tensor | float | Closure = math.nan
     _given: tuple[nn.Module | None, Optimizers, Schedulers] = None, None, None
-    _has_asked_to_end = False
+    _has_asked_to_end = _has_broken_off = False
     _has_logged_late = False
     _is_at_boundary = True  # no step has been done in this round
     _noted_round: int | None = None  # of a Trainer's newest evaluation
@@ -401,9 +395,8 @@ class Run(Registration):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._main: asyncio.Task[Any] | None = None
         self._process: UserWorkerProcess | None = None
-        self._at_exit = contextlib.ExitStack()  # ends a started run that was not finished
         self._started_in: threading.Thread | None = None  # or has stepped in last; not of a `with`
-        self._uncaught_before = id(_uncaught())  # the error itself would keep its frames alive
+        self._uncaught_before = id(uncaught())  # the error itself would keep its frames alive
         _of_thread.runs = [weakref.ref(run) for run in (*_own_runs(), self)]
 
     def use(
@@ -458,7 +451,8 @@ class Run(Registration):
         if self._phase.has_started:
             raise ConfigError(
                 "this run has been entered; call `gm.join` again, and use what it returns (with a "
-                "Trainer: in a new callback). `run.prepare` and `run.use` go before `with`"
+                "Trainer: in a new callback). With --rounds, `run.prepare` and `run.use` go before "
+                "`with`"
             )
 
     def _check_has_length(self) -> None:
@@ -526,21 +520,21 @@ class Run(Registration):
         traceback: TracebackType | None,
     ) -> None:
         self.finish(error)
+        if error is None and self._has_broken_off and self._own.outcome is not None:
+            self._raise_failure()  # which Python has ignored when `break` closed the loop
 
     def start(self) -> Run:
         """Enter the run without a `with`, and return it. Call `finish` after the training loop.
 
-        If the program ends before `finish`, the run is left then: with the uncaught exception,
-        which the coordinator is told, or with a warning if the run is not over. It is also left
+        If the program ends before `finish`, the run is left then, and the coordinator is told of an
+        uncaught exception. It is also left
         when this thread calls `gm.join` for the same coordinator again, as a notebook's cell does.
         """
         self.__enter__()
         if self._phase is _Phase.AWAITS_LOOP:
             return self
         self._started_in = threading.current_thread()
-        self._at_exit.callback(self._finish_at_exit, os.getpid(), _uncaught())
-        # Functions of `atexit` run too late: Python first waits for the network thread.
-        threading._register_atexit(self._at_exit.close)  # type: ignore[attr-defined]
+        self._at_exit.register(self._finish_at_exit)
         return self
 
     def finish(self, error: BaseException | None = None) -> None:
@@ -562,6 +556,8 @@ class Run(Registration):
         if self._phase is not _Phase.INSIDE:
             raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
         cause = error or sys.exception()  # a program may call this in a `finally`
+        if is_clean_exit(cause) and not self._watchdog._signals.was_told_to_stop():
+            cause = error = None
         try:
             if isinstance(cause, GeneratorExit | None) and not self.over:
                 self._complete_round()
@@ -586,11 +582,17 @@ class Run(Registration):
                 return
         self._raise_failure()
 
-    def _finish_at_exit(self, pid: int, earlier: BaseException | None) -> None:
-        # A loader's forks inherit this call.
-        if os.getpid() == pid and self._phase is not _Phase.LEFT:
-            error = _uncaught()
-            self._finish(None if error is earlier else error)
+    def _finish_at_exit(self, error: BaseException | None, is_clean: bool) -> None:
+        if not is_clean or self.over or self._watchdog._signals.was_told_to_stop():
+            self._finish(error)  # a pre-empted program resumes later, whatever its exit code
+            return
+        self.finish()
+        if self._process is not None and self._process.summary and self._process.has_peers:
+            notify(
+                "finished_at_exit",
+                "the run has finished at the program's exit, so any code after the loop had this "
+                "site's own weights; put `with run:` around a loop that leaves early",
+            )
 
     def _leave_if_abandoned(self) -> None:
         """Leave if this thread has started the run, or an uncaught error has ended its set-up."""
@@ -605,7 +607,7 @@ class Run(Registration):
         elif (
             self._phase is not _Phase.INSIDE
             and self._holder
-            and id(_uncaught()) != self._uncaught_before
+            and id(uncaught()) != self._uncaught_before
         ):
             self._holder.close()
             self._reserved = self._holder = None
@@ -631,7 +633,7 @@ class Run(Registration):
         if is_early and self._site.is_leader:
             warnings.warn(
                 f"this worker has left the run after {self._position()}, and the run continues "
-                f"without it; train until `run.step` returns False",
+                f"without it, so it lacks the final model; `run.end_early()` ends a run for all",
                 stacklevel=3,
             )
 
@@ -867,19 +869,42 @@ class Run(Registration):
     @contextlib.contextmanager
     def _training(self, steps: int, epochs: float | None) -> Iterator[None]:
         if self._phase.has_started:
-            raise ConfigError(
-                "`run.steps` and `run.epochs` start the run themselves, once, and it has been "
-                "started; write `run = gm.join(...)`, without `with` or `.start()`, and one loop"
-            )
+            self._check_late_loop(steps)
         self._wanted = steps, epochs
-        self.start()
+        if not self._phase.has_started:
+            self.start()
         try:
             yield  # after an exception the run is left as `start` says, when its cause is known
         except GeneratorExit:
             if is_left_by_break():
+                self._has_broken_off = True
                 self.finish()
             raise
         self.finish()
+
+    def _check_late_loop(self, steps: int) -> None:
+        """Accept the first loop of a run that `with` has started, as --rounds gave its length."""
+        if self._wanted or self._num_step_calls or self._phase is _Phase.LEFT:
+            raise ConfigError(
+                "a run has one loop of `run.steps` or `run.epochs`, and this one has trained "
+                "already; call `gm.join` again for another"
+            )
+        if self._loader is not None and self._loader.site_data != self._declared_data:
+            raise ConfigError(
+                "with --rounds, `with` starts the run before the loop has named its `accumulate` "
+                "or a stream's epochs; leave --rounds out"
+            )
+        if steps != self.num_steps and self._site.is_leader:
+            notify(
+                "length_overruled",
+                f"this program asks for {steps} steps, but --rounds {self.num_rounds} decides: the "
+                f"run has {self.num_steps}; leave --rounds out for the program's length",
+            )
+
+    def _next_step(self) -> int | None:
+        if self._own.position is None:  # `with` has started it
+            return None if self.over else self.steps_completed
+        return super()._next_step()
 
     def _queue(self) -> StepQueue | None:
         if (
@@ -939,7 +964,7 @@ class Run(Registration):
             isinstance(error or sys.exception(), KeyboardInterrupt) and not self._own.outcome
         )
         forget_loop(self)
-        self._at_exit.pop_all()  # it would keep the model in memory until the program ends
+        self._at_exit.cancel()
         if self._result is not None and not self._result.done():
             self._begun.wait()
             assert self._loop is not None

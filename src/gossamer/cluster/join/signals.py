@@ -12,6 +12,7 @@ from types import FrameType
 from typing import ClassVar, NoReturn
 
 _ENDING = (signal.SIGTERM, signal.SIGHUP)
+_STOPPING = (*_ENDING, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
 _forking = threading.local()  # `mask`: the thread's blocked signals before its fork
 
 
@@ -32,7 +33,7 @@ class CaughtSignals:
         self.taken = [n for n in _ENDING if is_main and signal.getsignal(n) == signal.SIG_DFL]
         self._received = 0
         self._defers_interrupt = defers_interrupt
-        self.is_interrupted = False
+        self.is_interrupted = self._was_told_to_stop = False
         if not self.taken:
             return
         CaughtSignals.active = self
@@ -50,9 +51,14 @@ class CaughtSignals:
         """Return the first signal that has come, or 0. Schedulers send theirs several times."""
         with suppress(BlockingIOError):
             for number in os.read(self._pipe[0], 4096) if self.taken else ():
+                self._was_told_to_stop |= number in _STOPPING
                 if signal.getsignal(number) == self._handle:
                     self._received = self._received or number
         return self._received
+
+    def was_told_to_stop(self) -> bool:
+        """Return whether a user's or scheduler's signal has come, whoever has handled it."""
+        return bool(self.received()) or self._was_told_to_stop
 
     def close(self) -> None:
         """Restore the default handlers, unless the program has installed its own since."""

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.events import LOOPS_ENDED
 from gossamer.membership.protocol import View
 
 _POLL_S = 0.05
@@ -75,7 +76,7 @@ class EarlyEnding:
         if not client.connected or (done and max(done) >= rounds):
             self.loop = "ended alone"
         else:
-            self.ask("the loops of all sites have ended")
+            self.ask(LOOPS_ENDED)
 
     async def hold(self, client: Client, boundary: int) -> None:
         """Wait at a boundary while an end is being decided."""

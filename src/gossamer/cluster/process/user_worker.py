@@ -32,6 +32,7 @@ from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
 from gossamer.errors import Interrupted, OutOfSync, TooLate
+from gossamer.events import cause_of_end
 from gossamer.membership.protocol import Entry, View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
@@ -257,11 +258,8 @@ class UserWorkerProcess(WorkerProcess):
         assert self._ctx is not None
         is_saved = not index or self._is_due(index)
         self._ctx.num_rounds = index
-        notify(
-            "ends_early",
-            f"the run ends early, as worker {end.worker} has asked: {end.reason}",
-            severity="info",
-        )
+        cause = cause_of_end(f"worker {end.worker}", end.reason)
+        notify("ends_early", f"the run ends early, as {cause}", severity="info")
         if not is_saved and self._is_due(index):
             await self._save(state, may_overlap=False)
         return True
