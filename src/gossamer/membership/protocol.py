@@ -23,6 +23,7 @@ from pydantic import (
     ValidationError,
     ValidationInfo,
     field_validator,
+    model_validator,
 )
 
 from gossamer.measure.site_shares import SiteShare
@@ -44,6 +45,7 @@ RATES_REPORTED = 8  # a worker's newest learning rates
 STATE_COPY_BYTES = 1 << 17  # of a site's `state=`, over its ranks
 EVENT_BYTES_MAX = 1 << 14
 SERIES_REPORTED = 1024  # of a process's checkpoints, the newest
+SAMPLED = 16  # items that sites compare, and parts of each
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
 _SHORT_MAX = 256
 _BASE64 = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?$"
@@ -56,6 +58,7 @@ RoundOrNone = Annotated[int, Field(ge=-1, lt=1 << 53)]  # -1: before the first
 Seconds = Annotated[float, Field(ge=0)]
 Short = Annotated[str, Field(max_length=_SHORT_MAX)]
 Text = Annotated[str, AfterValidator(lambda text: text[:2048])]  # for people: cut, not refused
+Fingerprint = tuple[float, float]  # a number, and by how much it may differ between machines
 Identity = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
 
 Role = Literal["worker", "syncer"]
@@ -286,7 +289,24 @@ class SiteData(Message):
     accumulate: Positive = 1
     examples: Counter | None = None  # None: unknown
     is_shared: bool = True  # all sites have this dataset
-    checksum: Counter = 0  # of a shared dataset, if it is of a kind that programs slice
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_checksum(cls, given: Any) -> Any:
+        """Drop the field that stores of 0.5.0 have in place of a `DataSample`."""
+        if not isinstance(given, dict):
+            return given
+        return {name: value for name, value in given.items() if name != "checksum"}
+
+
+class DataSample(Message):
+    """A few items of a site's data; see `cluster.join.loaders.comparison`."""
+
+    order: Counter = 0  # a hash of the length, and of the sampler's keys
+    parts: Annotated[
+        dict[Short, Annotated[tuple[Fingerprint, ...], Field(max_length=SAMPLED)]],
+        Field(max_length=SAMPLED),
+    ]
 
 
 class Length(Message):
@@ -328,7 +348,7 @@ class Declaration(Message):
 
     worker: Index
     stage: Stage
-    dataset: Short | None = None  # a digest
+    sample: DataSample | None = None  # at `Stage.DATASET`, and of shared data at `Stage.START`
     data: SiteData | None = None
     length: Length | None = None
     yields_to_rounds: bool = False  # with --rounds it may differ from the others, as up to 0.4.0
@@ -929,6 +949,7 @@ class Declared(Message):
 
     agreement: Agreement
     settings: RunSettings
+    data_warning: Text | None = None  # if the sample is unlike the run's
 
 
 class Announcement(Message):

@@ -9,7 +9,7 @@ import pytest
 from gossamer.cluster.coordinator.declarations import Declarations
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.membership.persistence import begun
-from gossamer.membership.protocol import Declaration, Length, SiteData, Stage
+from gossamer.membership.protocol import DataSample, Declaration, Length, SiteData, Stage
 from gossamer.membership.spec import EventRefused
 from gossamer.membership.state_machine import Membership
 
@@ -49,6 +49,27 @@ def test_sites_wait_for_each_other_and_a_later_one_gets_the_stored_batches():
     assert desk.ask(1, 2) == agreed
     with pytest.raises(EventRefused, match="worker 1 asks for 96 steps, and worker 0 for 95"):
         desk.ask(1, steps=96)
+
+
+def test_restarted_and_added_sites_are_compared_with_the_stored_sample():
+    def warning(worker, value):
+        sample = DataSample(parts={"['x']": ((value, 0.1),)})
+        site = Declaration(worker=worker, stage=Stage.START, sample=sample)
+        desk.declarations.agreed = desk.declarations.answer(site, desk.membership, desk.settings)
+        return desk.declarations.data_warning(site)
+
+    desk = Desk()
+    with pytest.raises(EventRefused, match="waiting"):
+        warning(0, 1.0)
+    assert "worker 1 differs from what worker 0" in warning(1, 2.0) and not warning(0, 1.0)
+    desk.declarations = Declarations(desk.declarations.dump(), lambda: 0.0)
+    desk.membership = begun(desk.settings.plan(), "0" * 32, now_s=0.0)
+    assert "item['x']" in warning(0, 2.0) and warning(2, 2.0) and not warning(2, 1.05)
+
+
+def test_a_store_with_the_checksum_of_0_5_0_has_the_same_agreement():
+    stored = {"agreed": {"sites": [{"batch": 4, "checksum": 7}]}}
+    assert Declarations(stored, lambda: 0.0).agreed.sites == (SiteData(batch=4),)
 
 
 def test_a_waiting_site_gets_the_agreement_though_the_other_has_come_and_gone():

@@ -15,6 +15,7 @@ from torch.utils.data import DataLoader
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 import gossamer as gm
+from gossamer.cluster.coordinator.declarations import difference
 from gossamer.cluster.join.loaders import LoaderRun, prepared_loader, streams
 from gossamer.cluster.join.tensor_parallel import data_rank
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
@@ -202,7 +203,7 @@ class Grouped(data.Sampler):
 
 @pytest.mark.parametrize("replicas", [1, 2])
 @pytest.mark.parametrize("as_batches", [False, True])
-def test_a_custom_sampler_keeps_its_batches_and_is_named(as_batches, replicas, notices):
+def test_a_custom_sampler_keeps_its_batches_without_a_warning(as_batches, replicas, notices):
     def make():
         own = Grouped(as_batches, replicas)
         return DataLoader(DATA, batch_sampler=own) if as_batches else DataLoader(DATA, 4, None, own)
@@ -210,7 +211,7 @@ def test_a_custom_sampler_keeps_its_batches_and_is_named(as_batches, replicas, n
     before = random.getstate()
     first, second = epochs_of(make, ranks=2)
     assert sorted(first) == sorted(second) == Grouped().groups and first != second
-    assert "Grouped" in notices.texts("order_not_guaranteed")[0] and random.getstate() == before
+    assert not notices.codes and random.getstate() == before
 
 
 def test_a_weighted_sampler_keeps_its_weights():
@@ -225,7 +226,7 @@ def test_a_sites_own_data_is_divided_only_over_its_ranks():
 
 
 @pytest.mark.parametrize("kind", ["list", "tensors", "subset", "contiguous", "strided"])
-def test_a_dataset_that_was_sliced_by_hand_gets_a_warning(kind, notices):
+def test_a_dataset_that_was_sliced_by_hand_differs(kind):
     def part(site):
         own = DATA[site::2]
         plain = {"list": own.tolist(), "tensors": data.TensorDataset(own / 7)}
@@ -235,8 +236,8 @@ def test_a_dataset_that_was_sliced_by_hand_gets_a_warning(kind, notices):
         return DataLoader(rows.shard(2, site, contiguous=kind == "contiguous"))
 
     for site in (0, 1):
-        Rank(part(site), other=Rank(part(0)).loader.site_data).enter(1)
-        assert ("datasets_differ" in notices.codes) == (site == 1)
+        found = difference(Rank(part(site)).loader.sample(), Rank(part(0)).loader.sample())
+        assert bool(found) == (site == 1)
 
 
 class Counting(data.IterableDataset):

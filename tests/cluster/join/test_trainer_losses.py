@@ -1,8 +1,7 @@
-"""Parts of the callbacks without a run around them: tokens, seeds and digests of data."""
+"""Parts of the callbacks without a run around them: tokens and seeds."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import ExitStack
 from types import SimpleNamespace
@@ -11,12 +10,11 @@ from typing import Any
 import torch
 from torch import nn
 from torch._dynamo.testing import CompileCounter
-from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler
+from torch.utils.data import DataLoader, IterableDataset
 
-from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.cluster.join.site import ALONE
 from gossamer.cluster.join.user_state import UserState
-from gossamer.integrations.data import digest_of, shuffle_anew
+from gossamer.integrations.data import shuffle_anew
 from gossamer.integrations.hooks import StepFigures
 from harnesses.notices import noticed
 
@@ -66,19 +64,3 @@ def test_a_worker_that_comes_back_reads_other_batches_or_is_told() -> None:
     assert orders[0] != orders[1]
     with noticed("data_begins_anew", match="at step 4, and its stream of data begins anew"):
         shuffle_anew(run, DataLoader(Stream()), 4)
-
-
-def test_a_digest_tells_shards_apart_but_not_batch_sizes_or_augmentations() -> None:
-    class Augmented(list[int]):
-        def __getitem__(self, index: Any) -> Any:
-            return {"image": os.urandom(8), "label": torch.tensor(super().__getitem__(index))}
-
-    def digest(data: Any, size: int = 2, **options: Any) -> str:
-        return digest_of(UserLoader(DataLoader(data, size, **options)))
-
-    whole, halves = Augmented(range(40)), [range(0, 40, 2), range(1, 40, 2)]
-    before = torch.get_rng_state()
-    assert digest(whole, 2, shuffle=True) == digest(whole, 3, shuffle=True)
-    assert len({digest(Augmented(half)) for half in halves}) == 2
-    assert len({digest(whole, sampler=SubsetRandomSampler(half)) for half in halves}) == 2
-    assert torch.equal(before, torch.get_rng_state())

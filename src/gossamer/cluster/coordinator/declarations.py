@@ -14,7 +14,15 @@ from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError
 from gossamer.membership.length import rounds_for
 from gossamer.membership.lineage import is_abandoned, last_generation
-from gossamer.membership.protocol import Agreement, Declaration, Reached, SiteData, Stage
+from gossamer.membership.protocol import (
+    SAMPLED,
+    Agreement,
+    DataSample,
+    Declaration,
+    Reached,
+    SiteData,
+    Stage,
+)
 from gossamer.membership.records import workers_of
 from gossamer.membership.spec import STOPPING, UNDECIDED, EventRefused
 from gossamer.membership.state_machine import RETURN_S, Membership
@@ -38,6 +46,8 @@ class Declarations:
         agreed, reached = stored.get("agreed"), stored.get("reached")
         self.agreed = Agreement.model_validate(agreed, strict=False) if agreed else None
         self.reached = Reached.model_validate(reached, strict=False) if reached else None
+        first = stored.get("first")  # the declaration with whose sample all others are compared
+        self._first = Declaration.model_validate(first, strict=False) if first else None
         self.absent: set[int] = set()
         self._now = now
         self._heard: dict[int, tuple[float, Declaration]] = {}
@@ -47,7 +57,7 @@ class Declarations:
 
     def dump(self) -> dict[str, Any]:
         """Return what the store keeps, as JSON."""
-        kept = {"agreed": self.agreed, "reached": self.reached}
+        kept = {"agreed": self.agreed, "reached": self.reached, "first": self._first}
         return {name: own.model_dump(mode="json") for name, own in kept.items() if own}
 
     @property
@@ -94,8 +104,9 @@ class Declarations:
         if not members or membership.phase == "gathering":
             self._wait_for_sites({*ready, *members}, membership)
         agreement = Agreement(sites=_sites(ready, settings, self.agreed))
+        first = ready[min(ready)]
         if own.stage == Stage.DATASET and len(ready) > 1:
-            is_one = all(other.dataset == own.dataset for other in ready.values())
+            is_one = not any(difference(first.sample, other.sample) for other in ready.values())
             return agreement.model_copy(update={"has_one_dataset": is_one})
         if own.stage < Stage.START:
             return agreement
@@ -104,7 +115,19 @@ class Declarations:
             rounds = self._rounds(agreement, membership, settings)
             agreement = agreement.model_copy(update={"rounds": rounds})
         self._answers = dict.fromkeys(ready, agreement)
+        self._first = first.model_copy(update={"saved": ()}) if first.sample else None
         return agreement
+
+    def data_warning(self, site: Declaration) -> str | None:
+        """Return a warning if a site that starts reads other data than the run began with."""
+        first = self._first if site.stage == Stage.START else None
+        if first is None or not (found := difference(site.sample, first.sample)):
+            return None
+        return (
+            f"the data of worker {site.worker} differs from what worker {first.worker} began with, "
+            f"so some examples are skipped and others repeated: {found}. If each site has data of "
+            f"its own, pass `shard=False`"
+        )
 
     def resumed_from(self, membership: Membership) -> Reached | None:
         """Return the boundary at which the run is going to continue; None for a new run."""
@@ -159,6 +182,26 @@ class Declarations:
         data = agreed.sites[member % len(agreed.sites)] if agreed.sites else None
         running = Declaration(worker=member, stage=Stage.START, data=data, length=agreed.length)
         _check_same(own, running, has_rounds=settings.has_given_rounds)
+
+
+def difference(ours: DataSample | None, theirs: DataSample | None) -> str | None:
+    """Return how two samples differ, with the likely cause and the mend; None if they do not."""
+    if ours is None or theirs is None:
+        return None
+    if ours.order != theirs.order:
+        return (
+            "its sampler gives another order. Build it with the same seed and arguments everywhere"
+        )
+    for path in sorted(ours.parts.keys() & theirs.parts.keys()):
+        pairs = list(zip(ours.parts[path], theirs.parts[path], strict=False))
+        count = sum(abs(one[0] - other[0]) > max(one[1], other[1]) for one, other in pairs)
+        if count > len(pairs) // SAMPLED:  # a rare augmentation may hit one item in both readings
+            return (
+                f"item{path} is another at {count} of {len(pairs)} compared places. Sort lists of "
+                f"files and sets, and give each shuffle and split one seed at all sites (an "
+                f"unseeded split also trains on other sites' test rows)"
+            )
+    return None
 
 
 def _check_same(own: Declaration, other: Declaration, *, has_rounds: bool) -> None:

@@ -803,7 +803,11 @@ class Coordinator:
             if agreement != declarations.agreed:
                 declarations.agreed = agreement
                 self.membership.revision += 1
-        return Declared(agreement=agreement, settings=settings_to_share(self.settings))
+        return Declared(
+            agreement=agreement,
+            settings=settings_to_share(self.settings),
+            data_warning=declarations.data_warning(request),
+        )
 
     def _derive_rounds(self, rounds: int) -> None:
         """Give the run the rounds that its programs need. Raises `EventRefused`."""

@@ -6,8 +6,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.join.loaders import PreparedLoader
 from gossamer.cluster.join.options import Options, ask_coordinator
-from gossamer.cluster.join.site import Site
+from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.remote import Home
@@ -17,6 +18,7 @@ from gossamer.membership.length import rounds_for
 from gossamer.membership.lineage import is_abandoned
 from gossamer.membership.protocol import (
     SERIES_REPORTED,
+    DataSample,
     Declaration,
     Declared,
     Length,
@@ -66,7 +68,20 @@ def declare(own: Declaration, options: Options, site: Site) -> Declared:
             report_outcome("stopped", str(stop))
             raise
 
-    return ask_coordinator(options, site, ask, Declared)
+    answer = ask_coordinator(options, site, ask, Declared)
+    if answer.data_warning:
+        notify_of_site(site, "datasets_differ", answer.data_warning)
+    return answer
+
+
+def shared_sample(loader: PreparedLoader | None, site: Site) -> DataSample | None:
+    """Return the sample of a loader whose data all sites must have."""
+    try:
+        return loader.sample() if loader is not None and loader.site_data.is_shared else None
+    except Exception as error:  # noqa: BLE001  the dataset may be readable only within the loop
+        text = f"the sites' data is not compared, as reading it before the run gave {error!r:.300}"
+        notify_of_site(site, "data_not_compared", text)
+        return None
 
 
 def _saved_in(run: Path, worker: int) -> tuple[Reached, ...]:

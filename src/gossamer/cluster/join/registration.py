@@ -173,6 +173,7 @@ class Registration(Loops):
             worker=self.worker,
             stage=Stage.START,
             data=self._declared_data,
+            sample=declaring.shared_sample(self._loader, self._site),
             length=length,
             yields_to_rounds=self._yields_to_rounds,
         )

@@ -8,10 +8,12 @@ from collections.abc import Iterator, Sized
 from dataclasses import dataclass
 from typing import Any
 
+from gossamer.cluster.join.loaders.comparison import sample_of_map
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
 from gossamer.cluster.join.loaders.sampling import Sampling, seeded
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.errors import ConfigError
+from gossamer.membership.protocol import DataSample
 from gossamer.order.cursor import Cursor
 from gossamer.order.division import Division
 from gossamer.order.messages import Grant
@@ -57,7 +59,9 @@ class MapLoader(PreparedLoader):
         super().__init__(user, run, sampling.batch, shard=shard)
         self._examples, self._drops_last = sampling.length, sampling.drops_last
         self.cursor = None if shard else Cursor(run.site)
-        self.caveat = sampling.caveat
+
+    def sample(self) -> DataSample:
+        return sample_of_map(self._user, self._sampling)
 
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
         sampled: deque[QueuedStep] = deque()

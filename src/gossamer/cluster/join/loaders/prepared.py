@@ -12,8 +12,7 @@ from typing import Any
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
-from gossamer.membership.protocol import SiteData
-from gossamer.notices import notify
+from gossamer.membership.protocol import DataSample, SiteData
 from gossamer.order.cursor import Cursor
 from gossamer.order.division import Batching
 from gossamer.order.queue import QueuedStep, StepQueue
@@ -136,8 +135,11 @@ class PreparedLoader(ABC):
             accumulate=self.accumulate,
             examples=self._examples,
             is_shared=self._is_shared,
-            checksum=self._user.checksum() if self._is_shared else 0,
         )
+
+    def sample(self) -> DataSample | None:
+        """Return what must be equal at all sites that share the data; see `comparison`."""
+        return None
 
     def batching(self, *, is_final: bool = True) -> Batching:
         """Return the sizes of the data and of all sites' steps. Raises `ConfigError`.
@@ -147,13 +149,6 @@ class PreparedLoader(ABC):
         """
         if is_final not in self._sites:
             self._sites[is_final] = self._run.exchange(self.site_data, is_final=is_final)
-            checksums = {own.checksum for own in (self.site_data, *self._sites[is_final])}
-            if is_final and len(checksums) > 1 and not self._run.rank:
-                notify(
-                    "datasets_differ",
-                    "the sites' datasets seem to differ, and each site trains only a part of its "
-                    "own; give all the same whole dataset, or pass `shard=False`",
-                )
         sites = [(own, (own if is_final else self).accumulate) for own in self._sites[is_final]]
         sizes = tuple(own.batch * count for own, count in sites)
         counts = [self._examples] if self._is_shared else [own.examples for own, _ in sites]

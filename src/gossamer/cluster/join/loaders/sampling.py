@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 import random
-from collections.abc import Iterator, Sequence
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
+from io import IOBase
+from types import GeneratorType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -18,6 +20,7 @@ from gossamer.errors import ConfigError
 from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled, strided
 
+_GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _LIBRARIES = ("torch", "torchdata", "accelerate")
 _SHUFFLING = ("RandomSampler", "SeedableRandomSampler", "SubsetRandomSampler")
 _DISTRIBUTED = ("DistributedSampler", "StatefulDistributedSampler")
@@ -47,49 +50,109 @@ def stock_name(sampler: object) -> str | None:
     return kind.__name__ if kind.__module__.partition(".")[0] in _LIBRARIES else None
 
 
-def _layers(sampler: Any) -> list[Any]:
-    """Return a sampler, and those that it reads."""
-    inner = getattr(sampler, "sampler", None)
-    return [sampler, *([] if inner is None else _layers(inner))]
+class _SamplerCopy:
+    """A sampler's copy with newly seeded generators, which shares only its data with the original.
+
+    Attributes:
+        layers: the copy's inner samplers at any depth, and last the copy itself.
+    """
+
+    def __init__(self, sampler: Any, seed: int) -> None:
+        self.layers: list[Any] = []
+        self._copies: dict[int, Any] = {}  # so that a shared generator stays shared
+        self._seeds: dict[type, Iterator[int]] = defaultdict(lambda: itertools.count(seed))
+        self.sampler = self._copy_layer(sampler)
+
+    def at(self, epoch: int, rank: int | None) -> Any:
+        """Return the copy, set to an epoch and perhaps to another rank."""
+        for layer in self.layers:
+            if rank is not None and {"rank", "num_replicas"} <= _fields(layer).keys():
+                layer.rank = rank
+            if hasattr(layer, "set_epoch"):
+                layer.set_epoch(epoch)
+        return self.sampler
+
+    def position(self) -> object:
+        """Return a value that changes if the copy moves on, as it may with any live iterator."""
+        if any(isinstance(part, Iterator) for part in self._copies.values()):
+            return object()
+        return [_position(part) for layer in self.layers for part in _fields(layer).values()]
+
+    def _copy_layer(self, layer: Any) -> Any:
+        is_generator = isinstance(layer, GeneratorType)  # which cannot be copied
+        new = self._copies[id(layer)] = layer if is_generator else shallow_copy(layer)
+        for name in sorted(_fields(new).keys() - {"dataset", "data_source"}):
+            copy = self._copy_layer if name == "sampler" else self._copy
+            part = vars(new)[name]
+            vars(new)[name] = self._copies[id(part)] if id(part) in self._copies else copy(part)
+        self.layers.append(new)
+        return new
+
+    def _copy(self, part: Any) -> Any:
+        if id(part) in self._copies:
+            return self._copies[id(part)]
+        new = part
+        if isinstance(part, torch.Generator):
+            new = torch.Generator(part.device).manual_seed(next(self._seeds[type(part)]))
+        elif isinstance(part, _GENERATORS):
+            make: Any = np.random.default_rng if type(part) is np.random.Generator else type(part)
+            new = make(next(self._seeds[type(part)]))
+        elif type(part) is tuple:
+            new = tuple(map(self._copy, part))
+        elif isinstance(part, list | dict | deque):
+            new = self._copies[id(part)] = shallow_copy(part)
+            for key, item in part.items() if isinstance(part, dict) else enumerate(part):
+                if not isinstance(item, (int, float, str, np.generic)):
+                    new[key] = self._copy(item)
+        elif type(part) in (set, np.ndarray):
+            new = part.copy()
+        elif _is_layer(part):
+            new = self._copy_layer(part)
+        self._copies[id(part)] = new
+        return new
+
+
+def _fields(value: object) -> dict[str, Any]:
+    return getattr(value, "__dict__", {})
+
+
+def _is_layer(part: object) -> bool:
+    """Return whether a sampler's attribute iterates or draws numbers, and is no data."""
+    if hasattr(type(part), "__getitem__") or isinstance(part, IOBase | ModuleType | type):
+        return False
+    fields = _fields(part).values()
+    return any(isinstance(part, Iterable) or isinstance(field, _GENERATORS) for field in fields)
+
+
+def _position(part: Any) -> int:
+    """Return a hash of the numbers in an attribute, which a shuffle does not change."""
+    if isinstance(part, list | dict | deque | set):
+        return len(part) + sum(map(_position, part.values() if isinstance(part, dict) else part))
+    if type(part) is np.ndarray and part.dtype.kind in "biu":
+        return int(part.sum())
+    return hash((part,)) if isinstance(part, (int, float, np.number)) else 0
 
 
 def replicas_of(sampler: Any) -> int:
     """Return the number of ranks over which a sampler divides its dataset by itself."""
-    divided = [own for own in _layers(sampler) if hasattr(own, "rank")]
-    return max((getattr(own, "num_replicas", 1) for own in divided), default=1)
+    divided = [layer for layer in _SamplerCopy(sampler, 0).layers if hasattr(layer, "rank")]
+    return max((getattr(layer, "num_replicas", 1) for layer in divided), default=1)
 
 
 def sampler_at(sampler: Any, epoch: int, seed: int, rank: int | None = None) -> Any:
     """Return a copy of a sampler that is seeded for an epoch, and perhaps for another rank."""
-    own = shallow_copy(sampler)
-    fields = getattr(own, "__dict__", {})
-    if fields.get("sampler") is not None:
-        own.sampler = sampler_at(own.sampler, epoch, seed, rank)
-    for name, value in fields.items():
-        if isinstance(value, torch.Generator):
-            fields[name] = torch.Generator(value.device).manual_seed(seed)
-        elif isinstance(value, random.Random | np.random.RandomState):
-            fields[name] = type(value)(seed)
-        elif isinstance(value, np.random.Generator):
-            fields[name] = np.random.default_rng(seed)
-        elif isinstance(value, list | np.ndarray):  # which it may shuffle in place
-            fields[name] = value.copy()
-    if rank is not None and {"rank", "num_replicas"} <= fields.keys():
-        own.rank = rank
-    if hasattr(own, "set_epoch"):
-        own.set_epoch(epoch)
-    return own
+    return _SamplerCopy(sampler, seed).at(epoch, rank)
 
 
 class Sampling:
     """An epoch's *items*: indices, or whole batches if the loader does not form them as usual.
 
     Stock samplers are replaced by a permutation that needs no memory. Any other is listed for each
-    epoch, with the same seed at all sites.
+    epoch, with the same seed at all sites. One that keeps a position of its own goes through all
+    earlier epochs first, so that a restarted site has the same list.
 
     Attributes:
         batch: items in a rank's batch.
-        caveat: what cannot be guaranteed.
     """
 
     def __init__(self, user: UserLoader, seed: int) -> None:
@@ -99,9 +162,12 @@ class Sampling:
         self.batch = user.batch if self._is_batched else 1
         self.drops_last: bool = self._is_batched and user.keys.drop_last
         sampler = self._sampler = user.keys.sampler if self._is_batched else user.keys
-        self._listed = lru_cache(2)(self._list)  # a lost site's items may be of the epoch before
+        self._lists: dict[int, Sequence[Any]] = {}  # by epoch
+        self._moved: list[
+            Any
+        ] = []  # each rank's sampler before `_next_epoch`, if it has a position
+        self._next_epoch = 0
         self._items: Sequence[Any] | None = None
-        self.caveat: str | None = None
         name = stock_name(sampler)
         self._shuffles = name in _SHUFFLING or (name in _DISTRIBUTED and sampler.shuffle)
         if name in _DISTRIBUTED and isinstance(sampler, DistributedSampler):
@@ -114,11 +180,6 @@ class Sampling:
             self._items = range(len(sampler))
         else:
             self._shuffles = False
-            self.caveat = (
-                f"the loader's {type(sampler).__name__} is kept: each site lists its epoch in "
-                f"memory, with the run's seed, and trains a part of that list. Examples are "
-                f"skipped and repeated if its order depends on anything but the epoch and seeds"
-            )
         self.length = len(self._listed(0) if self._items is None else self._items)
         if not self.length:
             raise ConfigError("run.prepare: the loader has no examples; give it at least one")
@@ -130,7 +191,7 @@ class Sampling:
             if self._shuffles:
                 number = shuffled(place, self.length, self._seed)
             else:
-                number = strided(place, self.length, stride, block if self.caveat else 1)
+                number = strided(place, self.length, stride, block if self._items is None else 1)
             listed = self._listed(place // self.length) if self._items is None else self._items
             if len(listed) != self.length:
                 notify_once(
@@ -141,14 +202,27 @@ class Sampling:
             items.append(listed[number % len(listed)])
         return items if self._is_batched else items[0]
 
+    def _listed(self, epoch: int) -> Sequence[Any]:
+        while epoch not in self._lists:
+            number = epoch
+            if self._moved:
+                number = self._next_epoch if self._next_epoch <= epoch else 0
+            # A lost site's items may be of the epoch before.
+            self._lists = dict([*self._lists.items()][-1:]) | {number: self._list(number)}
+        return self._lists[epoch]
+
     def _list(self, epoch: int) -> Sequence[Any]:
         """Return an epoch's items; those of all ranks in turn, if the sampler divides them."""
         seed = shuffled(epoch, 1 << 32, self._seed)
+        samplers = (self._moved if epoch else []) or [self._sampler] * replicas_of(self._sampler)
+        copies, parts = [_SamplerCopy(sampler, seed) for sampler in samplers], []
         with generators_kept():
-            parts = [
-                list(sampler_at(seeded(self._sampler, seed), epoch, seed, rank))
-                for rank in range(replicas_of(self._sampler))
-            ]
+            for rank, copy in enumerate(copies):
+                sampler = seeded(copy, seed).at(epoch, rank)
+                before = None if epoch else copy.position()
+                parts.append(list(sampler))
+                if self._moved or (not epoch and copy.position() != before):
+                    self._moved, self._next_epoch = [moved.sampler for moved in copies], epoch + 1
         starts = range(0, max(map(len, parts)), self.batch)
         batches = (part[start : start + self.batch] for start in starts for part in parts)
         return list(itertools.chain.from_iterable(batches))

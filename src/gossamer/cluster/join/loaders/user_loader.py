@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import copy
 import sys
-import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from gossamer.errors import ConfigError
 
@@ -24,21 +23,6 @@ def shallow_copy(own: Any) -> Any:
         new = object.__new__(type(own))
         vars(new).update(vars(own))
         return new
-
-
-def _ends_of(dataset: Any) -> object:
-    """Return a dataset's first and last entries, as far as no code of the user's is needed."""
-    if isinstance(dataset, Subset | TensorDataset):
-        return _ends_of(dataset.indices if isinstance(dataset, Subset) else dataset.tensors[0])
-    if type(dataset).__module__ == "datasets.arrow_dataset":
-        table = getattr(dataset, "_indices", None) or dataset.data
-        return table.slice(0, 1).to_pydict()
-    if isinstance(dataset, torch.Tensor) and dataset.layout == torch.strided:
-        values = torch.cat([dataset[:1], dataset[-1:]]).flatten().tolist()
-        return [f"{value:.3g}" if isinstance(value, float) else value for value in values]
-    if type(dataset) in (range, list, tuple):
-        return [_ends_of(own) for own in (*dataset[:1], *dataset[-1:]) if getattr(own, "ndim", 1)]
-    return dataset if isinstance(dataset, int) else None
 
 
 def _is_of_accelerate(own: object) -> bool:
@@ -123,10 +107,6 @@ class UserLoader:
             inner, loader = loader, shallow_copy(wrapper)
             vars(loader)["loader"] = inner
         return loader
-
-    def checksum(self) -> int:
-        """Return a number that differs between most slices of one dataset."""
-        return zlib.crc32(repr(_ends_of(self.dataset)).encode())
 
     def begin_epoch(self, epoch: int) -> None:
         """Tell the dataset its epoch, if the loader would."""

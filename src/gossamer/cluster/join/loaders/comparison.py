@@ -1,0 +1,147 @@
+"""A sample of what a loader reads, by which the coordinator finds sites whose data differs.
+
+Everything is read twice under one seed, and the parts that vary are left out as augmentation.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import os
+import zlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import fields, is_dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from gossamer.cluster.join.loaders.sampling import Sampling, generators_kept, seeded
+from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.membership.protocol import SAMPLED, DataSample, Fingerprint
+from gossamer.order.permutation import shuffled
+
+_Parts = dict[str, Fingerprint]  # of one item, by paths such as "['image'][0]"
+_KEYS_COMPARED = 256
+_VALUES_MAX = 1 << 16  # of an array, evenly spread
+_ROUNDING = 1e-5  # relative to an array's norm
+_DECODING = 0.03  # relative to an image's contrast: JPEG decoders differ by about one level
+_IMAGE_VALUES_MIN = 1024
+
+
+def sample_of(read: Callable[[], Iterable[Any]]) -> DataSample:
+    """Return the sample of a stream, given a function that reads its first items or its shards."""
+    return _sample_of_passes(lambda: map(_parts_of, read()))
+
+
+def sample_of_stream(user: UserLoader) -> DataSample:
+    """Return the sample of an `IterableDataset`'s first examples, whatever the batch size."""
+    loader = _loader(user, copy.copy(user.dataset), None, _parts_of_example)
+    return _sample_of_passes(lambda: loader)
+
+
+def sample_of_map(user: UserLoader, sampling: Sampling) -> DataSample:
+    """Return the sample of a map-style dataset, from all over its first epoch."""
+    length = sampling.length
+    places = [shuffled(number, length, 0) for number in range(min(length, _KEYS_COMPARED))]
+    keys = [sampling.key([place], 1, 1) for place in places]
+    order = zlib.crc32(repr((length, _parts_of(keys))).encode())
+    if user.loader.batch_sampler is not None:
+        keys = [key for batch in keys for key in itertools.islice(batch, 1)]
+    return sample_of_keys(user, keys[:SAMPLED], order)
+
+
+def sample_of_keys(user: UserLoader, keys: list[Any], order: int = 0) -> DataSample:
+    """Return the sample of these examples."""
+    with generators_kept():
+        _, *read = _loader(user, user.dataset, keys[:1] + keys * 2, _parts_then_seed)
+    return DataSample(order=order, parts=_repeated(read[: len(keys)], read[len(keys) :]))
+
+
+def _sample_of_passes(read: Callable[[], Iterable[_Parts]]) -> DataSample:
+    with generators_kept():
+        first, again = (list(itertools.islice(seeded(read, 0)(), SAMPLED)) for _ in range(2))
+    parts = _repeated(first, again)
+    is_in_order = any(len(set(column)) > 1 for column in parts.values())
+    return DataSample(parts=parts if is_in_order else _repeated(first, first))
+
+
+def _repeated(
+    first: Sequence[_Parts], again: Sequence[_Parts]
+) -> dict[str, tuple[Fingerprint, ...]]:
+    """Return the items' fingerprints for each part that two readings have in common."""
+    pairs = zip(first, again, strict=False)
+    varying = {path for one, other in pairs for path, _ in one.items() ^ other.items()}
+    paths = sorted(set().union(*first) - varying, key=lambda path: (path.count("["), path))
+    return {
+        path[-100:]: tuple(item.get(path, (0.0, 0.0)) for item in first) for path in paths[:SAMPLED]
+    }
+
+
+def _loader(
+    user: UserLoader, dataset: Any, keys: list[Any] | None, collate: Callable[[Any], _Parts]
+) -> Iterable[_Parts]:
+    """Return a loader of single examples; with a process if the dataset may open files in one."""
+    return DataLoader(
+        dataset,
+        sampler=keys,
+        collate_fn=collate,
+        num_workers=min(1, user.loader.num_workers),
+        # A second process would repeat the numbers of the dataset's generator.
+        persistent_workers=keys is None and user.loader.num_workers > 0,
+        worker_init_fn=partial(_start_process, user.loader.worker_init_fn),
+        generator=torch.Generator(),
+        multiprocessing_context=user.loader.multiprocessing_context,
+    )
+
+
+def _start_process(initialize: Callable[[int], None] | None, index: int) -> None:
+    if initialize is not None:
+        initialize(index)
+    seeded(None, 0)
+
+
+def _parts_of_example(batch: Any) -> _Parts:
+    return _parts_of(batch[0] if isinstance(batch, list) and len(batch) == 1 else batch)
+
+
+def _parts_then_seed(batch: Any) -> _Parts:
+    """Return an example's parts, and seed the next one's augmentation in the reading process."""
+    return _parts_of_example(seeded(batch, 0))
+
+
+def _parts_of(value: Any, path: str = "") -> _Parts:
+    """Return a fingerprint of each array, text and number in an item."""
+    if is_dataclass(value):
+        value = {field.name: getattr(value, field.name) for field in fields(value)}
+    elif callable(getattr(value, "to_dict", None)):  # a graph, or a row of a table
+        value = value.to_dict()
+    is_numbers = isinstance(value, list) and {*map(type, value)} in ({int}, {float})
+    if isinstance(value, Mapping | list | tuple) and not is_numbers:
+        named = value.items() if isinstance(value, Mapping) else enumerate(value)
+        nested = (_parts_of(part, f"{path}[{name!a}]") for name, part in named)
+        return {name: found for parts in nested for name, found in parts.items()}
+    if isinstance(value, torch.Tensor):
+        value = value.detach().to_dense().cpu().real
+        value = (value.double() if value.is_floating_point() else value).numpy()
+    if isinstance(value, str | os.PathLike):  # without folders and signatures, which may differ
+        words = [str(value)] if os.path.exists(value) else str(value).split()  # noqa: PTH110
+        value = ascii([word.partition("?")[0].rpartition("/")[2] for word in words]).encode()
+    elif is_numbers or isinstance(value, int | float) or hasattr(value, "__array_interface__"):
+        array = np.asarray(value)
+        is_image = array.ndim > 1 and array.size >= _IMAGE_VALUES_MIN
+        if array.size and (array.dtype.kind == "f" or (is_image and array.dtype == np.uint8)):
+            return {path: _projected(array, _DECODING * is_image)}
+        value = None if array.dtype.hasobject else array.tobytes()
+    return {path: (float(zlib.crc32(value)), 0.0)} if isinstance(value, bytes) else {}
+
+
+def _projected(array: Any, noise: float) -> Fingerprint:
+    """Return a random projection, which differs between two arrays by about their distance."""
+    values = array.ravel()[:: 1 + array.size // _VALUES_MAX].astype(float)
+    values[~(abs(values) < 1e30)] = 0  # not finite, or a mask's stand-in for that
+    direction = np.random.RandomState(0).standard_normal(values.size)
+    tolerance = _ROUNDING * np.linalg.norm(values) + noise * np.linalg.norm(values - values.mean())
+    return float((values * direction).sum()), float(tolerance)
