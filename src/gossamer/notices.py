@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Literal, NamedTuple
 
-from gossamer.printing import printable
+from gossamer.printing import bars_cleared, printable
 
 Severity = Literal["info", "warning", "error"]
 Notify = Callable[[str, str], None]  # takes a code and a text
@@ -207,4 +207,5 @@ def log_notice(notice: NoticeRecord) -> None:
         extra = {"notice_code": notice.code, "notice_label": label}
         text = printable(notice.text, keep="\n\t")
         record = _log.makeRecord(_log.name, level, __file__, 0, text, (), None, extra=extra)
-        (_log if _log.hasHandlers() else _STDERR).handle(record)
+        with bars_cleared():
+            (_log if _log.hasHandlers() else _STDERR).handle(record)

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import re
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 
 # Control characters, separators of lines, overrides of the direction of writing, and what no
 # encoding or no XML can hold.
@@ -14,3 +17,19 @@ _UNPRINTABLE = re.compile(
 def printable(text: str, keep: str = "") -> str:
     """Return a text with escapes such as \\x1b for its control characters, but those in `keep`."""
     return _UNPRINTABLE.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], text)
+
+
+@contextmanager
+def bars_cleared() -> Iterator[None]:
+    """Take the program's tqdm bars off their line while a block writes, and draw them again."""
+    # A closed stream, or a bar that another thread adds just now, must not end a run.
+    harmless, cleared = suppress(AttributeError, OSError, RuntimeError, ValueError), ExitStack()
+    if (module := sys.modules.get("tqdm")) is not None:
+        with harmless:  # without tqdm's lock, which a hanging loop may hold
+            cleared.enter_context(module.tqdm.external_write_mode(sys.stderr, nolock=True))
+            sys.stdout.flush()  # Lightning's bar is there
+    try:
+        yield
+    finally:
+        with harmless:
+            cleared.close()

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from gossamer.cluster.progress_lines import Position, ProgressLines
+import re
+
+import pytest
+
+from gossamer.cluster.progress_lines import Position, ProgressLines, print_progress
+from gossamer.notices import notify
 from gossamer.utils.units import format_duration
 
 
@@ -39,3 +44,16 @@ def test_the_last_line_dates_a_held_out_loss_that_is_not_the_final_models() -> N
 def test_a_rollback_is_no_part_of_the_pace() -> None:
     lines = shown([at(step) for step in (800, 900, 500, 510, 520, 530, 540)])
     assert lines[6].endswith(f"about {format_duration(46)} left")
+
+
+def test_lines_are_not_glued_to_a_bar(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tqdm = pytest.importorskip("tqdm").tqdm
+    monkeypatch.setattr(tqdm, "monitor_interval", 0)  # no thread
+    with tqdm(total=7):
+        print_progress("first round")
+        notify("example", "a note", severity="info")
+        lines = [line.rpartition("\r")[2] for line in capsys.readouterr().err.split("\n")]
+    assert re.fullmatch(r"[-\d: ]+first round", lines[0])
+    assert lines[1] == "a note" and "0/7" in lines[2]

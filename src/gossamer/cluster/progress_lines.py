@@ -15,6 +15,7 @@ from datetime import datetime
 from gossamer.measure.pooled import missing_note
 from gossamer.membership.protocol import Status
 from gossamer.metrics import mean
+from gossamer.printing import bars_cleared
 from gossamer.utils.units import format_duration
 
 LINE_EVERY_S = 5.0
@@ -138,5 +139,5 @@ def showing_progress(
 
 def print_progress(line: str) -> None:
     """Write a line to stderr, after the time."""
-    with suppress(BrokenPipeError):  # the end of `| tee log` must not end a run
+    with bars_cleared(), suppress(BrokenPipeError):  # the end of `| tee log` must not end a run
         sys.stderr.write(f"{datetime.now():%Y-%m-%d %H:%M:%S} {line}\n")

@@ -31,6 +31,7 @@ from gossamer.integrations.hooks import (
 from gossamer.integrations.hugging_face_steps import StepFollower
 from gossamer.integrations.output_folder import read_state
 from gossamer.integrations.trainer_run import MARK, TrainerRun
+from gossamer.integrations.versions import check_versions
 from gossamer.utils.shell import needs_extra
 
 try:
@@ -59,6 +60,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         with needs_extra("hf", "GossamerCallback"):
             import_module("transformers.trainer_callback")
+        if not run.is_alone:
+            check_versions("transformers", "accelerate")
         self._run = run
         self._part = TrainerRun(run, pause_at_most, shard, "resume_from_checkpoint")
         self._figures = StepFigures()

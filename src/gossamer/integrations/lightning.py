@@ -25,6 +25,7 @@ from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import tokens_of, warn_of_own_best, wrapped
 from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
 from gossamer.integrations.trainer_run import MARK, TrainerRun
+from gossamer.integrations.versions import check_versions
 
 _LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 
@@ -58,6 +59,8 @@ class LightningCallback:
     def __init__(
         self, run: Run, *, pause_at_most: float | str = "1h", shard: bool | None = None
     ) -> None:
+        if not run.is_alone:
+            check_versions("lightning", "pytorch_lightning")
         self._run = run
         self._part = TrainerRun(run, pause_at_most, shard, "ckpt_path")
         self._follower: LoopFollower | None = None
