@@ -45,7 +45,7 @@ NAVIGATION = {
     "Explanation": ("docs/explanation/*.md", "ARCHITECTURE.md"),
     "Methods": (f"{METHOD_PAGES}/*.md",),
     "Reference": (f"{REFERENCE}/*.md", "docs/glossary.md"),
-    "Results": ("docs/performance.md", "docs/papers/*.md"),
+    "Results": ("docs/performance.md", "benchmarks/*.md", "docs/papers/*.md"),
     "Project": ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"),
 }
 
@@ -55,7 +55,8 @@ def build() -> None:
     folder = ROOT / "build" / "docs"
     pages = folder / "pages"
     shutil.rmtree(folder, ignore_errors=True)
-    for pattern in ("*.md", "docs/**/*.md", "docs/**/*.svg", "docs/**/*.png", "examples/*.py"):
+    texts = ("*.md", "docs/**/*.md", "benchmarks/*.md")
+    for pattern in (*texts, "docs/**/*.svg", "docs/**/*.png", "examples/*.py"):
         for source in ROOT.glob(pattern):
             copy = pages / source.relative_to(ROOT)
             copy.parent.mkdir(parents=True, exist_ok=True)

@@ -36,7 +36,7 @@ def dead_links(page: Path) -> list[str]:
 
 
 def test_no_link_is_dead() -> None:
-    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
+    pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/*.md")]
     assert [(page.name, link) for page in pages for link in dead_links(page)] == []
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -50,3 +51,10 @@ def test_the_page_has_the_table_of_the_stored_runs() -> None:
     headline = output_of(str(FOLDER / "table.py"), "--show").strip().split("\n\n")[0]
     assert "transformer_long" in headline
     assert headline in (ROOT / "docs" / "performance.md").read_text("utf-8")
+
+
+def test_the_picture_and_its_table_come_from_the_stored_curves(tmp_path: Path) -> None:
+    table = output_of(str(FOLDER / "curves.py"), "--out", str(tmp_path / "curves.svg"))
+    assert "Gossamer, four sites" in table
+    assert table in (ROOT / "docs" / "performance.md").read_text("utf-8")
+    assert "Gossamer, four sites" in (tmp_path / "curves.svg").read_text("utf-8")

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Iterator
 from pathlib import Path
+
+from torch import nn
 
 from tasks import TASKS, Task
 
@@ -37,8 +38,8 @@ def cached(path: Path, run: dict[str, object], compute: Callable[[], Score]) -> 
     return score
 
 
-def train(task: Task, seed: int, steps: int) -> Score:
-    """Train on one machine, with a schedule that ends after `steps` steps."""
+def train_steps(task: Task, seed: int, steps: int) -> Iterator[nn.Module]:
+    """Yield one machine's model after each step of a schedule that ends after `steps` steps."""
     model = task.model(seed)
     optimizer = task.optimizer(model)
     scheduler = task.scheduler(optimizer, steps)
@@ -47,13 +48,18 @@ def train(task: Task, seed: int, steps: int) -> Score:
         task.loss(model, task.data().train[rows]).backward()
         optimizer.step()
         scheduler.step()
+        yield model
+
+
+def train(task: Task, seed: int, steps: int) -> Score:
+    """Return the score of one machine's final model."""
+    *_, model = train_steps(task, seed, steps)
     return task.score(model)
 
 
 def baseline(name: str, seed: int, *, rate: float = 1, batch: int = 1, cut: int = 1) -> Score:
     """Return the score with multiples of the task's rate and batch, in 1 / `cut` of the steps."""
-    own = TASKS[name]
-    task = replace(own, learning_rate=own.learning_rate * rate, batch_size=own.batch_size * batch)
+    task = TASKS[name].scaled(rate=rate, batch=batch)
     run = {"task": name, "seed": seed, "rate": rate, "batch": batch, "cut": cut}
     return cached(RESULTS, run, lambda: train(task, seed, task.steps // cut))
 

@@ -8,7 +8,7 @@ This file also runs with release 0.5.0.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 
@@ -83,7 +83,7 @@ class Program:
         return self.task.data().train[queue[position % len(queue)]]
 
     def eval_batches(self) -> list[tuple[Tensor, ...]]:
-        return [self.task.data().held_out[:2]]  # `Task.score` takes all, at the end
+        return [self.task.data().held_out[:]]
 
     def learning_rate(self, *_: object) -> float:
         """Return the newest batch's rate; 0 in the steps until a site hears of the run's end."""
@@ -98,16 +98,16 @@ def _network(cell: Cell, founders: int) -> gm.Network:
     return gm.Network(bandwidth=f"{bandwidth}bit/s", latency="20ms", workers=[syncer])
 
 
-def simulate(cell: Cell) -> dict[str, float]:
-    """Return the score of the run's final model, and its time in steps."""
-    task = replace(TASKS[cell.task], learning_rate=TASKS[cell.task].learning_rate * cell.rate)
+def run_sites(cell: Cell, measure_every: int = 0) -> gm.SimulationResult:
+    """Simulate a cell, with steps of one second."""
+    task = TASKS[cell.task].scaled(rate=cell.rate)
     program = Program(task, cell)
     founders = 2 if cell.case == "growing" else cell.sites
     steps = program.count / founders
     changes = {"step_factor": "always"} if cell.method == "always" else {}
     method = gm.build_method("recommended", changes)
-    own: dict[str, Any] = {k: v for k, v in task.optimizer_type.keywords.items() if k != "fused"}
-    own |= {"optimizer": "sgd"} if task.optimizer_type is SGD else {"beta2": 0.999}
+    inner: dict[str, Any] = {k: v for k, v in task.optimizer_type.keywords.items() if k != "fused"}
+    inner |= {"optimizer": "sgd"} if task.optimizer_type is SGD else {"beta2": 0.999}
     training = gm.Training(
         workers=founders,
         rounds=math.ceil(steps / method.inner_steps),
@@ -117,24 +117,30 @@ def simulate(cell: Cell) -> dict[str, float]:
         clip_norm=0,
         data_weights="equal" if cell.case == "own data" else None,
         device="cpu",
-        **own,
+        **inner,
     )
     joins = [{"start": steps / 4, "count": cell.sites - founders}] * (cell.sites > founders)
     speeds = (1, SLOW_SPEED) if cell.case == "slow site" else None
-    model = program.build()
+    # Recipes have no linear decay.
+    with patch("gossamer.training.engine.learning_rate_at", program.learning_rate):
+        return gm.simulate(
+            method=method,
+            task=program,
+            seed=cell.seed,
+            training=training,
+            network=_network(cell, founders),
+            timing=gm.Timing(step_time="1s", parameters=PARAMETERS, speeds=speeds),
+            faults=gm.Faults(joins=joins),
+            measure=gm.Measure(every=measure_every),
+        )
+
+
+def simulate(cell: Cell) -> dict[str, float]:
+    """Return the score of the run's final model, and its time in steps."""
+    task = TASKS[cell.task]
+    model = task.model(cell.seed)
     try:
-        # Recipes have no linear decay.
-        with patch("gossamer.training.engine.learning_rate_at", program.learning_rate):
-            result = gm.simulate(
-                method=method,
-                task=program,
-                seed=cell.seed,
-                training=training,
-                network=_network(cell, founders),
-                timing=gm.Timing(step_time="1s", parameters=PARAMETERS, speeds=speeds),
-                faults=gm.Faults(joins=joins),
-                measure=gm.Measure(every=0),
-            )
+        result = run_sites(cell)
     except NonFiniteError:
         return {"loss": math.inf}
     model.load_state_dict(result.averaged)

@@ -36,11 +36,11 @@ REAL = (("bert_full", 4), ("transformer_short", 4))
 ROWS: dict[str, dict[str, Any]] = {
     "**default**": {},
     FORMER: {"method": FORMER},
-    "always": {"method": "always"},
+    "`step_factor=always`": {"method": "always"},
     "wide syncer": {"syncer": "wide"},
     "slow link": {"link": "slow"},
     f"slow link, {FORMER}": {"link": "slow", "method": FORMER},
-    "real": {"case": "real"},
+    "real processes": {"case": "real"},
 }
 
 BySeed = dict[int, float]

@@ -6,7 +6,7 @@ The default's rules were chosen on `CHOOSING`. Nothing was tuned on `HELD_APART`
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import networks
@@ -30,7 +30,7 @@ def rate_share(step: int, steps: int) -> float:
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    """A training program; `dataclasses.replace` gives it another rate or batch size."""
+    """A training program."""
 
     network: Callable[[], nn.Module]
     data: Callable[[], Data]
@@ -44,6 +44,12 @@ class Task:
     def steps(self) -> int:
         """Return the steps of the program alone."""
         return self.epochs * (len(self.data().train) // self.batch_size)
+
+    def scaled(self, *, rate: float = 1, batch: int = 1) -> Task:
+        """Return the program with multiples of its learning rate and batch size."""
+        return replace(
+            self, learning_rate=self.learning_rate * rate, batch_size=self.batch_size * batch
+        )
 
     def model(self, seed: int) -> nn.Module:
         self.network()  # the first call loads files, and may draw random numbers for that
