@@ -7,8 +7,23 @@
     python tests/stress/fault_plans.py --seeds 0-999 --slow     # transfers outlast the deadline
     python tests/stress/fault_plans.py --seeds 0-999 --progress # Mix1, syncers and lost disks
 
-Without these options each plan is run a second time, with a rollback and a newcomer. With
-`--progress` the second run has joins, drains and retirements.
+Each seed draws a method, two to five simulated workers, and crashes, hangs, outages, partitions and
+restarts of the coordinator. Each worker has a different optimum, so that they agree only if they
+mix. The run must end within a computed time with finite values; workers of `diloco` and `local_sgd`
+must be bit-identical; a resume may go back by one round; a worker that was never lost must take
+each step once; and while all paths work, no healthy worker may be evicted. Half of the plans have
+an outlier update: it must not reach the model, and no other update may be dropped.
+
+Without options each plan runs a second time with a rollback: all workers are killed, and none may
+later load an abandoned checkpoint. Half of these runs have an unplanned worker, if their method
+takes one.
+
+`--progress` draws plans of its own for the four systems and four variants of DiLoCo. Sites are
+unequally far apart, workers and syncers crash during their exchanges, and half of them lose their
+disks. A crash must cost the others no deadline. Four rounds after the last fault, no exchange may
+fail, rounds must take their usual time, and each learner's work on each fragment must be merged in
+at least two of three rounds. Each plan runs a second time with workers that join, and planned ones
+that are drained or retired; half of the runs that grow then resume, often with newcomers alone.
 
 `--defect` puts an old defect back, and stops at the first seed that finds it. Each seed that fails
 is printed with the command that repeats it, and with `--out` written at once.
