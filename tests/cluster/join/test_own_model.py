@@ -439,6 +439,15 @@ def test_a_run_that_begins_again_has_a_fresh_optimizer_and_schedule() -> None:
         assert optimizer.param_groups[0]["lr"] == 0.1 and scheduler.last_epoch == 0
 
 
+def test_two_weights_must_undo_several_averages_in_a_row() -> None:
+    check, found = OverwriteCheck(), []
+    for second_step in (0.1, 1.0, 0.1, 0.1, 0.1, 0.1):
+        check.before(torch.zeros(2))
+        check.agreed(torch.ones(2))
+        found.append(any(check.stepped(torch.full((2,), at)) for at in (0.0, second_step)))
+    assert found == [False] * 5 + [True]
+
+
 def test_a_converged_model_that_undoes_a_rounding_error_has_overwritten_nothing() -> None:
     optimum, check = torch.tensor([2.7, 2.3]), OverwriteCheck()
     check.before(optimum)

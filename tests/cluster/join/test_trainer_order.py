@@ -171,10 +171,11 @@ def test_a_restarted_trainer_goes_on_as_an_uninterrupted_one(tmp_path, fit, resu
 @pytest.mark.matrix
 @both
 @pytest.mark.parametrize("rounds", [None, 9])
-def test_shards_by_hand_are_not_divided_again(tmp_path, fit, rounds):
+def test_shards_by_hand_are_not_divided_again(tmp_path, fit, rounds, notices):
     shards = [DATA[::2], DATA[1::2]]
     a, b = together(tmp_path, fit, [Site(), Site()], shards=shards, rounds=rounds)
     assert seen(a, b) == dict.fromkeys(range(72), 4 if rounds else 2)
+    assert "each other's test rows" in notices.texts("own_data")[0]
 
 
 @both

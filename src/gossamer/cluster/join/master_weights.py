@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 FAR = 4.0  # a distance is much larger than another if it is so many times as large
+EVIDENCE = 8  # values, over consecutive averages: fewer may return to their old ones by chance
 ROUNDING = 1e-6  # share of their norm by which an outer step in fp32 may move weights by itself
 
 
@@ -29,6 +30,7 @@ class OverwriteCheck:
         self._agreed: Tensor | None = None
         self._first: Tensor | None = None  # after the first step that has changed them
         self._is_cleared = False
+        self._num_returned = 0
 
     @property
     def is_over(self) -> bool:
@@ -70,7 +72,9 @@ class OverwriteCheck:
         rounding = ROUNDING * float(torch.linalg.vector_norm(weights))
         self._before = self._agreed = self._first = None
         if FAR * from_old < from_new and max(one_step, rounding) < from_new:
-            return True
+            self._num_returned += weights.numel()
+            return self._num_returned >= EVIDENCE
+        self._num_returned = 0
         self._is_cleared = 0 < one_step < change and from_new < from_old
         return False
 
