@@ -9,10 +9,12 @@ import ast
 import filecmp
 import json
 import math
+import re
 import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate, pairwise, starmap
 from pathlib import Path
 from typing import Any
@@ -22,6 +24,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from gossamer.cluster.export import (
+    by_folder,
     check_is_new,
     num_parameters_in,
     read_average,
@@ -42,12 +45,13 @@ from gossamer.cluster.storage.selection import (
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.state import below
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.migrations.outside_parameters import FOLDERS
 from gossamer.mixing.data_weights import shares_among
 from gossamer.mixing.final_model import RECORD
 from gossamer.mixing.merge import mean_of
 from gossamer.recipe.loading import build_recipe, find_recipe, read_toml
 from gossamer.report.run_folder import RunFolder
-from gossamer.runtime.identity.description import program_tensors_in
+from gossamer.runtime.identity.description import SETTINGS, program_tensors_in
 from gossamer.sim.best_model import read_best
 from gossamer.sim.checkpoint import VERSIONS
 from gossamer.tasks.data.tokenizer import FILE as TOKENIZER
@@ -174,7 +178,7 @@ _TRAINED_ONLY = (
 
 def _statistics_note(out: Path) -> str | None:
     """Return advice if a program's model has running statistics: only the program has its data."""
-    names = (name for file in out.glob("*.safetensors") for name in StoredTensors(file))
+    names = (name for file in out.rglob("*.safetensors") for name in StoredTensors(file))
     return STALE if any(name.endswith("running_mean") for name in names) else None
 
 
@@ -216,10 +220,17 @@ def _write_by_name(selection: Selection, parameters: Shapes, buffers: Shapes, ou
         state[name] = left[0][:size].view(tuple(shape))
         left[0] = left[0][size:]
     state |= below("kept.", StoredTensors(paths[0]))  # each worker has its own
+    settings = (read_label(paths[0].parent).get("model") or {}).get(SETTINGS, {})
+    models = re.findall(r'"([\w-]*)"', settings.get(FOLDERS, '[""]'))  # none leads out of `out`
+
+    def values(folder: str, name: str) -> Tensor:
+        return read_average(paths, parts[f"{folder}.{name}".removeprefix(".")], weights)[0]
+
     try:
-        with written_atomically(out) as folder:
-            file = folder / "model.safetensors"
-            write_tensors(file, state, lambda name: read_average(paths, parts[name], weights)[0])
+        with written_atomically(out) as root:
+            for folder, tensors in by_folder(state, models).items():
+                (root / folder).mkdir(exist_ok=True)
+                write_tensors(root / folder / "model.safetensors", tensors, partial(values, folder))
     except OSError as error:
         raise OSError(f"cannot write {out}: {error}") from None
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from inspect import signature
 from itertools import groupby
@@ -31,6 +31,7 @@ from gossamer.training.task import Exports
 from gossamer.training.trial_export import failure_of, small_state
 from gossamer.utils.checkpoint_folders import is_empty, written_atomically
 from gossamer.utils.heartbeat import beating_while_written
+from gossamer.utils.run_files import EMA_STEPS, EMA_WEIGHTS, OUTSIDE_MODEL
 from gossamer.utils.run_files import syncer_folder as syncer_folder  # noqa: PLC0414
 from gossamer.utils.run_files import worker_folder as worker_folder  # noqa: PLC0414
 from gossamer.utils.stored_tensors import StoredTensors, read_values
@@ -207,6 +208,18 @@ def save_model(out: Path, model: nn.Module, state: dict[str, Tensor], task: obje
             _write_model(temporary, model, state, task)
     except (OSError, SafetensorError) as error:  # the library's error for a full disk
         raise OSError(f"cannot write {out}: {error}") from None
+
+
+def by_folder(state: Mapping[str, Tensor], models: Collection[str]) -> dict[str, dict[str, Tensor]]:
+    """Divide a program's tensors among the folders of its result; a single model has ""."""
+    folders: dict[str, dict[str, Tensor]] = {name: {} for name in models}
+    for name, tensor in state.items():
+        first, _, rest = name.partition(".")
+        if rest and first in (*models, OUTSIDE_MODEL, EMA_WEIGHTS):
+            folders.setdefault(first, {})[rest] = tensor
+        elif name != EMA_STEPS:
+            folders.setdefault("", {})[name] = tensor
+    return folders
 
 
 def saving_failure(model: nn.Module) -> str | None:

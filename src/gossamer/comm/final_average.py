@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Iterator, Sequence
-from itertools import count
+from itertools import accumulate, count, groupby
 
 import torch
 from torch import Tensor
@@ -18,8 +19,13 @@ from gossamer.mixing.data_weights import shares_among
 from gossamer.mixing.final_model import Anchored, FinalWeights, sample_slices
 from gossamer.sharding import gathered
 from gossamer.training.layout import gather, scatter
+from gossamer.training.replica import Replica
+from gossamer.utils.run_files import EMA_STEPS
 
 KIND = "final"
+_EMA_STEPS_SHARE = 0.9  # of the most updates; an EMA with fewer remembers older, worse weights
+_MASKED = 1e30  # larger values are of constant attention masks, and would overflow in a sum
+_EMA_GROUP_VALUES = 1 << 24  # that a site's rank 0 gathers at once
 
 
 async def average_replicas(
@@ -48,6 +54,8 @@ async def average_replicas(
         round_, workers = await _average_parameters(ctx, round_, has_drifted, num_peers)
     else:
         round_, workers = await _agree_on_final_model(ctx, round_, anchored, steps)
+    if replica.ema_shapes:
+        round_ = await _average_ema(ctx, round_, num_peers, steps)
     await synchronise_buffers(ctx, round_, round_.members.workers)
     # A failed link leaves buffers apart there. Otherwise the averages below change no bit.
     if not buffer_marks.compares_buffers(replica):
@@ -84,6 +92,55 @@ async def _average_buffers(
         mean = own.clone()
         await all_reduce_until_complete(ctx, round_, KIND, mean, step=next(steps))
         counters.copy_(torch.where(mean == own, counters, mean.round().long()))
+
+
+async def _average_ema(ctx: Context, round_: Round, num_peers: int, steps: Iterator[int]) -> Round:
+    """Give all members the mean of the EMAs with the most updates, and return their round."""
+    replica, kind = ctx.replica, _tally(ctx)
+    shapes, device = replica.ema_shapes, replica.parameters.device
+    ends = dict(zip(shapes, accumulate(map(math.prod, shapes.values())), strict=True))
+    while True:  # the weights change if a member is lost
+        updates = torch.zeros(num_peers, dtype=torch.float64, device=device)
+        if EMA_STEPS in replica.kept:
+            updates[ctx.worker] = await ctx.compute(lambda: int(gathered(replica.kept[EMA_STEPS])))
+        round_ = await all_reduce_until_complete(ctx, round_, kind, updates, step=next(steps))
+        members, means = round_.members.workers, dict[str, Tensor]()
+        counted = [w for w in members if updates[w] and _weight_of(ctx, [w], members)]
+        if not counted:
+            return round_
+        chosen = [w for w in counted if updates[w] >= _EMA_STEPS_SHARE * updates[counted].max()]
+        share = _weight_of(ctx, {ctx.worker} & {*chosen}, members) / _weight_of(
+            ctx, chosen, members
+        )
+        for _, group in groupby(shapes, lambda name: ends[name] // _EMA_GROUP_VALUES):
+            names = list(group)
+            term = await ctx.compute(_ema_term, replica, names, share * len(members))
+            round_ = await all_reduce_until_complete(ctx, round_, kind, term, step=next(steps))
+            means |= await ctx.compute(_ema_tensors, replica, names, term)
+        if round_.members.workers == members:
+            replica.kept = replica.kept | means
+            return round_
+
+
+def _ema_term(replica: Replica, names: Sequence[str], factor: float) -> Tensor:
+    """Return some of the EMA's tensors as one vector, times a factor; masks as zeros."""
+    sizes, like = [math.prod(replica.ema_shapes[name]) for name in names], replica.parameters
+    term = torch.zeros(sum(sizes), dtype=like.dtype, device=like.device)
+    for name, piece in zip(names, torch.split(term, sizes), strict=True) if factor else ():
+        piece.copy_(gathered(replica.kept[name]).reshape(-1))
+    return term.masked_fill_(term.abs() > _MASKED, 0.0).mul_(factor)
+
+
+def _ema_tensors(replica: Replica, names: Sequence[str], mean: Tensor) -> dict[str, Tensor]:
+    """Return the tensors in a mean of `_ema_term`s, for `Replica.kept`."""
+    sizes, found = [math.prod(replica.ema_shapes[name]) for name in names], {}
+    for name, piece in zip(names, torch.split(mean, sizes), strict=True):
+        new = piece.view(replica.ema_shapes[name])
+        old = gathered(replica.kept.get(name, new)).to(new.device)
+        is_mask = old.to(new.dtype).abs() > _MASKED
+        new = torch.where(is_mask, old, new) if old.is_floating_point() else new.round()
+        found[name] = replica.parameters.new_empty(new.shape, dtype=old.dtype).copy_(new)
+    return found
 
 
 async def _average_parameters(

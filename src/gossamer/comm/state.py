@@ -166,6 +166,14 @@ def moments_of(replica: Replica) -> dict[str, Tensor]:
     return {f"moments.{name}": own[name] for name in sorted(own)}
 
 
+def kept_from(tensors: Mapping[str, Tensor], replica: Replica) -> dict[str, Tensor]:
+    """Return copies of the `kept_of` among a state's tensors, held as the replica's vector is."""
+    return {
+        name: replica.parameters.new_empty(tensor.shape, dtype=tensor.dtype).copy_(tensor)
+        for name, tensor in below("kept.", tensors).items()
+    }
+
+
 def kept_of(replica: Replica) -> dict[str, Tensor]:
     """Return the tensors of `Replica.kept` by their names in a state; not copies."""
     return {f"kept.{name}": tensor for name, tensor in replica.kept.items()}

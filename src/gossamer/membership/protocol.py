@@ -942,6 +942,7 @@ class RunSettings(Message):
     keepalive_s: Seconds
     rejoin_moments: Literal["donor", "reset", "keep"]
     state_on: StateOn = "auto"
+    began_before_0_6: bool = False  # as far as the coordinator's store shows
 
 
 class Declared(Message):

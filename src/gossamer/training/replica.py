@@ -66,6 +66,7 @@ class Replica:
         kept: tensors of a user's model that are in none of the vectors and have changed, by name;
             they are saved and given to joiners, and not averaged.
         kept_numel_max: values of the largest tensor that may come to be in `kept`.
+        ema_shapes: of the tensors of a program's `ema=`, which are in `kept` after a step.
         skipped_steps: a task's batches that rollbacks have left out.
         first_loss: the loss of the run's first step, if a user's loop has done it here; else 0.
         model_device: where a user's model computes; its vectors may be elsewhere.
@@ -91,6 +92,7 @@ class Replica:
     frozen: tuple[slice, ...] = ()
     kept: dict[str, Tensor] = field(default_factory=dict)
     kept_numel_max: int = 0
+    ema_shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
     skipped_steps: int = 0
     first_loss: float = 0.0
     update_history: dict[str, Any] = field(default_factory=dict)

@@ -205,7 +205,7 @@ def test_settings_that_would_be_ignored_are_refused(tmp_path: Path) -> None:
         "weight_decay=0.1 would": {"optimizer": sgd([first, *rest], weight_decay=0.1)},
         "different learning rates": {"optimizer": [sgd([first], lr=1.0), sgd(rest)]},
         "lacks '0.weight'": {"optimizer": sgd(rest)},
-        "has others too": {"optimizer": sgd([first, *rest, nn.Parameter(torch.ones(1))])},
+        "has others too": {"optimizer": sgd([first, *rest, torch.ones(1)])},
         "takes its learning rate from an optimizer": {},
         "^master_weights: local_mixvr": {"master_weights": dict},
         "^rejoin_moments: local_mixvr": {"rejoin_moments": "reset"},

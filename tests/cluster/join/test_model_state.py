@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.testing._internal.two_tensor import TwoTensor
 
 import gossamer as gm
+from gossamer.cluster.join.ema import Ema
 from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.kept_state import KeptState
 from gossamer.cluster.join.optimizer import UserOptimizer
@@ -348,7 +349,7 @@ CHANGES: dict[str, tuple[Callable[[Any], object], str | None]] = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_state_that_would_be_lost_is_named_once(notices: Notices, change: str) -> None:
     model, (apply, named) = Stateful(), CHANGES[change]
-    kept = KeptState(model, ALONE, ())
+    kept = KeptState(model, ALONE, (), Ema())
     for _ in range(3):
         apply(model)
         assert kept.take() == {}

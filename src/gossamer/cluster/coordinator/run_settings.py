@@ -18,7 +18,9 @@ from gossamer.methods.base import Method
 _BUILT_IN = METHODS | FORMER_METHODS
 
 
-def settings_to_share(settings: CoordinatorSettings) -> RunSettings:
+def settings_to_share(
+    settings: CoordinatorSettings, *, began_before_0_6: bool = False
+) -> RunSettings:
     """Return a coordinator's answer to a request for the run's settings."""
     configuration, given = settings.configuration, settings.given_method
     train = configuration.get("train", {})
@@ -45,6 +47,7 @@ def settings_to_share(settings: CoordinatorSettings) -> RunSettings:
         keepalive_s=settings.keepalive_s,
         rejoin_moments=configuration.get("rejoin_moments", "donor"),
         state_on=settings.state_on,
+        began_before_0_6=began_before_0_6,
     )
 
 

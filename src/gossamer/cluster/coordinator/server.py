@@ -173,6 +173,7 @@ class Coordinator:
     Raises `ConfigError`, or `CheckpointError` if the store is damaged.
     """
 
+    _began_before_0_6 = False
     _told_interval = -1  # rounds between checkpoints, as last printed
     _places: PlaceLeases | None = None  # from the start on
 
@@ -270,6 +271,7 @@ class Coordinator:
             if self.settings.run_id is not None:
                 return self._without_store(self.settings.run_id, history=True)
             return Membership(self._plan, uuid.uuid4().hex, now_s=now)
+        self._began_before_0_6 = saved.get("began_before_0_6", True)
         if self.settings.change(saved):
             return self._without_store(saved["membership"]["run_id"], history=True)
         membership = stored.load(self._plan, saved["membership"], now_s=now)
@@ -569,6 +571,7 @@ class Coordinator:
             self._saves += 1
             document = {
                 "saves": self._saves,
+                "began_before_0_6": self._began_before_0_6,
                 "identity": self.settings.identity(),
                 "membership": stored.dump(membership),
                 "takes_over": self._takes_over,
@@ -805,7 +808,7 @@ class Coordinator:
                 self.membership.revision += 1
         return Declared(
             agreement=agreement,
-            settings=settings_to_share(self.settings),
+            settings=settings_to_share(self.settings, began_before_0_6=self._began_before_0_6),
             data_warning=declarations.data_warning(request),
         )
 
@@ -1109,7 +1112,7 @@ class Coordinator:
         return self.status()
 
     async def _run_settings(self, request: SettingsRequest, context: Any) -> RunSettings:
-        shared = settings_to_share(self.settings)
+        shared = settings_to_share(self.settings, began_before_0_6=self._began_before_0_6)
         return shared if self._has_length else shared.model_copy(update={"rounds": 0})
 
     async def _announce(self, request: Announcement, context: Any) -> Roster:

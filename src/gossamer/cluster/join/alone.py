@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from gossamer.cluster.join.alone_results import AloneResults
 from gossamer.cluster.join.closure import Closure
+from gossamer.cluster.join.ema import Ema
 from gossamer.cluster.join.engine import Optimizers, Schedulers
 from gossamer.cluster.join.evaluation import (
     Evaluate,
@@ -24,6 +25,7 @@ from gossamer.cluster.join.evaluation import (
 )
 from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break
+from gossamer.cluster.join.models import Models, as_module, outside_parameters, with_outside
 from gossamer.cluster.join.options import NEEDS_ADDRESS, allowance_s
 from gossamer.cluster.join.parameters import unwrapped
 from gossamer.cluster.join.tensor_parallel import data_rank, ranks_per_batch
@@ -81,16 +83,19 @@ class AloneRun(Loops):
 
     def use(
         self,
-        model: nn.Module | None = None,
+        model: Models | None = None,
         *,
         optimizer: Optimizers = None,
         scheduler: Schedulers = None,
         state: Mapping[str, Stateful] | None = None,
+        ema: object = None,
     ) -> None:
         """See `Run.use`. The program's scheduler is always at the run's step by itself."""
         self._check_new()
         if model is not None:
-            self._given_model = model
+            self._given_model = model if isinstance(model, nn.Module) else as_module(model, None)
+        if ema is not None:
+            self._results.ema = Ema(ema)
         if model is not None or optimizer is not None:
             self._optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
         if state:
@@ -317,7 +322,8 @@ class AloneRun(Loops):
         )
         if self._ends_early or self._started().is_over:
             self.over = True
-            self._results.finish(self._model, self._tokenizer)
+            outside = outside_parameters(self._model, self._optimizers)
+            self._results.finish(with_outside(self._model, outside, None), self._tokenizer)
             self._sum([0.0])  # any rank may read the folder after the loop
 
     def _sum(self, values: list[float]) -> list[float]:

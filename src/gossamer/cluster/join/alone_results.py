@@ -12,9 +12,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossamer.cluster.export import without_base
+from gossamer.cluster.join.ema import Ema
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.job import save_user_model
+from gossamer.cluster.join.models import tensors_to_save
 from gossamer.cluster.join.site import named_parameters
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.evaluation import report_held_out
@@ -28,8 +29,6 @@ from gossamer.measure.overshoot import overshoot_warning
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import HeldOutLoss
 from gossamer.notices import notify
-from gossamer.training.layout import plain_name
-from gossamer.training.tensor_kinds import exported_tensors
 from gossamer.utils.run_files import SUMMARY, worker_name
 
 ALONE = "alone"  # the summary's method, and the folder if a run of sites has worker 0's
@@ -40,6 +39,7 @@ class AloneResults:
 
     def __init__(self, folder: Path | str | None, events: Events) -> None:
         self.home = None if folder is None else Home.of(folder)
+        self.ema = Ema()
         self.logged = LoggedValues()
         self.summary: dict[str, Any] | None = None
         self.held_out: list[HeldOutLoss] = []
@@ -160,10 +160,10 @@ class AloneResults:
     def _gathered(self, model: nn.Module) -> dict[str, Tensor]:
         named_parameters(model)  # which reshards
         state = {}
-        for name, own in without_base(model, exported_tensors(model)).items():
+        for name, own in (tensors_to_save(model) | self.ema.tensors()).items():
             whole = own.full_tensor() if hasattr(own, "full_tensor") else own
             if self._is_leader:
-                state[plain_name(name)] = whole.detach().cpu()
+                state[name] = whole.detach().cpu()
         return state
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:

@@ -19,11 +19,12 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
 from gossamer.cluster.join.parameters import Slots, UserParameters, sampled
-from gossamer.cluster.join.site import Site
+from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.errors import ConfigError
 from gossamer.sharding.crc import crc32
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import unusual_kind
+from gossamer.utils.run_files import OUTSIDE_MODEL
 from gossamer.utils.streams import queue_copy
 from gossamer.utils.tensors import raw_bytes
 
@@ -129,6 +130,7 @@ class CopyCheck:
     def check_weights(self, slots: Slots = None) -> None:
         """Raise `ConfigError` if these parameters have drifted apart since they were written."""
         ahead, self._ahead = self._ahead, {}
+        ahead = {slot: sample for slot, sample in ahead.items() if slot in self._slots}
         self._check(ahead or self._sample(slots), self._before)
         self._before |= ahead
 
@@ -139,10 +141,21 @@ class CopyCheck:
             bound = FAR_APART if self._has_passed else APART
             is_apart = math.hypot(*apart.values()) > APART * math.hypot(*change.values())
             counts = self._site.sum([is_apart and apart[s] > bound * change[s] for s in now])
-            if slots := [slot for slot, count in zip(now, counts, strict=True) if count]:
+            slots = [slot for slot, count in zip(now, counts, strict=True) if count]
+            names = self._values.layout.names
+            if slots and all(names[slot].startswith(f"{OUTSIDE_MODEL}.") for slot in slots):
+                self._slots.difference_update(slots)  # DDP does not know them
+                notify_of_site(
+                    self._site,
+                    "outside_parameters_differ",
+                    "the ranks of this site train parameters outside the model separately, and "
+                    "the run takes some rows from each. Average their gradients; or, if they are "
+                    "each rank's own, pass their module in `state=` and start a new run",
+                )
+            elif slots:
                 raise ConfigError(
                     f"the ranks of this site train separately: {len(slots)} of their parameters, "
-                    f"such as {self._values.layout.names[slots[0]]!r}, differ under one name, and "
+                    f"such as {names[slots[0]]!r}, differ under one name, and "
                     f"would be overwritten. If they are copies, use `fully_shard` or "
                     f"DistributedDataParallel, or set one seed and average the gradients before "
                     f"the optimizer's step. Make a rank's own experts the shards of a DTensor; "

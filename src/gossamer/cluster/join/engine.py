@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import time
 import warnings
@@ -17,6 +18,7 @@ from torch import Tensor, nn
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.join.commands import SiteCommand
 from gossamer.cluster.join.copies import CopyCheck
+from gossamer.cluster.join.ema import Ema
 from gossamer.cluster.join.evaluation import (
     Evaluate,
     evaluation_mode,
@@ -29,12 +31,12 @@ from gossamer.cluster.join.handoff import Asked, EndOfPart, Handoff
 from gossamer.cluster.join.kept_state import FrozenCheck, KeptState
 from gossamer.cluster.join.loop_rates import LoopRates
 from gossamer.cluster.join.master_weights import OverwriteCheck
+from gossamer.cluster.join.models import models_by_folder, tensors_to_save
 from gossamer.cluster.join.optimizer import (
     KeepsSchedule,
     UserMoments,
     UserOptimizer,
     UserSchedule,
-    check_not_deepspeed,
 )
 from gossamer.cluster.join.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.run_length import RunLength, TokenCheck
@@ -50,6 +52,8 @@ from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import OwnData
 from gossamer.membership.settings import StateOn
+from gossamer.migrations.outside_parameters import FOLDERS
+from gossamer.runtime.identity.description import SETTINGS
 from gossamer.runtime.participant import Stopped
 from gossamer.training.devices import to_device, to_host
 from gossamer.training.layout import new_like
@@ -106,6 +110,8 @@ class UserEngine:
     """Processes of the site that train on the same batch; known from `begin` on."""
     tokenizer: object = None
     """A Trainer's, whose vocabulary workers compare."""
+    lacks_outside = False
+    """See `gossamer.migrations.outside_parameters`."""
 
     def __init__(
         self,
@@ -119,7 +125,7 @@ class UserEngine:
         state_on: StateOn = "auto",
     ) -> None:
         self.site = site
-        self.user_state = UserState(site)
+        self.user_state, self.ema = UserState(site), Ema()
         self._to_load = StateSource()  # of a request to load it
         self._predict = predict
         self.optimizer = optimizer
@@ -190,7 +196,6 @@ class UserEngine:
         state_on: StateOn = "auto",
     ) -> UserEngine:
         """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
-        check_not_deepspeed(model)
         optimizers, schedulers = _each(optimizer), _each(scheduler)
         state = None
         schedule = None
@@ -348,7 +353,12 @@ class UserEngine:
         self.replica.model_device = next((p.device for p in weights if not p.is_cpu), None)
         device = self.replica.model_device or torch.device("cpu")
         self.user_state.generators = GlobalGenerators(device)
-        self._kept = KeptState(self.values.model, self.site, self.values.names)
+        self._kept = KeptState(self.values.model, self.site, self.values.names, self.ema)
+        self.replica.ema_shapes = self.ema.shapes
+        settings = self.replica.model[SETTINGS]
+        settings["the size of `ema=`"] = str(sum(map(math.prod, self.ema.shapes.values())))
+        if not self.lacks_outside:
+            settings[FOLDERS] = json.dumps(list(models_by_folder(self.values.model)))
         self.replica.kept_numel_max = self._kept.numel_max
         given = self.values.model, self.optimizer, self.site, self.position
         self._cut = StepCut(
@@ -434,6 +444,7 @@ class UserEngine:
             self._give_withheld()
         replica = self.replica
         self.steps_here += 1
+        self.ema.steps += 1
         self.user_state.stepped()
         num_samples = self._samples.count(num_samples)
         replica.samples_completed += num_samples
@@ -557,7 +568,8 @@ class UserEngine:
         if command.what == "state":
             with self.copying():
                 self.values.give(self._all_slots - self._behind)
-                state = self.values.state_dict()
+                tensors = tensors_to_save(self.values.model) | self.ema.tensors()
+                state = self.values.state_dict(tensors)
             self._answer(state)
         if command.what == "save":
             self._answer(self.user_state.take())
@@ -627,6 +639,7 @@ class UserEngine:
     def _load_state(self, command: SiteCommand) -> None:
         """Copy the state that the network thread has left to model, optimizer and schedule."""
         self._give_written(command)
+        self.ema.follow_start(self.values.model, self.site)
         self.replica.steps_completed = command.steps_completed
         if self.position is not None:
             self.position.follow(command.entry, command.steps_completed)
@@ -780,7 +793,7 @@ class UserEngine:
         with self.copying():
             self.values.give(self._all_slots - self._behind)
         with evaluation_mode(self.values.model):
-            return function(self.values.model)
+            return function(unwrapped(self.values.model, None))
 
     def _measure(self, function: Callable[[nn.Module], T] | None) -> T:
         if function is None:

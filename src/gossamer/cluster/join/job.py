@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -10,9 +11,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossamer.cluster.export import SavesPretrained, save_model, saving_failure
+from gossamer.cluster.export import SavesPretrained, by_folder, save_model, saving_failure
 from gossamer.cluster.job import StepEngine, user_configuration
 from gossamer.cluster.join.engine import UserEngine
+from gossamer.cluster.join.models import models_by_folder
 from gossamer.cluster.join.parameters import plain_parts
 from gossamer.cluster.storage.results import write_final
 from gossamer.membership.settings import Interval
@@ -23,24 +25,40 @@ from gossamer.notices import notify
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.trial_export import SAVING_ERRORS
+from gossamer.utils.checkpoint_folders import written_atomically
 
 
 def saving_warning(model: nn.Module) -> str | None:
     """Try to save a user's model, and return a warning if it could not save itself in the end."""
-    with plain_parts(model):
-        failure = saving_failure(model)
-    if failure is None:
-        return None
-    return (
-        f"a trial of {type(model).__name__}.save_pretrained has failed, so the run's folder will "
-        f"have the weights alone, which `from_pretrained` cannot load; correct this, and start "
-        f"again. {failure}"
-    )
+    for part in models_by_folder(model).values():
+        with plain_parts(part):
+            failure = saving_failure(part)
+        if failure is not None:
+            return (
+                f"a trial of {type(part).__name__}.save_pretrained has failed, so the run's folder "
+                f"will have the weights alone, which `from_pretrained` cannot load; correct this, "
+                f"and start again. {failure}"
+            )
+    return None
 
 
 def save_user_model(
     out: Path, model: nn.Module, state: dict[str, Tensor], tokenizer: object = None
 ) -> None:
+    """Write a program's models and further tensors to their folders; see `by_folder`."""
+    models = models_by_folder(model)
+    folders = by_folder(state, models)
+    with nullcontext(out) if list(folders) == [""] else written_atomically(out) as root:
+        for name, tensors in folders.items():
+            _save_part(root / name, models.get(name, nn.Module()), tensors, shown=out / name)
+    if isinstance(tokenizer, SavesPretrained):
+        try:
+            tokenizer.save_pretrained(str(out))
+        except SAVING_ERRORS as error:
+            notify("tokenizer_not_saved", f"{out} lacks the tokenizer: {error!r}")
+
+
+def _save_part(out: Path, model: nn.Module, state: dict[str, Tensor], shown: Path) -> None:
     """Call `save_model`; if the model's `save_pretrained` fails, write its weights, and warn."""
     with plain_parts(model):
         try:
@@ -52,15 +70,10 @@ def save_user_model(
             save_model(out, bare, state)
             notify(
                 "model_saved_bare",
-                f"{out} has the model's weights alone, because its own `save_pretrained` has "
+                f"{shown} has the model's weights alone, because its own `save_pretrained` has "
                 f"failed. The model in your program has the same weights: correct it, and "
                 f"save it again. {type(error).__name__}: {error}",
             )
-    if isinstance(tokenizer, SavesPretrained):
-        try:
-            tokenizer.save_pretrained(str(out))
-        except SAVING_ERRORS as error:
-            notify("tokenizer_not_saved", f"{out} lacks the tokenizer: {error!r}")
 
 
 @dataclass(frozen=True)
@@ -99,7 +112,7 @@ class UserJob:
 
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Write the user's model by name."""
-        if not self.method.workers_agree:  # no checkpoint has the final average
+        if replica.ema_shapes or not self.method.workers_agree:  # no checkpoint has the average
             write_final(root, replica)
         save_user_model(
             root / self.result, self.own.values.model, self.own.state_dict(), self.tokenizer

@@ -7,12 +7,15 @@ flat vectors stay as they are, and the workers need not agree on what has change
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.site import Site, notify_of_site, share_of, whole_of
+from gossamer.cluster.join.ema import Ema
+from gossamer.cluster.join.models import apart_from
+from gossamer.cluster.join.site import Site, named_parameters, notify_of_site, share_of, whole_of
 from gossamer.comm.manifest import is_sendable
 from gossamer.errors import ConfigError
 from gossamer.training.tensor_kinds import unusual_kind
@@ -28,8 +31,12 @@ class KeptState:
         exchanged: see `StateWatch`.
     """
 
-    def __init__(self, model: nn.Module, site: Site, exchanged: Collection[str]) -> None:
-        self._site = site
+    def __init__(self, model: nn.Module, site: Site, exchanged: Collection[str], ema: Ema) -> None:
+        self._site, self._ema = site, ema
+        named = named_parameters(model)
+        ema.begin({name: weight for name, weight in named.items() if name in exchanged})
+        if ema.shapes:  # it may be a frozen part of the model
+            exchanged = {*exchanged, *named.keys() - apart_from(named, ema.kept().values()).keys()}
         self._watch = StateWatch(model, exchanged)
         self._shapes = {name: tuple(own.shape) for name, own in self._tensors().items()}
         self._kept: set[str] = set()  # membership tests only
@@ -39,8 +46,9 @@ class KeptState:
 
     @property
     def numel_max(self) -> int:
-        """The values of the largest tensor that may be kept."""
-        return max((torch.Size(shape).numel() for shape in self._shapes.values()), default=0)
+        """The values of the largest tensor that may be kept, and of the whole EMA."""
+        largest = max(map(math.prod, self._shapes.values()), default=0)
+        return largest + sum(map(math.prod, self._ema.shapes.values()))
 
     def _tensors(self) -> dict[str, Tensor]:
         """Return the tensors that can be kept, as the model has them now."""
@@ -53,6 +61,11 @@ class KeptState:
 
     def take(self) -> dict[str, Tensor]:
         """Look for changes, and return the kept tensors on a site's rank 0; not copies."""
+        tensors = self._changed() | (self._ema.kept() if self._ema.steps else {})
+        kept = {name: whole_of(self._site, tensor) for name, tensor in tensors.items()}
+        return kept if self._site.is_leader else {}
+
+    def _changed(self) -> dict[str, Tensor]:
         changes = {each.name: each for each in self._watch.changes()}
         counts = self._site.sum([name in changes for name in self._shapes]) if self._shapes else []
         changed = [name for name, count in zip(self._shapes, counts, strict=True) if count]
@@ -67,11 +80,10 @@ class KeptState:
                 "state_not_averaged",
                 f"{new[0]!r} and {len(new) - 1} other tensors change, but are frozen or began with "
                 f"infinite values. They are saved in checkpoints and given to joiners, but each "
-                f"worker has its own: to have them averaged, make them buffers with finite values",
+                f"worker has its own: pass an EMA as `ema=`, and make others finite buffers",
             )
         self._kept.update(new)
-        kept = {n: whole_of(self._site, own) for n, own in fitting.items() if n in self._kept}
-        return kept if self._site.is_leader else {}
+        return {name: tensor for name, tensor in fitting.items() if name in self._kept}
 
     def _warn_of_lost(self, changes: Sequence[Watched]) -> None:
         for each in changes:
@@ -94,18 +106,19 @@ class KeptState:
 
         Raises `ConfigError` for one that the model has no place for.
         """
-        owns = self._tensors()
-        for name, shape in shapes.items():
-            own = owns.get(name)
-            if own is None or own.is_meta or list(own.shape) != list(shape):
-                raise ConfigError(
-                    f"the copied state has {name!r} of shape {list(shape)}, and this model has "
-                    f"not; all workers build the same model"
-                )
-            whole = [(wholes[name], (tuple(shape),))] if self._site.is_leader else []
-            (values,) = self._site.divide(whole)
-            self._site.write(own, share_of(self._site, shape), values)
-        self._kept.update(shapes)
+        with self._ema.writing() as of_ema:
+            owns = self._tensors() | of_ema
+            for name, shape in shapes.items():
+                own = owns.get(name)
+                if own is None or own.is_meta or list(own.shape) != list(shape):
+                    raise ConfigError(
+                        f"the copied state has {name!r} of shape {list(shape)}, and this model "
+                        f"has not; all workers build the same model"
+                    )
+                whole = [(wholes[name], (tuple(shape),))] if self._site.is_leader else []
+                (values,) = self._site.divide(whole)
+                self._site.write(own, share_of(self._site, shape), values)
+        self._kept.update(shapes.keys() - of_ema.keys())
 
 
 class FrozenCheck:

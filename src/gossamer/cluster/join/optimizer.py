@@ -21,6 +21,7 @@ from gossamer.training.optimizer_state import (
     OptimizerState,
     is_in_group,
     layers_of,
+    parameters_of,
 )
 from gossamer.training.plain_values import is_plain, with_plain_values, without_plain_values
 from gossamer.training.tensor_kinds import overlapping, unusual_kind
@@ -329,6 +330,13 @@ def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     inner = list(optimizer) if isinstance(optimizer, Iterable) else []
     is_container = inner and all(isinstance(own, torch.optim.Optimizer) for own in inner)
     return inner if is_container else [optimizer]
+
+
+def parameters_by_optimizer(given: Any) -> list[list[Tensor]]:
+    """Return the parameters of each optimizer in `optimizer=`; `UserOptimizer` refuses others."""
+    listed = given if isinstance(given, Sequence) else [given]
+    optimizers = (inner for outer in listed for inner in _contained(outer))
+    return [parameters_of(inner) for inner in optimizers if hasattr(inner, "param_groups")]
 
 
 Form = tuple[str, Sequence[int], str]

@@ -12,7 +12,6 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.export import without_base
 from gossamer.cluster.join.site import (
     ALONE,
     Site,
@@ -42,6 +41,7 @@ from gossamer.training.tensor_kinds import exported_tensors, overlapping
 from gossamer.training.turn import BufferWrite
 from gossamer.utils.forks import inherited, private
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.run_files import OUTSIDE_MODEL
 from gossamer.utils.streams import queue_copy, used_here
 from gossamer.utils.tensors import as_one_call
 
@@ -60,6 +60,17 @@ class TensorRange(NamedTuple):
     part: slice  # of the tensor's elements
     flat: Tensor
     shape: tuple[int, ...]  # of the parameter, of which `own` may be a flat copy
+
+
+class WithOutside(nn.Module):
+    """A program's model and the parameters outside it; `plain_name` and `unwrapped` undo it."""
+
+    def __init__(self, model: nn.Module, outside: Sequence[Any]) -> None:
+        super().__init__()
+        self.add_module(WRAPPED[0], model)
+        self.add_module(OUTSIDE_MODEL, holder := nn.Module())
+        # `register_parameter` would refuse a bare tensor.
+        holder._parameters.update({str(index): tensor for index, tensor in enumerate(outside)})
 
 
 class UserParameters:
@@ -87,7 +98,7 @@ class UserParameters:
         site: Site,
         state_on: StateOn = "auto",
     ) -> None:
-        self.model = unwrapped(model, site)
+        self.model = model if isinstance(model, WithOutside) else unwrapped(model, site)
         self._master_weights = master_weights
         self._site = site
         self.withheld: set[int] = set()
@@ -123,7 +134,7 @@ class UserParameters:
             if hasattr(own, "device_mesh"):
                 site.read(own, part)  # which refuses a sharding that does not fit the site
             is_plain = own.is_cpu and type(own.data) is Tensor and own.is_contiguous()
-            is_alone = site.size == 1 and name not in sharing
+            is_alone = site.size == 1 and name not in sharing and isinstance(own, nn.Parameter)
             if is_plain and is_alone and flat.is_cpu and own.dtype is flat.dtype:
                 flat.copy_(own.detach().view(-1))
                 # Libraries that save models take tensors with the same storage for tied.
@@ -269,12 +280,10 @@ class UserParameters:
         found = zip(indices, self._parameters(slots), strict=True)
         return {index: each.own for index, each in found if not hasattr(each.own, "to_local")}
 
-    def state_dict(self) -> dict[str, Tensor]:
-        """Return the tensors to save by name, on a site's rank 0; see `whole_of`."""
-        named = {
-            plain_name(name): whole_of(self._site, own)
-            for name, own in without_base(self.model, exported_tensors(self.model)).items()
-        }
+    def state_dict(self, tensors: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
+        """Return these tensors, or else all of the model's, on a site's rank 0; see `whole_of`."""
+        tensors = exported_tensors(self.model) if tensors is None else tensors
+        named = {plain_name(name): whole_of(self._site, value) for name, value in tensors.items()}
         self._site.barrier()
         return {name: whole.cpu() for name, whole in named.items()} if self._site.is_leader else {}
 

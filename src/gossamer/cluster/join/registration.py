@@ -25,6 +25,8 @@ from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.join.tensor_parallel import data_rank
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.process.position import ENDLESS, Course
+from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.selection import read_label
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.membership.protocol import (
     Declaration,
@@ -39,7 +41,10 @@ from gossamer.membership.protocol import (
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.migrations.defaults import with_former_defaults
+from gossamer.migrations.outside_parameters import lacks_outside
 from gossamer.order.division import Batching
+from gossamer.utils.checkpoint_folders import complete
+from gossamer.utils.run_files import worker_folder
 
 
 class Registration(Loops):
@@ -137,6 +142,17 @@ class Registration(Loops):
     def tokens(self) -> float | None:
         """The coordinator's `train.tokens`, at which all workers end together; None without it."""
         return self._reservation().tokens
+
+    def _began_without_outside(self) -> bool:
+        """Ask this site's checkpoints, as the store may have been lost, or else the coordinator."""
+        folder, worker = self._options.folder, self.worker
+
+        def look() -> dict[str, bool]:
+            saved = complete(worker_folder(Home.of(folder).folder, worker)) if folder else {}
+            label = next(filter(None, map(read_label, saved.values())), None)
+            return {"lacks": lacks_outside(label) if label else self._settings.began_before_0_6}
+
+        return bool(self._site.broadcast(look)["lacks"])
 
     def _data_rank(self) -> tuple[int, int]:
         return data_rank(self._given[0], self._site.rank, self._site.size)

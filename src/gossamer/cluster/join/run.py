@@ -35,12 +35,14 @@ from gossamer.cluster.coordinator.reservations import free_port
 from gossamer.cluster.join import declaring
 from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.closure import Closure, ClosureEngine
+from gossamer.cluster.join.ema import Ema
 from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
 from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.job import UserJob, saving_warning
 from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break, uncaught
+from gossamer.cluster.join.models import Models, as_module, outside_parameters, thawed, with_outside
 from gossamer.cluster.join.options import (
     Options,
     allowance_s,
@@ -62,7 +64,7 @@ from gossamer.cluster.join.schedules import (
     length_warning,
     steps_left_in,
 )
-from gossamer.cluster.join.site import Site
+from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.join.state_device import checked_state_on
 from gossamer.cluster.join.turns import TurnEngine
 from gossamer.cluster.join.user_state import Stateful, UserState
@@ -81,6 +83,7 @@ from gossamer.membership.protocol import HeldOutLoss
 from gossamer.membership.settings import Interval, StateOn
 from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
+from gossamer.migrations.outside_parameters import STAYS_LOCAL
 from gossamer.notices import notify
 from gossamer.order.queue import StepQueue
 from gossamer.training.devices import own_stream
@@ -93,7 +96,17 @@ from gossamer.utils.loader_signals import shield_loaders
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
-_USED_ALONE = {"model", "optimizer", "scheduler", "evaluate", "site", "seed", "folder", "events"}
+_USED_ALONE = {
+    "model",
+    "ema",
+    "optimizer",
+    "scheduler",
+    "evaluate",
+    "site",
+    "seed",
+    "folder",
+    "events",
+}
 _of_thread = threading.local()  # `runs`: weak references to those that the thread has joined
 
 
@@ -101,10 +114,11 @@ def join(
     address: str | None = None,
     *,
     method: Method | None = None,
-    model: nn.Module | None = None,
+    model: Models | None = None,
     optimizer: Optimizers = None,
     scheduler: Schedulers = None,
     state: Mapping[str, Stateful] | None = None,
+    ema: object = None,
     master_weights: MasterWeights | None = None,
     predict: Predict | None = None,
     evaluate: Evaluate | None = None,
@@ -156,13 +170,16 @@ def join(
             are fp32 on the CPU; otherwise they are copied from and to it in each round. The model
             may be moved or cast later, but names and shapes of its parameters must not change.
             Until the run is entered it may be empty, on the meta device, or left to `Run.use`.
+            Several go in a dict or list. What the optimizers train outside it is exchanged too.
         optimizer: one or several; a worker that joins later copies their state. The run warns if
             the sites' learning rates differ.
         scheduler: one or several learning-rate schedulers, whose state is copied too. They follow
             `Run.progress` where this worker does more or fewer steps than `Run.num_steps`.
-        state: objects with `state_dict` and `load_state_dict` by name, such as an EMA model. They
+        state: objects with `state_dict` and `load_state_dict` by name, such as a GradScaler. They
             are saved per rank, and never taken from another site. The coordinator keeps a copy of
             up to 128 KiB, for a site that loses its disk.
+        ema: a moving average of the weights with `state_dict` and `load_state_dict`, or a dict or
+            list of them. It is checkpointed, copied to joiners, and ends equal at all sites.
         master_weights: function that returns the optimizer's own copies of the parameters by name,
             if it has such copies (Apex, Transformer Engine, Megatron). `Run.step` raises an error
             if this is needed and missing.
@@ -238,7 +255,8 @@ def join(
     state_on = checked_state_on(options.state_on, method)
     engine = _engine_for(method, master_weights, site=together, predict=predict, state_on=state_on)
     run = Run(engine, method, options, together)
-    run.use(model, optimizer=optimizer, scheduler=scheduler, state=state)
+    run._master_weights = master_weights
+    run.use(model, optimizer=optimizer, scheduler=scheduler, state=state, ema=ema)
     if together.size > 1:  # now, as one of them may ask for its index while the others do not
         _ = run.worker
     return run
@@ -256,7 +274,7 @@ def _alone(given: Mapping[str, Any]) -> Run:
         events=given["events"],
         unused=[name for name in defaults.keys() - _USED_ALONE if given[name] != defaults[name]],
     )
-    alone.use(given["model"], optimizer=given["optimizer"], scheduler=given["scheduler"])
+    alone.use(**{name: given[name] for name in ("model", "optimizer", "scheduler", "ema")})
     return cast("Run", alone)
 
 
@@ -342,8 +360,8 @@ def _known_samples(method: Method, num_samples: Tensor | int | None) -> Tensor |
 
 def _is_built(model: nn.Module | None) -> bool:
     """Return whether a model has trained parameters, and values in all of them."""
-    if not isinstance(model, nn.Module):
-        return model is not None  # the engine refuses it
+    if model is None:
+        return False
     trained = [own for own in model.parameters() if own.requires_grad]
     return bool(trained) and not any(own.is_meta for own in trained)
 
@@ -373,6 +391,8 @@ class Run(Registration):
     _last_loss: Tensor | float | Closure = math.nan
     _given: tuple[nn.Module | None, Optimizers, Schedulers] = None, None, None
     _has_asked_to_end = _has_broken_off = False
+    _master_weights: MasterWeights | None = None
+    _lacks_outside = False  # see `gossamer.migrations.outside_parameters`
     _has_logged_late = False
     _is_at_boundary = True  # no step has been done in this round
     _noted_round: int | None = None  # of a Trainer's newest evaluation
@@ -388,7 +408,8 @@ class Run(Registration):
         self._method = method
         self._options = options
         self._site = site
-        self._state = UserState(site)
+        self._state, self._ema = UserState(site), Ema()
+        self._outside: list[Tensor] = []  # that the engine has
         self._thread = ThreadPoolExecutor(1, "gossamer", options.events.notices.enter)
         self._result: Future[dict[str, Any]] | None = None
         self._begun = threading.Event()
@@ -401,11 +422,12 @@ class Run(Registration):
 
     def use(
         self,
-        model: nn.Module | None = None,
+        model: Models | None = None,
         *,
         optimizer: Optimizers = None,
         scheduler: Schedulers = None,
         state: Mapping[str, Stateful] | None = None,
+        ema: object = None,
     ) -> None:
         """Set the model and the optimizer, if the program creates them after `gm.join`.
 
@@ -421,6 +443,8 @@ class Run(Registration):
         check_pace(scheduler, self._site.size, lambda: self._known_rounds and self.num_steps)
         self._schedule_steps = steps_left_in(scheduler)
         self._state.add({} if state is None else state)
+        self._ema = self._ema if ema is None else Ema(ema)
+        model = None if model is None else as_module(model, self._site)
         self._given = model, optimizer, scheduler
         self._engine = None
         if not self._site.sum([not _is_built(model)])[0]:  # rank 0 alone may have the weights
@@ -435,10 +459,31 @@ class Run(Registration):
             raise ConfigError(
                 "model: none is given; pass `model=` to `gm.join`, or call `run.use(model)` first"
             )
-        engine = self._engine = self._make_engine(*self._given)
+        self._outside = self._find_outside()
+        model = with_outside(self._given[0], self._outside, self._site)
+        with thawed(self._given[1]):
+            engine = self._engine = self._make_engine(model, *self._given[1:])
+        engine.ema, engine.lacks_outside = self._ema, self._lacks_outside
         engine.evaluate = self._options.evaluate
         engine.user_state = self._state
         return engine
+
+    def _find_outside(self) -> list[Tensor]:
+        model, optimizer, _ = self._given
+        if model is None or self._lacks_outside:
+            return []
+        with thawed(optimizer):
+            state = self._state.objects.values()
+            return outside_parameters(model, optimizer, self._master_weights, state)
+
+    def _settle_outside(self) -> None:
+        """Drop the engine if the run is to have other parameters outside the model than it has."""
+        found = self._find_outside()
+        if found and self._began_without_outside():
+            notify_of_site(self._site, "outside_parameters_stay", STAYS_LOCAL)
+            self._lacks_outside = True
+        if self._lacks_outside or {*found} - {*self._outside}:
+            self._engine = None
 
     def _follow_state_on(self) -> None:
         """Move the state where the run says; with its own method, `join` had not asked the run."""
@@ -468,6 +513,7 @@ class Run(Registration):
         if not has_length:
             return self
         self._follow_state_on()
+        self._settle_outside()
         if self._wanted is not None or self._loader is not None:
             self._declare_length()
             if self._loader is not None and self._options.folder is not None:

@@ -84,11 +84,11 @@ class WriteChecks:
     def moves_frozen(self) -> bool:
         """Return True once, if the writes keep moving frozen parameters."""
         samples, self._of_frozen = self._of_frozen, []
-        for before, after in zip(samples[::2], samples[1::2], strict=True):
-            self._moves.trained(before)
-            if self._moves.exchanged(after):
-                return True
-        return False
+        # A GAN's loop unfreezes them for some steps, which need not come between each two writes.
+        if not samples or not all(map(torch.equal, samples[1::2], samples[2::2])):
+            return False
+        self._moves.trained(samples[0])
+        return self._moves.exchanged(samples[-1])
 
     def _sample_frozen(self, written: Collection[int]) -> None:
         slots = self.frozen[:_TENSORS]

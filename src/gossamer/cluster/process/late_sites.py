@@ -24,7 +24,7 @@ from gossamer.cluster.storage.results import read_final, read_summary
 from gossamer.cluster.storage.selection import read_label
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.context import MethodState
-from gossamer.comm.state import below, set_progress
+from gossamer.comm.state import kept_from, set_progress
 from gossamer.comm.syncers.letters import NOTHING
 from gossamer.comm.traffic import CONTROL
 from gossamer.errors import CheckpointError
@@ -144,10 +144,7 @@ def _load_from(
         stored = StoredTensors(folder / saved)
         check_model(label.get("model") or replica.model, replica.model, str(folder), stored)
         set_progress(replica, label)
-        replica.kept = {
-            name: replica.parameters.new_empty(own.shape, dtype=own.dtype).copy_(own)
-            for name, own in below("kept.", stored).items()
-        }
+        replica.kept = kept_from(stored, replica)
     if is_averaged:
         fetch(FINAL)
     read_final(folder / (FINAL if is_averaged else saved), replica)

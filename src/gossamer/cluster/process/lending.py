@@ -27,7 +27,7 @@ from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import (
-    below,
+    kept_from,
     kept_of,
     progress_of,
     set_progress,
@@ -116,10 +116,7 @@ def with_remainder(content: Tensor, replica: Replica, blank: MethodState) -> Met
             target.copy_(tensors[name])
     set_progress(replica, document)
     replica.schedule = document["schedule"] or replica.schedule
-    replica.kept = {
-        name: replica.parameters.new_empty(own.shape, dtype=own.dtype).copy_(own)
-        for name, own in below("kept.", tensors).items()
-    }
+    replica.kept = kept_from(tensors, replica)
     return with_tensors(type(blank), shared_tensors(blank), document["state"])
 
 

@@ -167,7 +167,7 @@ class UserWorkerProcess(WorkerProcess):
 
     @property
     def _ends_with_average(self) -> bool:
-        return not self._method.workers_agree
+        return not self._method.workers_agree or bool(self._replica.ema_shapes)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         if self.position is not None:
@@ -347,7 +347,7 @@ class UserWorkerProcess(WorkerProcess):
 
     def _saved_average(self, state: MethodState) -> Path | None:
         """Return the file with the final average, if this worker has finished this run before."""
-        if self._method.workers_agree:
+        if not self._ends_with_average:
             return None
         if self.root is None or state.rounds_completed < self._last_round:
             return None

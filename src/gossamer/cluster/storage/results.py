@@ -10,7 +10,7 @@ from typing import Any
 from gossamer.cluster.storage.abandoned import RESULTS, move_aside
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.tensor_file import read_into, write_tensors
-from gossamer.comm.state import tensors_by_name
+from gossamer.comm.state import kept_from, kept_of, tensors_by_name
 from gossamer.errors import CheckpointError
 from gossamer.membership.lineage import last_generation
 from gossamer.membership.protocol import Rollback
@@ -67,6 +67,8 @@ def write_final(root: Path, replica: Replica, anchored: Anchored | None = None) 
     path = root / FINAL
     target = root / ".final.partial"
     tensors = tensors_by_name(replica, {}) | (anchored.tensors() if anchored else {})
+    if replica.ema_shapes:
+        tensors |= kept_of(replica)
     if anchored and anchored.anchor.equal(replica.parameters):  # as after a last merge
         del tensors[ANCHOR]
     try:
@@ -83,3 +85,4 @@ def read_final(path: Path, replica: Replica) -> None:
     if not all(name in stored and stored.fits(name, own) for name, own in targets.items()):
         raise CheckpointError(f"{path} is of another model")
     read_into(stored, targets)
+    replica.kept = kept_from(stored, replica) or replica.kept
