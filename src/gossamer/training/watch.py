@@ -119,7 +119,7 @@ def warnings_of_averages(model: nn.Module) -> list[str]:
     return [
         f"{plain_name(path)!r} is an AveragedModel with trainable parameters, so that they are "
         f"sent in each round, and an outer optimizer moves them away from the average. Freeze it "
-        f"with `requires_grad_(False)` before `gm.join`; in a task, keep the average in buffers"
+        f"with `requires_grad_(False)` and pass it as `ema=`; in a task, keep it in buffers"
         for path, module in model.named_modules()
         if isinstance(module, AveragedModel) and any(p.requires_grad for p in module.parameters())
     ]

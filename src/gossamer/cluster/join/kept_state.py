@@ -46,9 +46,8 @@ class KeptState:
 
     @property
     def numel_max(self) -> int:
-        """The values of the largest tensor that may be kept, and of the whole EMA."""
-        largest = max(map(math.prod, self._shapes.values()), default=0)
-        return largest + sum(map(math.prod, self._ema.shapes.values()))
+        """The values of the largest tensor that may be kept."""
+        return max(map(math.prod, (self._shapes | self._ema.shapes).values()), default=0)
 
     def _tensors(self) -> dict[str, Tensor]:
         """Return the tensors that can be kept, as the model has them now."""

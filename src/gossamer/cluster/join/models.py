@@ -116,7 +116,8 @@ def outside_parameters(
     # Master weights stand in for all of the model's parameters that no optimizer has.
     unclaimed = {n: p for n, p in enumerate(inside) if p.requires_grad and p not in trained}
     copies = originals_of(found, unclaimed)
-    return [p for n, p in found.items() if n not in copies or len(copies) < len(unclaimed)]
+    are_masters = sorted(copies.values()) == list(unclaimed)
+    return [p for n, p in found.items() if not (are_masters and n in copies)]
 
 
 def with_outside(model: nn.Module, outside: Sequence[Tensor], site: Site | None) -> nn.Module:
@@ -146,6 +147,6 @@ def originals_of(copies: Mapping[K, Tensor], originals: Mapping[K, Tensor]) -> d
             is_alike = copies[key].numel() == originals[candidate].numel()
             if is_alike and torch.equal(narrow, wide.to(narrow.dtype)):
                 pairs[key] = candidate
-                del left[candidate]
+                left[candidate] = left.pop(candidate)  # equal originals take turns
                 break
     return pairs

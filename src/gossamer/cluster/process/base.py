@@ -554,13 +554,15 @@ class Process(Participant):
         """
         size = self._replica.parameters.nbytes
         buffers = max(self._replica.buffers.nbytes, self._replica.counters.nbytes)
+        ema = sum(map(math.prod, self._replica.ema_shapes.values()))  # syncers lend it whole
+        ema *= self._replica.layout.dtype.itemsize
         workers = self.job.training.workers
         chunk = size / num_segments(self._replica.layout.numel, workers) / workers
         has_letters = self.job.method.num_syncers > 0
         method = self.job.method
         planned = workers + method.num_syncers
         return Limits(
-            payload_max=max(method.payload_vectors_max * size, buffers, SMALL_PAYLOAD_BYTES),
+            payload_max=max(method.payload_vectors_max * size, buffers, SMALL_PAYLOAD_BYTES) + ema,
             keepalive=self.job.settings.keepalive_s,
             untaken_max=None if has_letters else max(CHUNKS_UNTAKEN * chunk, UNTAKEN_LEAST),
             connections_max=connections_of(planned + method.takes_newcomers * NEWCOMERS_MAX),
