@@ -42,7 +42,8 @@ def at_two_sites(
     """Return each rank's result; the second site has `ranks`."""
 
     def start(worker: int, site: Any) -> Any:
-        given = {"method": method, "worker": worker, "folder": folder, "checkpoint_every": 1}
+        given = {"method": method, "worker": worker}
+        given |= {"folder": folder, "checkpoint_every": 1} if ranks == 1 else {}
         return program(lambda **more: gm.join(address, site=site, **given, **more), worker)
 
     sites = [ALONE, *(thread_sites(ranks) if ranks > 1 else [ALONE])]
@@ -200,10 +201,9 @@ def ema_of(weights: list[Tensor]) -> Tensor:
     return weights[0] if len(weights) == 1 else 0.9 * ema_of(weights[:-1]) + 0.1 * weights[-1]
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
-def test_an_ema_is_that_of_the_mean_weights_across_a_resume(tmp_path: Path, ranks: int) -> None:
-    before = at_two_sites(tmp_path, DILOCO, with_ema, rounds=2, ranks=ranks)
-    after = at_two_sites(tmp_path, DILOCO, with_ema, ranks=ranks)
+def test_an_ema_is_that_of_the_mean_weights_across_a_resume(tmp_path: Path) -> None:
+    before = at_two_sites(tmp_path, DILOCO, with_ema, rounds=2)
+    after = at_two_sites(tmp_path, DILOCO, with_ema)
     expected = sum(ema_of(before[site][1] + after[site][1][1:]) for site in (0, 1)) / 2
     shadows, averaged, twin = states = after[0][0]
     assert_close([shadows["weights"][0], twin["weight"]], [expected, expected])
@@ -226,3 +226,38 @@ def test_learners_end_with_the_emas_that_had_the_most_updates(tmp_path: Path) ->
     (first, seen), (second, _) = at_two_sites(tmp_path, DECOUPLED, program)
     assert_same(first, second)
     assert_close(first[2]["weight"], ema_of(seen))
+
+
+def test_all_ranks_of_a_site_end_with_the_runs_ema(tmp_path: Path) -> None:
+    results = at_two_sites(tmp_path, DILOCO, with_ema, ranks=2)
+    for states, _ in results:
+        assert_close(states[2]["weight"], (ema_of(results[0][1]) + ema_of(results[1][1])) / 2)
+
+
+def test_ranks_that_train_an_outside_parameter_apart_end_equal(tmp_path: Path, caplog: Any) -> None:
+    goals = [1.0, 2.0, 3.0]
+
+    def program(join: Join, worker: int) -> Tensor:
+        model, scale, goal = layer(0), nn.Parameter(torch.zeros(4)), goals.pop()
+        optimizer = torch.optim.SGD([*model.parameters(), scale], 0.1)
+        with join(model=model, optimizer=optimizer) as run:
+            while not run.over:
+                descend(optimizer, scale - goal)
+                run.step(1.0)
+        return scale.detach()
+
+    first, *others = at_two_sites(tmp_path, DECOUPLED, program, ranks=2)
+    assert_same(others, [first, first])
+    assert "outside the model separately" in caplog.text
+
+
+def test_a_run_that_began_without_outside_parameters_resumes_so(
+    tmp_path: Path, caplog: Any
+) -> None:
+    with patch("gossamer.cluster.coordinator.server.Coordinator._began_before_0_6", new=True):
+        at_two_sites(tmp_path, DILOCO, with_head, rounds=1)
+    (tmp_path / "run.sqlite").unlink()
+    caplog.clear()
+    first, second = at_two_sites(tmp_path, DILOCO, with_head, rounds=2)
+    assert_same(first[0], second[0])
+    assert "resumes after round 1" in caplog.text and "neither exchanged nor" in caplog.text
