@@ -31,6 +31,7 @@ from gossamer.integrations.hooks import (
 from gossamer.integrations.hugging_face_steps import StepFollower
 from gossamer.integrations.output_folder import read_state
 from gossamer.integrations.trainer_run import MARK, TrainerRun
+from gossamer.integrations.trainer_schedules import AnyEpochs, create_scheduler
 from gossamer.integrations.versions import check_versions
 from gossamer.utils.shell import needs_extra
 
@@ -89,6 +90,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         hooks: dict[str, Callable[..., Any]] = {
             "get_train_dataloader": partial(self._loader, trainer),
             "set_initial_training_values": self._plan,
+            "create_scheduler": partial(create_scheduler, part, trainer),
             "_load_optimizer_and_scheduler": partial(self._load_optimizer, trainer),
         }
         for name, hook in () if self._run.is_alone else hooks.items():
@@ -148,7 +150,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if not is_sized:  # a stream would begin again after `max_steps`
             values = planned(steps * LENGTHS_APART * self._run.num_workers)
         self._num_epochs = math.ceil(steps / values[1])
-        return sys.maxsize, values[1], *totals, values[-2], steps
+        return AnyEpochs(self._num_epochs), values[1], *totals, values[-2], steps
 
     def _load_optimizer(self, trainer: Any, load: Callable[..., None], checkpoint: Any) -> None:
         """Load the state from before the run; the run has any later one."""

@@ -25,6 +25,7 @@ from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import tokens_of, warn_of_own_best, wrapped
 from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
 from gossamer.integrations.trainer_run import MARK, TrainerRun
+from gossamer.integrations.trainer_schedules import setup_optimizers
 from gossamer.integrations.versions import check_versions
 
 _LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
@@ -98,6 +99,8 @@ class LightningCallback:
 
         source = trainer.fit_loop._data_source
         self._part.hooks.enter_context(wrapped(source, "dataloader", prepared))
+        as_alone = partial(setup_optimizers, self._part)
+        self._part.hooks.enter_context(wrapped(trainer.strategy, "setup_optimizers", as_alone))
 
     def on_load_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
         """Keep the optimizers of a checkpoint from before the run; the run has any later ones."""

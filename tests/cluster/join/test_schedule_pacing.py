@@ -124,7 +124,7 @@ def test_a_scheduler_follows_skipped_steps_also_after_a_resume(tmp_path: Path) -
 
 def test_a_scheduler_that_was_not_passed_is_named(tmp_path: Path) -> None:
     loop = Loop("lambda")
-    with noticed("schedule_drifts", match="scheduler=.*run.progress"):
+    with noticed("schedule_drifts", match="run.prepare.*run.progress"):
         skip(tmp_path, loop, loop.step, 4)
 
 

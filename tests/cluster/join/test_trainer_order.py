@@ -228,7 +228,7 @@ def test_a_part_of_an_epoch_survives_a_resize_and_the_last_save_is_agreed(tmp_pa
         del site.notes[2 * H :]
     assert a.notes[0][0] in (4, 6)  # the third site's last round may be repeated
     assert len(seen(a, b, *lost)) == 72
-    check_rates(a, 14)
+    check_rates(a, 27 / 2)  # the Trainer alone has 27 steps
     last = tmp_path / "out/checkpoint-14"
     assert json.loads((last / "trainer_state.json").read_text())["epoch"] == pytest.approx(14 / 9)
     for site in (a, b):

@@ -35,7 +35,7 @@ class RateComparison:
                 return (
                     f"at step {int(used.step)} worker {worker} trains with a learning rate of "
                     f"{used.rate:g}, and worker {other} with {rate:g}. Give all sites the same "
-                    f"schedule: pass it as `scheduler=`, or compute it from the run's step; one "
+                    f"schedule: give it to `run.prepare`, or compute it from the run's step; one "
                     f"that follows a metric needs the same value on all sites"
                 )
         return None

@@ -4,8 +4,9 @@
 user's model as a replica, with `parameters`, `master_weights` and `optimizer`. Only the user's
 thread touches the model: the network thread asks it for steps, optimizer state or model state
 (`handoff`). `site` and `process_group` let several processes be one worker, by rank 0's `commands`.
-`loop_rates` keeps the user's schedulers at the run's position. `events` calls the user's
-listener. `watchdog` ends the program at `signals`, and at the `hangs` that `heartbeats` show.
+`loop_rates` keeps the user's schedulers at the run's position, by the `schedule_clock` that
+`program_schedules` chooses. `events` calls the user's listener.
+`watchdog` ends the program at `signals`, and at the `hangs` that `heartbeats` show.
 `options` checks the arguments of `join`, and fills in those that were left out.
 `hyperparameters` finds and applies the edits of a program that is resumed.
 `loop` has the loops of `Run` over its `loaders`, and `registration` its index and length.

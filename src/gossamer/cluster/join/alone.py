@@ -25,6 +25,7 @@ from gossamer.cluster.join.evaluation import (
 )
 from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break
+from gossamer.cluster.join.loop_rates import LoopRates
 from gossamer.cluster.join.models import Models, as_module, outside_parameters, with_outside
 from gossamer.cluster.join.options import NEEDS_ADDRESS, allowance_s
 from gossamer.cluster.join.parameters import unwrapped
@@ -57,6 +58,7 @@ class AloneRun(Loops):
     _given_model: nn.Module | None = None
     _optimizers: Sequence[object] = ()
     _is_exiting = False
+    _rates: LoopRates | None = None
     is_alone = True
     num_workers = 1
     batch_sizes = tokens = None
@@ -90,8 +92,10 @@ class AloneRun(Loops):
         state: Mapping[str, Stateful] | None = None,
         ema: object = None,
     ) -> None:
-        """See `Run.use`. The program's scheduler is always at the run's step by itself."""
+        """See `Run.use`."""
         self._check_new()
+        if model is not None or scheduler is not None:
+            self._schedules.use(scheduler)
         if model is not None:
             self._given_model = model if isinstance(model, nn.Module) else as_module(model, None)
         if ema is not None:
@@ -143,6 +147,9 @@ class AloneRun(Loops):
         queue.advance()
         queue.end_round()
         self.steps_completed = queue.step
+        if self._rates is not None:
+            self._rates.after_step()
+            self._rates.move_to(queue.step)
         is_boundary = queue.step * self.num_rounds // self.num_steps > self.rounds_completed
         if is_boundary or self._ends_early:
             self._end_round()
@@ -271,6 +278,7 @@ class AloneRun(Loops):
             inner_steps=_STEPS_QUEUED,
         )
         self._step_queue = StepQueue(settings, lambda _: Grant())
+        self._rates = self._schedules.rates_alone(self._optimizers, epochs, self._size)
         self._results.begin(is_leader=self._rank == 0)
         if self._rank == 0:
             notify("trains_alone", self._announcement(), severity="info")
@@ -324,6 +332,8 @@ class AloneRun(Loops):
             self.over = True
             outside = outside_parameters(self._model, self._optimizers)
             self._results.finish(with_outside(self._model, outside, None), self._tokenizer)
+            if self._rates is not None:
+                self._rates.close()
             self._sum([0.0])  # any rank may read the folder after the loop
 
     def _sum(self, values: list[float]) -> list[float]:

@@ -7,10 +7,12 @@ from collections.abc import Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from functools import cached_property
 from numbers import Real
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
 from gossamer.cluster.join.loaders import LoaderRun, PreparedLoader, prepared_loader
 from gossamer.cluster.join.loop_exit import ExitHandler, Loop
+from gossamer.cluster.join.program_schedules import ProgramSchedules
+from gossamer.cluster.join.scheduler_kinds import is_scheduler
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import SiteData
 from gossamer.notices import notify
@@ -60,6 +62,10 @@ class Loops(ABC):
         """Announce other work between two steps."""
 
     @abstractmethod
+    def use(self, *, scheduler: Any = None) -> None:
+        """Set the schedulers."""
+
+    @abstractmethod
     def _check_new(self) -> None:
         """Raise `ConfigError` if the run has been entered."""
 
@@ -90,10 +96,25 @@ class Loops(ABC):
     def _begin_pass(self, epoch: int | None) -> None:  # noqa: B027
         """Prepare for the body of the loop: an epoch, or with None a step."""
 
-    def prepare(self, loader: Iterable[Any], *, shard: bool | None = None) -> PreparedLoader:
-        """Return a training loader that reads this rank's part of the run's data order.
+    @cached_property
+    def _schedules(self) -> ProgramSchedules:
+        return ProgramSchedules()
 
-        Give all sites the whole dataset. `len` of the result is a site's share of an epoch.
+    @overload
+    def prepare(self, loader: Iterable[Any], *, shard: bool | None = None) -> PreparedLoader: ...
+
+    @overload
+    def prepare(self, loader: object, *schedulers: object, shard: bool | None = None) -> Any: ...
+
+    def prepare(self, loader: object, *schedulers: object, shard: bool | None = None) -> Any:
+        """Return the training loader and the schedulers for this run, in the given order.
+
+        The loader reads this rank's part of the run's data order. Give all sites the whole
+        dataset. `len` of the result is a site's share of an epoch.
+
+        Make and step the schedulers as the program does alone. Under `epochs` they then have the
+        program's rate at each point of the data, and under `steps` that of the run's step. A loop
+        without a loader calls `run.prepare(scheduler)`.
 
         Args:
             loader: a `DataLoader`, or a wrapper that has one as `.loader`.
@@ -102,6 +123,29 @@ class Loops(ABC):
                 has that setting.
         """
         self._check_new()
+        given: list[Any] = [loader, *schedulers]
+        found = [each for each in given if is_scheduler(each)]
+        others = [
+            index
+            for index, each in enumerate(given)
+            if not is_scheduler(each) and (each is not None or not index)
+        ]
+        if len(others) > 1:
+            raise ConfigError(
+                f"run.prepare takes the training loader, and schedulers with `step`, `state_dict` "
+                f"and `load_state_dict`; got {', '.join(type(each).__name__ for each in given)}. "
+                f"Give model and optimizer to `gm.join`, and leave other loaders as they are"
+            )
+        if shard is not None and not others:
+            raise ConfigError("run.prepare: `shard=` is for a loader, and none is given")
+        if found:
+            self.use(scheduler=self._schedules.prepare(found))
+        for index in others:
+            whole, given[index] = given[index], self._prepare_loader(given[index], shard)
+            self._schedules.note_loader(whole, given[index])
+        return tuple(given) if schedulers else given[0]
+
+    def _prepare_loader(self, loader: Iterable[Any], shard: bool | None) -> PreparedLoader:
         if self._loader is not None:
             raise ConfigError(
                 "run.prepare: the run has a loader already; prepare the training loader only"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from fractions import Fraction
 from typing import Any
 
 from torch.utils.hooks import RemovableHandle
@@ -14,11 +16,14 @@ from gossamer.cluster.join.hyperparameters import Hyperparameters, overruled_war
 from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.join.rate_checks import DriftCheck, call_before_steps, unpassed_warning
 from gossamer.cluster.join.run_length import RunLength
+from gossamer.cluster.join.schedule_clock import ScheduleClock
 from gossamer.cluster.join.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.schedules import EpochPlan
 from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.process.position import Position
 from gossamer.membership.protocol import RATES_REPORTED, UsedRate
 
+_STEPS_SEEN = 3  # that show how a loop steps its schedulers
 RATES_APART = 2.0
 """Learning rates that differ by a larger factor are assumed to be from different schedules."""
 
@@ -34,6 +39,8 @@ class LoopRates:
     _length: RunLength | None = None
     _hooks: Sequence[RemovableHandle] = ()
     _inner_steps = 1
+    _clock: ScheduleClock | None = None
+    _unchecked: EpochPlan | None = None
 
     def __init__(
         self, optimizer: UserOptimizer | None, schedule: UserSchedule | None, site: Site
@@ -50,6 +57,12 @@ class LoopRates:
         self._steps_here = 0
         self._sees_optimizer = False
         self._saved_rate = 0.0  # of an own checkpoint without a schedule, until the next step
+
+    def pace(self, plan: EpochPlan | None, clock: ScheduleClock | None) -> None:
+        """Set the program's epochs and its schedulers' clock, before `begin`."""
+        self._unchecked, self._clock = plan, clock
+        if self.schedule is not None:
+            self.schedule.has_clock = clock is not None
 
     def begin(self, inner_steps: int, position: Position | None) -> None:
         """Start to watch the loop."""
@@ -72,6 +85,8 @@ class LoopRates:
         state = {} if self.schedule is None else self.schedule.state()
         if self._length is not None:
             state["length"] = [self._length.tokens, self._length.num_steps]
+        if self._clock is not None:
+            state["clock"] = self._clock.state()
         return state | {"worker": worker, "program": self._program.state(), "plan": self._plan()}
 
     def follow(self, command: SiteCommand, length: RunLength | None, saved_rate: float) -> Changes:
@@ -86,7 +101,8 @@ class LoopRates:
             self.used = ()
             self.drift.begin_again()
         self.move_to(step)
-        if length and (warning := self.drift.warning(length, int(step), self._steps_here)):
+        length = length and replace(length, num_steps=self._time(length.num_steps))
+        if length and (warning := self.drift.warning(length, self._time(step), self._steps_here)):
             notify_of_site(self._site, "schedule_drifts", warning)
         return changes
 
@@ -112,7 +128,11 @@ class LoopRates:
         """Load a checkpoint's or a donor's schedule, and settle how the program differs from it."""
         assert self._program is not None
         if self.schedule is not None and "schedulers" in given:
-            self.schedule.load(given, command.steps_completed, step)
+            self.schedule.load(given, command.steps_completed, self._time(step))
+            ours, theirs = self._clock.state() if self._clock else {}, given.get("clock", {})
+            if ours != theirs and (self.schedule.by_steps() or not step):  # as with another batch
+                scale = Fraction(int(ours["calls"]), theirs["calls"]) if ours and theirs else 1
+                self.schedule.change_clock(Fraction(scale))
         # After a resize even a donor may have no other schedule yet than that of the former plan.
         is_outdated = given.get("plan", self._plan()) != self._plan()
         changes: Changes = {}
@@ -130,7 +150,7 @@ class LoopRates:
     # ------------------------------------------------------------------------------------- the loop
 
     def check_passed(self, state: Iterable[object]) -> None:
-        """Warn of a scheduler that is neither in `scheduler=` nor among the objects of `state`."""
+        """Warn of a scheduler that the run has not got, also not among the objects of `state`."""
         passed = [own for own in state if hasattr(own, "optimizer")]
         passed += self.schedule.schedulers if self.schedule else []
         if self._optimizer and (warning := unpassed_warning(self._optimizer, passed)):
@@ -157,12 +177,26 @@ class LoopRates:
         self._steps_here += 1
         if self.schedule is not None:
             self.schedule.after_step()
+            if self._unchecked and self._steps_here >= _STEPS_SEEN:
+                self._check_length(self._unchecked, self.schedule)
+
+    def _check_length(self, plan: EpochPlan, schedule: PacedSchedule) -> None:
+        for scheduler, calls in schedule.by_steps():
+            self._unchecked = None
+            if warning := plan.warning(scheduler, calls, has_clock=schedule.has_clock):
+                notify_of_site(self._site, "schedule_length", warning)
+
+    def _time(self, step: float) -> int:
+        """Return the schedule's position at a step of the run."""
+        return int(step) if self._clock is None else self._clock.step_at(int(step))
 
     def move_to(self, step: float) -> None:
         """Follow the run's step, which is not always the loop's own count."""
         self._step = step
         if self.schedule is not None:
-            self.schedule.move_to(int(step))
+            self.schedule.move_to(time := self._time(step))
+            if time == self._time(step + 1):
+                self.schedule.remember()
 
     def expect_repeat(self) -> None:
         """Prepare for a step of the loop after which the run's step may be the same."""
@@ -172,7 +206,12 @@ class LoopRates:
     def _note_rate(self, within: float) -> None:
         step = self._step
         if self.schedule is not None:
-            step = int(step) - self.schedule.steps_left_out
+            step = int(step) - (left_out := self.schedule.steps_left_out)
+            if (clock := self._clock) and self.schedule.by_steps():
+                if left_out:  # it is between two of the run's steps
+                    return
+                if set(clock.batching.sizes) != {clock.size}:  # other batches round otherwise
+                    within += 1 / (2 + clock.size)
         is_noted = (
             self.used and self.used[-1].step // self._inner_steps == step // self._inner_steps
         )
@@ -189,5 +228,5 @@ class LoopRates:
                 "learning_rate_jumps",
                 f"this worker trains with a learning rate of {rate:g}, and its checkpoint was "
                 f"trained with {saved:g} up to step {int(step)}: its schedule has probably started "
-                f"again. Pass it as `scheduler=`, or compute it from the run's step",
+                f"again. Give it to `run.prepare`, or compute it from the run's step",
             )

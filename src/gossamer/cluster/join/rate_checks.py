@@ -36,8 +36,7 @@ def unpassed_warning(optimizer: UserOptimizer, passed: Iterable[object]) -> str 
         if has_scheduler and not any(layers[0] in layers_of(own) for own in known):
             return (
                 f"{type(layers[0]).__name__} has a scheduler that the run does not know, so the "
-                f"schedule would begin again after a restart; pass it as `scheduler=` to "
-                f"`gm.join` or `run.use`"
+                f"schedule would begin again after a restart; give it to `run.prepare`"
             )
     return None
 
@@ -85,6 +84,6 @@ class DriftCheck:
         return (
             f"the run has gone from step {began} to {position} of {length.num_steps} while this "
             f"worker did {own_steps} steps, and {what} does not follow: pass a scheduler of "
-            f"PyTorch as `scheduler=` and step it with each step, or compute the rate from "
+            f"PyTorch to `run.prepare` and step it with each step, or compute the rate from "
             f"`run.progress`"
         )

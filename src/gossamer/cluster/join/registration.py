@@ -18,9 +18,8 @@ from gossamer.cluster.join.options import (
     check_method,
     check_takes_programs,
 )
-from gossamer.cluster.join.schedules import (
-    check_pace,
-)
+from gossamer.cluster.join.schedule_clock import ScheduleClock
+from gossamer.cluster.join.schedules import EpochPlan, check_pace
 from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.join.tensor_parallel import data_rank
 from gossamer.cluster.net.certs import Credentials, own_credentials
@@ -198,7 +197,13 @@ class Registration(Loops):
         if length and (text := declaring.overruled_warning(length, answer, self._planned_steps)):
             notify_of_site(self._site, "length_overruled", text)
         if not self._has_given_rounds and length is not None:
-            check_pace(self._given[2], self._site.size, lambda: length.steps)
+            check_pace(self._schedules.unprepared, self._site.size, lambda: length.steps)
+
+    def _fit_schedules(self) -> tuple[EpochPlan | None, ScheduleClock | None]:
+        if self._wanted is None:
+            return None, None
+        is_old = self._run_settings().began_before_0_6
+        return self._schedules.fit(self._wanted[1], self._site.size, began_before_0_6=is_old)
 
     def _course(self) -> Course:
         loader, inner_steps = self._loader, self._method.inner_steps

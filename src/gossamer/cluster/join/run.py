@@ -1,7 +1,7 @@
 """Joins a run from your own training program, with any model, optimizer and loop.
 
 run = gm.join(model=model, optimizer=optimizer)
-loader = run.prepare(loader)
+loader, scheduler = run.prepare(loader, scheduler)
 for epoch in run.epochs(3):
     for batch in loader:
         ...
@@ -173,8 +173,8 @@ def join(
             Several go in a dict or list. What the optimizers train outside it is exchanged too.
         optimizer: one or several; a worker that joins later copies their state. The run warns if
             the sites' learning rates differ.
-        scheduler: one or several learning-rate schedulers, whose state is copied too. They follow
-            `Run.progress` where this worker does more or fewer steps than `Run.num_steps`.
+        scheduler: one or several learning-rate schedulers that count the run's steps. Give those
+            of the program alone to `Run.prepare`.
         state: objects with `state_dict` and `load_state_dict` by name, such as a GradScaler. They
             are saved per rank, and never taken from another site. The coordinator keeps a copy of
             up to 128 KiB, for a site that loses its disk.
@@ -440,7 +440,9 @@ class Run(Registration):
             model = self._given[0]
             optimizer = self._given[1] if optimizer is None else optimizer
             scheduler = self._given[2] if scheduler is None else scheduler
-        check_pace(scheduler, self._site.size, lambda: self._known_rounds and self.num_steps)
+        self._schedules.use(scheduler)
+        unprepared = self._schedules.unprepared
+        check_pace(unprepared, self._site.size, lambda: self._known_rounds and self.num_steps)
         self._schedule_steps = steps_left_in(scheduler)
         self._state.add({} if state is None else state)
         self._ema = self._ema if ema is None else Ema(ema)
@@ -519,6 +521,7 @@ class Run(Registration):
             if self._loader is not None and self._options.folder is not None:
                 self._state.add(self._loader.saved_objects())
             self._own.position = Position(self._course(), self._site.broadcast)
+        self._own.rates.pace(*self._fit_schedules())
         data = self._declared_data
         self._own.has_whole_data = None if data is None else data.is_shared
         self._own.replica.always_scales = self._method.always_scales

@@ -1,8 +1,8 @@
 """Keeps a user's learning-rate schedule at the run's step and epoch.
 
-The loop steps its schedulers, and in an undisturbed run nothing else does. They are moved where the
-run's step or epoch repeats or skips: forward by stepping, which works also for kinds that derive a
-rate from the one before, and back by loading a remembered state.
+The loop steps its schedulers. They are moved where their position repeats or skips, as it does in
+each step of a `ScheduleClock`: forward by stepping, which works also for kinds that derive a rate
+from the one before, and back by loading a remembered state.
 
 A state is saved within `run.step`. A call of a scheduler between there and the next step of the
 optimizer is *late*, as at an epoch's end. A loop that begins from the state misses such a call, so
@@ -14,6 +14,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from fractions import Fraction
 from typing import Any
 
 from gossamer.cluster.join.optimizer import UserSchedule
@@ -56,9 +57,10 @@ class PacedSchedule:
 
     Attributes:
         expects_late_calls: the loop is told to step its schedulers after `run.step`.
+        has_clock: the positions are those of a `ScheduleClock`, which the loop does not know.
     """
 
-    expects_late_calls = False
+    expects_late_calls = has_clock = False
 
     def __init__(self, schedule: UserSchedule) -> None:
         self._schedule = schedule
@@ -71,6 +73,7 @@ class PacedSchedule:
         self._num_steps = 0  # that loops have done with this schedule, here or at a donor
         self._counts = self._read_counts()  # up to which calls are noted
         self._in_advance = [0] * len(self.schedulers)
+        self._before_first: dict[int, int] = {}  # calls for the first step's accumulated batches
         self._remembered: dict[tuple[int, ...], dict[str, Any]] = {}  # by counts
         self._awaits_late_calls = self._is_in_step = self._is_disturbed = False
         self._first = schedule.state(), self._counts  # as the program has made it
@@ -115,21 +118,33 @@ class PacedSchedule:
         self._remembered.clear()
         self._awaits_late_calls = self._is_disturbed = True
 
-    def replay(self) -> bool:
+    def replay(self, scale: Fraction = Fraction(1)) -> bool:
         """Step the schedulers from how the program has made them to the run's position.
 
         Returns False, and does nothing, if one does not go by a count, or was made further on.
         Raises `ConfigError` for one that ends before.
+
+        Args:
+            scale: the calls in one of this loop's steps, for each of the loaded state's.
         """
         state, firsts = self._first
         each = zip(self._read_counts(), firsts, self._paces(), strict=True)
         calls = [now - first + (self._wanted - self._position) * pace for now, first, pace in each]
-        if min(calls, default=0) < 0 or not all(self._are_counting):
+        told = sum(self.has_clock and not self.schedulers[i].t_in_epochs for i in self._timed)
+        if min(calls, default=0) < 0 or sum(self._are_counting) + told < len(calls):
             return False
         self._schedule.load(state)
         self._position = self._wanted
+        for index in (index for index, pace in enumerate(self._paces()) if pace):
+            calls[index] = int(calls[index] * scale)
+            self._cadences[index].calls = int(self._cadences[index].calls * scale)
         self._call(calls)
         return True
+
+    def change_clock(self, scale: Fraction) -> None:
+        """`replay` a state that has counted other steps, or else go on from it as it is."""
+        self.replay(scale)
+        self._position = self._wanted
 
     def catch_up(self, epoch: int | None, *, is_in_loop: bool) -> None:
         """Make the late calls that a loaded state lacks.
@@ -182,17 +197,21 @@ class PacedSchedule:
 
     def before_step(self) -> None:
         """Settle the rates that the optimizer is about to use."""
-        self._note_late_calls()
+        calls = self._note_late_calls()
+        self._before_first = {} if self._num_steps else dict(enumerate(calls))
         self._in_advance = [0] * len(self.schedulers)
         self._is_in_step = True
+        if not self._is_disturbed and self._num_steps.bit_count() == 1:
+            self._set_times(self._num_steps, in_epochs=False, learns=True)
+            self._is_disturbed = self.has_clock
         self.move_to(self._wanted)
-        if not self._is_disturbed and self._wanted.bit_count() == 1:
-            self._set_times(self._wanted, in_epochs=False, learns=True)
 
     def after_step(self) -> None:
         """Count a call of `run.step`."""
-        for own, made in zip(self._cadences, self._new_calls(), strict=True):
-            own.note(made, self._num_steps, is_late=own.is_late and not self._is_in_step)
+        for index, made in enumerate(self._new_calls()):
+            cadence, earlier = self._cadences[index], self._before_first.pop(index, 0)
+            is_late = cadence.is_late and not self._is_in_step
+            cadence.note(made and made + earlier, self._num_steps, is_late=is_late)
         self._in_advance = [0] * len(self.schedulers)
         self._is_in_step, self._awaits_late_calls = False, True
         self._num_steps += 1
@@ -203,7 +222,8 @@ class PacedSchedule:
         """Move the schedulers that go by steps to a position, or else one step back towards it."""
         self._wanted = position
         if position != self._position:
-            self._is_disturbed = True
+            # Under a clock only the first step shows how the loop counts for a timed scheduler.
+            self._is_disturbed |= not self.has_clock or self._num_steps > 1
             paces = self._paces()
             for steps in (position - self._position, -1) if any(paces) else ():
                 if self._shift([steps * pace for pace in paces]):
@@ -217,6 +237,11 @@ class PacedSchedule:
         """The steps in which the loop has not called its schedulers, as after an overflow."""
         each = zip(self._cadences, self._paces(), strict=True)
         return max((self._num_steps - own.calls // pace for own, pace in each if pace), default=0)
+
+    def by_steps(self) -> list[tuple[Any, int]]:
+        """Return the schedulers that go by steps, with their calls in each."""
+        each = zip(self.schedulers, self._paces(), strict=True)
+        return [(s, pace or 1) for s, pace in each if pace or (is_timed(s) and not s.t_in_epochs)]
 
     def unmoved(self) -> list[str]:
         """Return the names of the schedulers that go by time, and cannot follow the run's."""
@@ -264,7 +289,8 @@ class PacedSchedule:
                 if not learns:
                     set_time(scheduler, time + own.offset)
                 elif time:
-                    own.offset = offset_of(scheduler, time, own.offset)
+                    offset = offset_of(scheduler, time, own.offset)
+                    own.offset = (offset or 0) if self.has_clock and not in_epochs else offset
 
     def _shift(self, calls: Sequence[int]) -> bool:
         """Make calls, and take negative ones back; return False without a state to go back to."""

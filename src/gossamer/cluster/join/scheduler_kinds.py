@@ -6,7 +6,18 @@ import inspect
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+
+_LENGTHS = ("T_max", "total_steps", "num_training_steps")  # in PyTorch's and in Transformers'
+
+
+def is_scheduler(given: object) -> bool:
+    """Return whether an object has the methods of a scheduler, or is a list of such."""
+    if isinstance(given, list | tuple):
+        return bool(given) and all(map(is_scheduler, given))
+    methods = (getattr(given, name, None) for name in ("step", "state_dict", "load_state_dict"))
+    return all(map(callable, methods)) and not isinstance(given, Optimizer)
 
 
 def schedulers_in(given: object) -> Iterator[Any]:
@@ -16,6 +27,36 @@ def schedulers_in(given: object) -> Iterator[Any]:
             yield from schedulers_in(each)
     elif given is not None:
         yield given if isinstance(given, LRScheduler) else getattr(given, "scheduler", given)
+
+
+def parts_of(scheduler: Any, first: int = 0) -> Iterator[tuple[int, Any]]:
+    """Yield the parts of a `SequentialLR` or its like, or else itself, after their first steps."""
+    inner = getattr(scheduler, "_schedulers", ())
+    if not inner:
+        yield first, scheduler
+    starts = (0, *getattr(scheduler, "_milestones", [0] * len(inner)))
+    for start, part in zip(starts, inner, strict=False):
+        yield from parts_of(part, first + start)
+
+
+def stated_length(scheduler: Any) -> int | None:
+    """Return the number of steps that a schedule was made for; None if it does not state them."""
+    first, last = list(parts_of(scheduler))[-1]
+    known, names = dict(getattr(last, "__dict__", {})), list(_LENGTHS)
+    for function in known.get("lr_lambdas", ()):
+        known |= getattr(function, "keywords", {})
+    if "power" in known or known.get("end_factor", 1) < known.get("start_factor", 0):
+        names.append("total_iters")  # of a decay, not of a warm-up
+    if is_timed(last) and not last.t_in_epochs:
+        names.append("t_initial")
+        first += known["warmup_t"] if known.get("warmup_prefix") else 0
+    return next((first + known[name] for name in names if isinstance(known.get(name), int)), None)
+
+
+def calls_by_wrapper(given: object, num_processes: int) -> int:
+    """Return how often one `step()` of a scheduler steps it; Accelerate's do so for each rank."""
+    is_wrapper = getattr(given, "step_with_optimizer", False)
+    return num_processes if is_wrapper and not getattr(given, "split_batches", True) else 1
 
 
 def count_of(scheduler: Any) -> int | None:

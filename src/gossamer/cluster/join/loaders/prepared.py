@@ -52,12 +52,15 @@ class PreparedLoader(ABC):
     Attributes:
         accumulate: batches in one step.
         has_ended: the newest iteration has come to the end of its epoch.
+        has_told_length: the program has asked for `len`.
+        shown_length: what `len` gives for now, in place of the site's share.
         cursor: of examples that only this site reads; None if any site can train them.
         caveat: what cannot be guaranteed, for the user.
     """
 
     accumulate = site_batch = 1
-    has_ended = False
+    has_ended = has_told_length = False
+    shown_length: int | None = None
     cursor: Cursor | None = None
     caveat: str | None = None
     _examples: int | None
@@ -89,6 +92,9 @@ class PreparedLoader(ABC):
     def __len__(self) -> int:
         if self._examples is None:
             raise TypeError("this loader reads a stream, which has no len()")
+        if self.shown_length is not None:
+            return self.shown_length
+        self.has_told_length = True
         return self.batching(is_final=True in self._sites).epoch_steps * self.accumulate
 
     def __bool__(self) -> bool:
