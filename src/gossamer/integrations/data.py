@@ -12,8 +12,14 @@ import torch
 from torch.utils.data import IterableDataset
 
 from gossamer.cluster.join.declaring import declare
-from gossamer.cluster.join.loaders.comparison import sample_of_keys, sample_of_map, sample_of_stream
+from gossamer.cluster.join.loaders.comparison import (
+    sample_of,
+    sample_of_keys,
+    sample_of_map,
+    sample_of_stream,
+)
 from gossamer.cluster.join.loaders.sampling import Sampling
+from gossamer.cluster.join.loaders.shards import shards_in
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.cluster.join.run import Run
@@ -25,7 +31,9 @@ def is_shared(run: Run, user: UserLoader) -> bool:
     """Wait for the other sites, and return whether all have this dataset."""
     if run.num_workers == 1:
         return True
-    if isinstance(user.dataset, IterableDataset):
+    if (shards := shards_in(user)) is not None:  # sites' own files may have the same names
+        sample = sample_of(lambda: shards.open(0, 0)).model_copy(update={"order": shards.count})
+    elif isinstance(user.dataset, IterableDataset):
         sample = sample_of_stream(user).model_copy(update={"order": length_of(user.dataset) or 0})
     elif length_of(user.keys) is None:
         sample = sample_of_keys(user, [0])

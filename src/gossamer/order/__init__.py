@@ -17,5 +17,6 @@ sites, the learners of Decoupled DiLoCo, ask for all of their places, so that fa
 use shares only without a coordinator. Their places are done as soon as a syncer has merged their
 step, and the ledger derives the run's step from the places that all of them have trained.
 
-With streams and a site's own data the places only count steps, and a `cursor` has the position.
+With a site's own data the places only count steps, and a `cursor` has the position. So they do with
+a stream of shards, whose examples have `stream_places`.
 """

@@ -16,6 +16,7 @@ from gossamer.order.division import Batching, Division
 from gossamer.order.messages import Answer, Claim, Grant, Wish
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share
+from gossamer.order.stream_places import Dealer, StreamGrant, StreamWish
 
 division_from_json = TypeAdapter(Division).validate_python
 
@@ -65,10 +66,12 @@ class Account:
         done = Ranges(self.claim.done) | self._unspread
         return {"division": asdict(self.claim.division), "done": done.spans}
 
-    def next_claim(self, wish: Wish | None = None) -> Claim:
+    def next_claim(self, wish: Wish | StreamWish | None = None) -> Claim:
         """Return the claim to send now."""
         self._enter_steps()
         self._num_claimed = self._num_settled + len(self._unmerged)
+        if isinstance(wish, StreamWish):
+            return replace(self.claim, stream_wish=wish)
         return replace(self.claim, wish=wish)
 
     def take(self, answer: Answer) -> None:
@@ -87,6 +90,7 @@ class Account:
             merged=(Ranges.of(claim.merged + answer.merged) - done).spans,
             ahead=answer.ahead,
         ).holding(answer.grant)
+        self.claim = self.claim.holding_stream(answer.stream_grant)
         if answer.has_all:
             self._count, self._lane = (answer.step, self._num_claimed), None
         if answer.grant.places:
@@ -109,7 +113,7 @@ class Account:
             return False
         self._num_settled += count
         claim, places = self.claim, Ranges.union(self._unmerged.popleft() for _ in range(count))
-        self._lost |= places if are_lost else NONE
+        self._lost |= places - cursors_in(places) if are_lost else NONE
         self.claim = replace(
             claim,
             merged=claim.merged if are_lost else (Ranges(claim.merged) | places).spans,
@@ -169,6 +173,19 @@ class Account:
         else:
             grant = next(self._lane, Grant())
         self.claim = claim.holding(grant)
+        return grant
+
+    def end_shards(self, beyond_ends: Ranges) -> None:
+        """Count the places of a stream at which no examples were found as done."""
+        done, held = Ranges(self.claim.done) | beyond_ends, Ranges(self.claim.held) - beyond_ends
+        self.claim = replace(self.claim, done=done.spans, held=held.spans)
+
+    def grant_stream_alone(self, wish: StreamWish) -> StreamGrant:
+        """Return the site's next places of a stream, as the coordinator does not answer."""
+        claim, among = self.claim, self._sites()
+        taken = Ranges.of(claim.done + claim.merged + claim.held + self.answer.taken)
+        grant = Dealer(wish, taken, turn=(among.index(self._worker), len(among))).grant()
+        self.claim = claim.holding_stream(grant)
         return grant
 
     def _sites(self) -> tuple[int, ...]:

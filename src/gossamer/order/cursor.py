@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from gossamer.order.ranges import Ranges
+from gossamer.order.stream_places import STREAM
 
 _EXAMPLE_BITS = 48
 _FIELD_BITS = 16  # for each field of a cursor
@@ -55,13 +56,18 @@ class Cursor:
 
 
 def cursors_in(done: Ranges) -> Ranges:
-    """Return the places that stand for cursors."""
+    """Return the places that stand for cursors, or for a stream's examples."""
     return Ranges(tuple(span for span in done.spans if span[0] < 0))
+
+
+def has_cursors(done: Ranges) -> bool:
+    """Return whether any site has read by a cursor."""
+    return bool(_counts(done))
 
 
 def _counts(done: Ranges) -> dict[Cursor, int]:
     counts = {}
-    for start, stop in cursors_in(done).spans:
+    for start, stop in (done & Ranges.between(-STREAM, 0)).spans:
         rest, readers = divmod(~(start >> _EXAMPLE_BITS), 1 << _FIELD_BITS)
         site, sites = divmod(rest, 1 << _FIELD_BITS)
         counts[Cursor(site, sites, readers)] = stop - start

@@ -11,6 +11,7 @@ from gossamer.order.division import Division
 from gossamer.order.messages import Answer, Claim, Grant, Wish
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share, sharers
+from gossamer.order.stream_places import Dealer
 
 _ROUNDS_KEPT = 3  # behind the slowest site; a run that resumes there still learns what was done
 
@@ -66,7 +67,7 @@ class DataLedger:
             trained = Ranges.union([taken, *(Ranges(own.unmerged) for own in claims)])
             self._step = max(self._step, division.step_after(len(trained - cursors_in(trained))))
         # The merges of a site that trains on outdate the unmerged steps of those that have ended.
-        outdates = bool(claim.merged and claim.wish)
+        outdates = bool(claim.merged and (claim.wish or claim.stream_wish))
         holders = [own for own in claims if not (outdates and own.has_ended) or own is claim]
         taken |= Ranges.union(Ranges.of(own.held) for own in holders)
         grant = Grant()
@@ -74,6 +75,12 @@ class DataLedger:
             grant = self._grant(worker, claim.wish, taken, sites)
             self._claims[worker] = claim.holding(grant)
             taken |= Ranges(grant.places)
+        stream_grant = None
+        if has_all and claim.stream_wish is not None:
+            others = self._other_askers(worker, sites).values()
+            reading = [slot for other in others for slot in other.reading]
+            stream_grant = Dealer(claim.stream_wish, taken, reading).grant()
+            self._claims[worker] = claim.holding_stream(stream_grant)
         # A grant may never arrive, so a site that goes on alone must not count on the others'.
         self._sent[worker] = Ranges(grant.places) if claim.is_asynchronous else NONE
         unsure = Ranges.union(self._sent.get(site, NONE) for site in self._claims if site != worker)
@@ -88,6 +95,7 @@ class DataLedger:
             ahead=(max(self._done), ahead.spans),
             taken=(taken - unsure).spans,
             grant=grant,
+            stream_grant=stream_grant,
             overdue=0 if will_be_asked_for else len(self._free(claim, claim.step, taken, sites)),
             step=self._step,
             sites=tuple(sorted(sites.running)),

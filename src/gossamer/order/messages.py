@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 from gossamer.order.division import Batching, Division
 from gossamer.order.ranges import Ranges, Spans
+from gossamer.order.stream_places import StreamGrant, StreamWish
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,7 @@ class Claim:
         unmerged: those of them that it has trained.
         epoch: the newest of which it was granted places.
         is_behind: its method has skipped steps in that round, so it wants no others' places.
+        reading: the slots of a stream that its readers have open.
     """
 
     division: Division
@@ -68,6 +70,8 @@ class Claim:
     epoch: int = -1
     is_behind: bool = False
     wish: Wish | None = None
+    reading: tuple[int, ...] = ()
+    stream_wish: StreamWish | None = None
 
     @property
     def has_ended(self) -> bool:
@@ -80,6 +84,14 @@ class Claim:
             return self
         epoch = max(self.epoch, self.division.epoch_at(grant.due - 1))
         return replace(self, held=Ranges.of(self.held + grant.places).spans, epoch=epoch)
+
+    def holding_stream(self, grant: StreamGrant | None) -> Claim:
+        """Return the claim of a site that has received places of a stream."""
+        if grant is None:
+            return self
+        return replace(
+            self, held=(Ranges.of(self.held) | grant.places).spans, reading=grant.reading
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,6 +116,7 @@ class Answer:
     ahead: tuple[int, Spans] = (0, ())
     taken: Spans = ()
     grant: Grant = Grant()
+    stream_grant: StreamGrant | None = None
     overdue: int = 0
     step: int = 0
     sites: tuple[int, ...] = ()

@@ -15,6 +15,7 @@ from gossamer.order.division import Division
 from gossamer.order.messages import Grant, Wish
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share, sharers
+from gossamer.order.stream_places import StreamSupply
 
 GRANT_STEPS_MAX = 16  # more would keep the others waiting for a slow site at the end
 _PARTS_LEAST = 32  # into which grants that are raised for their time cut the rest of a run
@@ -40,7 +41,8 @@ class QueueSettings:
         step: the run's step at a boundary, from which the queue begins.
         last_step: the run's step at its end.
         prefetched: steps that the site's loader prepares ahead.
-        read: the position of the site's `Cursor`, if it has one.
+        read: the position of the site's `Cursor`, if it `has_cursor`; with a stream of shards, the
+            examples that a rollback has yet to skip.
         keeps_steps: the method needs each of a round's steps, so newcomers make batches smaller.
     """
 
@@ -52,6 +54,7 @@ class QueueSettings:
     inner_steps: int
     prefetched: int = 0
     read: int = 0
+    has_cursor: bool = False
     keeps_steps: bool = False
 
 
@@ -67,7 +70,10 @@ class StepQueue:
         read: the cursor's position after the counted steps; the loader advances it.
         trained, skipped: the places since the last `end_round`.
         sharers: of the present round; later rounds are queued as if they had the same.
+        supply: of a stream's places, which the loader adds to `trained`.
     """
+
+    supply: StreamSupply | None = None
 
     def __init__(self, settings: QueueSettings, ask: Callable[[Wish], Grant]) -> None:
         self.settings = settings

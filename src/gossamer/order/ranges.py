@@ -39,6 +39,9 @@ class Ranges:
     def __len__(self) -> int:
         return sum(stop - start for start, stop in self.spans)
 
+    def __bool__(self) -> bool:
+        return bool(self.spans)  # `len` overflows with a stream's places
+
     def __iter__(self) -> Iterator[int]:
         return itertools.chain.from_iterable(itertools.starmap(range, self.spans))
 

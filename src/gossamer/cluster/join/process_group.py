@@ -347,6 +347,12 @@ class GroupSite(ReleasedSiteNames):
             raise failure
         return value
 
+    def gather(self, value: Any) -> list[Any]:
+        if self.is_leader:
+            return [value, *self._hear()]
+        self._tell(value)
+        return []
+
     def announce(self, flag: bool) -> None:
         with self._peers_alive():
             for channel in self._flags.values():

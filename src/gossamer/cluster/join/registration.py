@@ -220,6 +220,8 @@ class Registration(Loops):
             is_asynchronous=self._method.is_asynchronous(self._reservation().num_workers),
             shares_data=loader is not None and loader.cursor is None,
             cursor=None if loader is None else loader.cursor,
+            former_cursor=None if loader is None else loader.former_cursor,
+            shards=0 if loader is None else loader.dealt_shards,
             has_ranks=self._site.size > 1,
             keeps_steps=self._method.makes_own_steps or self._method.num_syncers > 0,
         )

@@ -520,7 +520,7 @@ class Run(Registration):
             self._declare_length()
             if self._loader is not None and self._options.folder is not None:
                 self._state.add(self._loader.saved_objects())
-            self._own.position = Position(self._course(), self._site.broadcast)
+            self._own.position = Position(self._course(), self._site.broadcast, self._site.gather)
         self._own.rates.pace(*self._fit_schedules())
         data = self._declared_data
         self._own.has_whole_data = None if data is None else data.is_shared

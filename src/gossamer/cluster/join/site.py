@@ -117,6 +117,9 @@ class Site(Protocol):
         An error that `work` raises there is raised on all processes.
         """
 
+    def gather(self, value: Any) -> list[Any]:
+        """Return each process's value on rank 0, as JSON."""
+
     def announce(self, flag: bool) -> None:
         """Send a flag from rank 0 without waiting; other calls may come before `announced`."""
 
@@ -195,6 +198,9 @@ class LoneProcess(ReleasedSiteNames):
 
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         return work()
+
+    def gather(self, value: Any) -> list[Any]:
+        return [value]
 
     def announce(self, flag: bool) -> None:
         return

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from dataclasses import replace
+from typing import Any, TypeVar
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.membership.protocol import View
 from gossamer.order.account import Account
 from gossamer.order.messages import Answer, Grant, Wish
 from gossamer.order.queue import SLACK_LEAST
+from gossamer.order.ranges import Ranges
+from gossamer.order.stream_places import StreamGrant, StreamWish
+
+T = TypeVar("T")
 
 REPEAT_S = 1.0  # between claims, from which a restarted coordinator rebuilds its ledger
 PATIENCE_S = 5.0  # for the other sites' claims, where training can go on without them
@@ -91,19 +96,43 @@ class DataClaims:
 
     def ask_soon(self, wish: Wish) -> Future[Grant]:
         """Begin to ask for places, from the user's thread."""
-        asking = self._ask(wish)
+        return self._begin(self._ask(wish))
+
+    def result_of(self, asked: Future[Grant]) -> Grant:
+        """Wait for a grant; it is empty if the network thread ends, which the step reports."""
+        return self._wait(asked) or Grant()
+
+    def ask_for_stream(self, wish: StreamWish, beyond_ends: Ranges) -> StreamGrant:
+        """Tell where shards have ended, and wait for places of a stream; in the user's thread."""
+        if grant := self._wait(self._begin(self._ask_for_stream(wish, beyond_ends))):
+            return grant
+        self.account.end_shards(beyond_ends)  # the loop needs a batch to get to its step
+        return self.account.grant_stream_alone(wish)
+
+    def _begin(self, asking: Coroutine[Any, Any, T]) -> Future[T]:
         try:
             return asyncio.run_coroutine_threadsafe(asking, self._loop)
         except RuntimeError:  # the network thread has ended
             asking.close()
             return Future()
 
-    def result_of(self, asked: Future[Grant]) -> Grant:
-        """Wait for a grant; it is empty if the network thread ends, which the step reports."""
+    def _wait(self, asked: Future[T]) -> T | None:
         while not self._loop.is_closed() and not asked.cancelled():
             with suppress(TimeoutError, CancelledError):
                 return asked.result(_POLL_S)
-        return Grant()
+        return None
+
+    async def _ask_for_stream(self, wish: StreamWish, beyond_ends: Ranges) -> StreamGrant:
+        self.account.end_shards(beyond_ends)
+        answer = None
+        with suppress(TimeoutError):  # the next claim frees a grant that comes too late
+            async with asyncio.timeout(PATIENCE_S):
+                if not self._is_alone:
+                    answer = await self.send(wish, until=lambda answer: answer.has_all)
+        if answer is not None and answer.stream_grant is not None:
+            return answer.stream_grant
+        self._is_alone = True
+        return self.account.grant_stream_alone(wish)
 
     async def _ask(self, wish: Wish) -> Grant:
         """Return places from the coordinator, or what the site may train without it."""
@@ -144,7 +173,10 @@ class DataClaims:
         self._is_alone &= not answer.has_all
 
     async def send(
-        self, wish: Wish | None = None, *, until: Callable[[Answer], bool] = lambda _: True
+        self,
+        wish: Wish | StreamWish | None = None,
+        *,
+        until: Callable[[Answer], bool] = lambda _: True,
     ) -> Answer | None:
         """Send the account until an answer suffices; return None if none does in time."""
         until_s = self._loop.time() + PATIENCE_S

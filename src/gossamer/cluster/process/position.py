@@ -9,22 +9,22 @@ from functools import partial
 from typing import Any
 
 from gossamer.cluster.process.data_claims import DataClaims
+from gossamer.cluster.process.stream_claims import Broadcast, Gather, StreamClaims
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.errors import ConfigError
 from gossamer.membership.length import ends_at_multiples
 from gossamer.notices import notify
 from gossamer.order.account import Account, division_from_json, stored_order
-from gossamer.order.cursor import Cursor, cursors_in
+from gossamer.order.cursor import Cursor, cursors_in, has_cursors
 from gossamer.order.division import Batching
 from gossamer.order.messages import Claim, Grant, Wish
 from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share
+from gossamer.order.stream_places import STREAM, StreamWish, first_place
 from gossamer.training.replica import Replica
 
 ENDLESS = 1 << 40  # more steps or examples than any run has
-
-Broadcast = Callable[[Callable[[], dict[str, Any]]], dict[str, Any]]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,6 +37,8 @@ class Course:
         is_by_epochs: `steps` are a number of epochs, and so depend on the sites' batches.
         shares_data: places stand for examples that any site can train; otherwise only for steps.
         cursor: of a loader whose examples only this site reads.
+        former_cursor: takes its place in a run that has begun with cursors, as up to 0.5.0.
+        shards: of a stream that the run hands out.
         has_ranks: the site has several processes.
     """
 
@@ -50,8 +52,16 @@ class Course:
     is_asynchronous: bool
     shares_data: bool
     cursor: Cursor | None = None
+    former_cursor: Cursor | None = None
+    shards: int = 0
     keeps_steps: bool = False
     has_ranks: bool = False
+
+    def by_cursor(self) -> Course:
+        """Return the course of a run that has begun with cursors."""
+        if self.former_cursor is None:
+            return self
+        return replace(self, cursor=self.former_cursor, shares_data=False, shards=0)
 
 
 class Position:
@@ -64,10 +74,13 @@ class Position:
     claims: DataClaims
     _done_at_entry: Ranges
 
-    def __init__(self, course: Course, broadcast: Broadcast) -> None:
+    def __init__(
+        self, course: Course, broadcast: Broadcast, gather: Gather = lambda value: [value]
+    ) -> None:
         self.course = course
         self.queue: StepQueue | None = None
-        self._broadcast = broadcast
+        self._broadcast, self._gather = broadcast, gather
+        self._entered: DataClaims | None = None  # those of `queue`, on rank 0
         self._entry: dict[str, Any] | None = None  # that the ranks have yet to be told
         self._next_grant: Future[Grant] | None = None
         self._account: Account | None = None  # of `queue`, on rank 0 of an asynchronous site
@@ -84,6 +97,8 @@ class Position:
     ) -> None:
         """Continue from the state that the replica has. Raises `ConfigError` for other data."""
         course, saved = self.course, replica.schedule.get(ORDER)
+        if saved and has_cursors(Ranges.of(saved["done"])):
+            course = self.course = course.by_cursor()
         old = division_from_json(saved["division"]).batching if saved else course.batching
         is_same = saved and old.examples == course.batching.examples
         if course.is_by_epochs and not is_same and old.examples < ENDLESS:
@@ -97,6 +112,7 @@ class Position:
                 f"the run was not trained on a prepared dataset of {course.batching.examples} "
                 f"examples so far, so this epoch may skip and repeat some",
             )
+        self._check_shards(done)
         claim = Claim(
             division=division,
             batching=course.batching,
@@ -134,12 +150,19 @@ class Position:
             "site": replica.worker,
             "step": claim.step,
             "last_step": last_step,
-            "read": self._read_at_entry(claim.division.skipped_steps),
+            "read": self._read_at_entry(claim.division.skipped_steps, division.skipped_steps),
+            "has_cursor": course.cursor is not None,
         }
         is_regular = ends_at_multiples(round_index, claim.step, course.inner_steps)
         self._origin = (0, 0) if is_regular else (round_index, claim.step)
         self._entry["origin"] = self._origin
         replica.rounds_passed = self._rounds_passed(replica.steps_completed, last_step)
+
+    def _check_shards(self, done: Ranges) -> None:
+        shards, first = self.course.shards, first_place(self.course.shards)
+        if shards and cursors_in(done) and not done & Ranges.between(first, first + STREAM):
+            text = "the stream had another number of shards so far, so it is read from its start"
+            notify("data_changed", text)
 
     def _check_size(self, worker: int, batching: Batching) -> None:
         course, is_newcomer = self.course, worker >= len(batching.sizes)
@@ -164,8 +187,10 @@ class Position:
                 f"run with --workers {worker + 1}",
             )
 
-    def _read_at_entry(self, skipped_steps: int) -> int:
-        """Return the position of the site's cursor."""
+    def _read_at_entry(self, skipped_steps: int, skipped_before: int) -> int:
+        """Return `QueueSettings.read`."""
+        if self.course.shards:
+            return (skipped_steps - skipped_before) * self.course.size
         if (cursor := self.course.cursor) is None:
             return 0
         if cursor.is_estimated(self._done_at_entry):
@@ -264,6 +289,8 @@ class Position:
     def take_entry(self) -> dict[str, Any] | None:
         """Return the news for `follow`: an entry, once, and the run's step; on rank 0."""
         entry, self._entry = self._entry, None
+        if entry is not None:
+            self._entered = self.claims
         if entry is not None and self.course.is_asynchronous:
             self._account = self.claims.account
         if self._account is None:
@@ -285,6 +312,13 @@ class Position:
             )
             kind = AsynchronousQueue if course.is_asynchronous else StepQueue
             self.queue, self._round = kind(settings, self._ask), None
+            if settings.has_cursor:
+                self.course = course.by_cursor()
+            elif shards := course.shards:
+                sites = settings.division.stride
+                home = -(-(settings.site % sites) * shards // sites)
+                wish = StreamWish(shards=shards, ranks=(), home=home)
+                self.queue.supply = StreamClaims(self._entered, self._gather, self._broadcast, wish)
         elif self.queue is not None:
             self._has_skipped |= step > self._turn_end
             self.queue.skip_to(step)

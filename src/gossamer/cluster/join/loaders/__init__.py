@@ -11,6 +11,8 @@ from torch.utils.data import IterableDataset
 from gossamer.cluster.join.loaders.map_loader import MapLoader
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
 from gossamer.cluster.join.loaders.sampling import replicas_of
+from gossamer.cluster.join.loaders.shard_loader import ShardLoader
+from gossamer.cluster.join.loaders.shards import shards_in
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
 from gossamer.cluster.join.loaders.streams import length_of, nodes_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
@@ -27,6 +29,8 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     user = UserLoader(loader)
     # A loader that divides its data over more than the site's ranks has the data of all sites.
     shard = shard or max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks
+    if (shards := shards_in(user)) is not None:
+        return ShardLoader(user, run, shards, shard=shard)
     is_stream = isinstance(user.dataset, IterableDataset) or length_of(user.keys) is None
     prepared = (StreamLoader if is_stream else MapLoader)(user, run, shard=shard)
     if prepared.caveat and not run.rank:

@@ -55,6 +55,7 @@ class PreparedLoader(ABC):
         has_told_length: the program has asked for `len`.
         shown_length: what `len` gives for now, in place of the site's share.
         cursor: of examples that only this site reads; None if any site can train them.
+        former_cursor, dealt_shards: see `Course`.
         caveat: what cannot be guaranteed, for the user.
     """
 
@@ -62,6 +63,8 @@ class PreparedLoader(ABC):
     has_ended = has_told_length = False
     shown_length: int | None = None
     cursor: Cursor | None = None
+    former_cursor: Cursor | None = None
+    dealt_shards = 0
     caveat: str | None = None
     _examples: int | None
     _drops_last: bool

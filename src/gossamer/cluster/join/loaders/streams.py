@@ -87,7 +87,8 @@ class Stream:
         user = self._user
         is_stateful = hasattr(user.dataset, "state_dict") and not self._is_of_sampler
         is_reached = not user.loader.num_workers or hasattr(user.loader, "state_dict")
-        return is_stateful and is_reached and not (self.is_strided or user.is_wrapped)
+        is_plain = not (self.is_strided or user.is_wrapped) and user.of_library is None
+        return is_stateful and is_reached and is_plain
 
     def state_dict(self) -> dict[str, Any]:
         """Return the bookmarks."""
@@ -166,6 +167,8 @@ class Stream:
     def _part(self) -> Any:
         """Return a copy of the dataset or sampler that has this rank's items."""
         user = self._user
+        if user.of_library is not None:
+            return _Strided(user.of_library, *self._parts[0])
         if self._is_of_sampler:
             part = sampler_at(user.keys, 0, self._seed)
         else:
@@ -186,6 +189,8 @@ class Stream:
 
     def _loader(self, part: Any) -> Any:
         user, seed = self._user, self._seed
+        if user.of_library is not None:
+            return part
         if self._is_of_sampler or not self.is_strided:  # readers of the same items shuffle alike
             for index, _ in self._parts:
                 seed = seed << 16 | index

@@ -25,6 +25,11 @@ def shallow_copy(own: Any) -> Any:
         return new
 
 
+def is_of(value: object, library: str, name: str) -> bool:
+    """Return whether a value is of a library's class, without importing that library."""
+    return isinstance(value, getattr(sys.modules.get(library), name, ()))
+
+
 def _is_of_accelerate(own: object) -> bool:
     return type(own).__module__ == "accelerate.data_loader"
 
@@ -34,6 +39,7 @@ class UserLoader:
 
     Attributes:
         given: the program's object: a loader, or a wrapper with a `.loader`, such as a prefetcher.
+        of_library: the loader, if it is WebDataset's or litdata's; these divide by rank themselves.
         keys: the sampler that yields what the dataset is asked for in each batch.
         batch: examples in a rank's batch; 1 if that is unknown.
     """
@@ -41,6 +47,11 @@ class UserLoader:
     def __init__(self, given: Any) -> None:
         self.given = inner = given
         self._wrappers: list[Any] = []
+        self.of_library: Any = None
+        if is_of(inner, "webdataset", "DataPipeline"):
+            if not isinstance(inner.pipeline[0], DataLoader):
+                inner = sys.modules["webdataset"].WebLoader(inner, None, collate_fn=lambda x: x)
+            self.of_library, inner = inner, inner.pipeline[0]
         while not isinstance(inner, DataLoader):
             if not hasattr(inner, "__iter__") or "loader" not in getattr(inner, "__dict__", ()):
                 raise ConfigError(
@@ -53,7 +64,10 @@ class UserLoader:
         self.is_wrapped = bool(self._wrappers)
         self._accelerated: Any = inner if _is_of_accelerate(inner) else None
         self.loader: DataLoader[Any] = getattr(inner, "base_dataloader", inner)
-        self._check_not_begun()
+        if is_of(self.loader, "litdata", "StreamingDataLoader"):
+            self.of_library = self.loader
+        else:
+            self._check_not_begun()
         self.dataset: Any = self.loader.dataset
         self.keys_name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
         self.keys: Any = getattr(self.loader, self.keys_name)

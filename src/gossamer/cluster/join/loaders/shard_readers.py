@@ -1,0 +1,206 @@
+"""A rank's readers of shards: its loader processes, or itself."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.data import DataLoader, Dataset, get_worker_info
+from torch.utils.data._utils import worker as loader_process
+
+from gossamer.cluster.join.loaders.sampling import generators_kept
+from gossamer.cluster.join.loaders.shards import Shards
+from gossamer.errors import ConfigError
+from gossamer.order.ranges import NONE, Ranges
+from gossamer.order.stream_places import SLOT, rest_of_slot, slot_of
+
+_SETTINGS = ("num_workers", "prefetch_factor", "multiprocessing_context", "pin_memory", "timeout")
+
+
+class _Result(NamedTuple):
+    """The places that a reader has found, and the first place beyond each shard that has ended.
+
+    The `content` is a batch, or a list of the examples if they are too few for one.
+    """
+
+    found: Ranges
+    content: Any
+    ends: list[int]
+
+
+class _Reader(Dataset[_Result]):
+    """Reads on in one shard, and opens another when a place lies elsewhere."""
+
+    def __init__(
+        self, shards: Shards, choose: Callable[[int], tuple[int, int]], loader: DataLoader[Any]
+    ) -> None:
+        self._shards, self._choose = shards, choose
+        self._stream, self._user_init = loader.dataset, loader.worker_init_fn
+        self._examples: Iterator[Any] = iter(())
+        self._place = 0
+        self._head: list[Any] = []  # the example at `_place`; reading ahead shows the end in time
+
+    def begin_process(self, index: int) -> None:
+        """Run the user's `worker_init_fn`, and keep the library from dividing shards again."""
+        info = loader_process._worker_info = copy.copy(get_worker_info())
+        object.__setattr__(info, "dataset", self._stream)
+        if self._user_init is not None:
+            self._user_init(index)
+        object.__setattr__(info, "id", 0)
+        object.__setattr__(info, "num_workers", 1)
+
+    def __getitem__(self, places: Ranges) -> _Result:
+        examples, ends = [], set()
+        for place in places:
+            if place != self._place:
+                self._seek(place)
+            examples += self._head
+            self._advance()
+            if not self._head:
+                ends.add(self._place)
+        found = places - Ranges.union(map(rest_of_slot, ends))
+        is_whole = len(examples) == self._shards.batch
+        content = self._shards.collate(examples) if is_whole else examples
+        return _Result(found, content, [*ends])
+
+    def _seek(self, place: int) -> None:
+        if place // SLOT != self._place // SLOT or place < self._place:
+            self._examples = iter(self._shards.open(*self._choose(slot_of(place))))
+            self._place, self._head = place - place % SLOT, self._next()
+        if self._head and self._place < place:
+            with generators_kept():
+                while self._head and self._place < place:
+                    self._advance()
+
+    def _advance(self) -> None:
+        if self._head:
+            self._place, self._head = self._place + 1, self._next()
+
+    def _next(self) -> list[Any]:
+        try:  # not `islice`: litdata's iterator begins again at each `iter`
+            return [next(self._examples)]
+        except StopIteration:
+            return []
+
+
+def _unchanged(result: Any) -> Any:
+    return result
+
+
+def _in_turn(tasks: Sequence[deque[Ranges]], sent: deque[tuple[int, Ranges]]) -> Iterator[Ranges]:
+    """Yield a task of each reader in turn, which is how a loader feeds its processes."""
+    for reader, waiting in itertools.cycle(enumerate(tasks)):
+        sent.append((reader, waiting.popleft() if waiting else NONE))
+        yield sent[-1][1]
+
+
+class ShardReaders:
+    """The readers of a rank, with the settings of the user's loader.
+
+    Args:
+        choose: returns the arguments of `Shards.open` for a slot.
+
+    Attributes:
+        held: the number of places that were granted, and are in no batch yet.
+    """
+
+    def __init__(
+        self,
+        shards: Shards,
+        choose: Callable[[int], tuple[int, int]],
+        loader: DataLoader[Any],
+        seed: int,
+    ) -> None:
+        self.held = self._num_empty = 0
+        self._shards, self._choose, self._loader, self._seed = shards, choose, loader, seed
+        self._tasks = [deque[Ranges]() for _ in range(max(1, loader.num_workers))]
+        self._after: list[int | None] = [None] * len(self._tasks)
+        self._odd: list[tuple[int, Any]] = []  # places and examples that have filled no batch
+        self._ends: list[int] = []
+        self._known_ends = deque[int](maxlen=len(self._tasks))
+        self._sent: deque[tuple[int, Ranges]] = deque()  # readers and tasks without results yet
+        self._results: Iterator[_Result] | None = None
+
+    def wishes(self, count: int) -> list[tuple[int | None, int]]:
+        """Return each reader's `ReaderWish`, such that `count` more places even out their work."""
+        batch, counts = self._shards.batch, [0] * len(self._tasks)
+        loads = [len(waiting) for waiting in self._tasks]
+        for left in range(count, 0, -batch):
+            reader = loads.index(min(loads))
+            loads[reader] += 1
+            counts[reader] += min(left, batch)
+        return list(zip(self._after, counts, strict=True))
+
+    def add(self, granted: Sequence[Ranges]) -> None:
+        """Give each reader its places."""
+        for reader, places in enumerate(granted):
+            if places:
+                self._tasks[reader] += places.chunks(self._shards.batch)
+                self._after[reader] = places.spans[-1][1]
+                self.held += len(places)
+
+    def take_ends(self) -> list[int]:
+        """Return the first place beyond each shard that has ended since the last call."""
+        ends, self._ends = self._ends, []
+        return ends
+
+    def next_batch(self) -> tuple[Ranges, Any]:
+        """Return a full batch after its places, which are none if too few are held."""
+        size = self._shards.batch
+        while len(self._odd) < size <= self.held:
+            results, self._results = self._results, None  # after an error, reading begins again
+            results = self._start() if results is None else results
+            found, content, ends = next(results)
+            self._results = results
+            self.held -= len(self._sent.popleft()[1]) - len(found)
+            for end in ends:
+                self._end_shard(end)
+            if len(found) == size:
+                self.held -= size
+                return found, content
+            self._odd += zip(found, content, strict=True)
+        if len(self._odd) < size:
+            return NONE, None
+        taken, self._odd = self._odd[:size], self._odd[size:]
+        self.held -= size
+        places = Ranges.of((place, place + 1) for place, _ in taken)
+        return places, self._shards.collate([example for _, example in taken])
+
+    def _start(self) -> Iterator[_Result]:
+        while self._sent:
+            index, task = self._sent.pop()
+            self._tasks[index].appendleft(task)
+        reader = _Reader(self._shards, self._choose, self._loader)
+        loader = DataLoader(
+            reader,
+            batch_size=None,
+            sampler=_in_turn(self._tasks, self._sent),
+            collate_fn=_unchanged,
+            worker_init_fn=reader.begin_process,
+            generator=torch.Generator().manual_seed(self._seed % (1 << 63)),
+            **{name: getattr(self._loader, name) for name in _SETTINGS},
+        )
+        with torch.device("cpu"):  # where the generator is
+            return iter(loader)
+
+    def _end_shard(self, end: int) -> None:
+        """Drop the tasks beyond a shard's end. Raises `ConfigError` if no shard has examples."""
+        if end not in self._known_ends:  # prefetched tasks find it again
+            self._known_ends.append(end)
+            self._ends.append(end)
+            self._num_empty = 0 if end % SLOT else self._num_empty + 1
+        if self._num_empty > (2 + len(self._tasks)) * self._shards.count:
+            raise ConfigError(
+                f"run.prepare: none of the stream's {self._shards.count} shards gives an example; "
+                f"check its files and filters"
+            )
+        beyond = rest_of_slot(end)
+        for waiting in self._tasks:
+            kept = [left for task in waiting if (left := task - beyond)]
+            self.held -= sum(map(len, waiting)) - sum(map(len, kept))
+            waiting.clear()
+            waiting.extend(kept)

@@ -1,0 +1,244 @@
+"""Streams whose shards are handed out: real loaders, positions and ledger, without a network."""
+
+import asyncio
+import gc
+import threading
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+from torch.utils.data import DataLoader, default_collate
+
+import gossamer as gm
+from gossamer.cluster.join.loaders import LoaderRun, prepared_loader
+from gossamer.cluster.process.position import Course, Position
+from gossamer.order.ledger import DataLedger, Sites
+from harnesses import sharded_streams
+from harnesses.sharded_streams import BATCH, loader_of
+
+# WebDataset leaves its files to the garbage collector.
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:unclosed file", "ignore:The given buffer", "ignore:This DataLoader will create"
+)
+SHARDS, H = sharded_streams.shards_of(20, 24), 5
+ALL = Counter(range(SHARDS[-1].stop))
+STEPS = len(ALL) // (2 * BATCH)
+
+
+class Site:
+    """A learner's loop, with a direct line to the ledger in the place of `DataClaims`."""
+
+    def __init__(self, run, worker, state, *, skipped=0, is_of_0_5=False):
+        self.run, self.worker, self.has_news = run, worker, threading.Event()
+        view = LoaderRun(
+            seed=3, site=worker, sites=2, rank=0, ranks=1, queue=lambda: self.position.queue,
+            exchange=lambda data, is_final: (data, data),
+        )  # fmt: skip
+        loader = self.loader = prepared_loader(run.make(), view, shard=True)
+        course = Course(
+            batching=loader.batching(), size=BATCH, prefetched=loader.prefetched_steps,
+            steps=run.steps, rounds=run.steps // H, inner_steps=H, is_by_epochs=False,
+            is_asynchronous=True, shares_data=True, shards=loader.dealt_shards,
+            former_cursor=loader.former_cursor,
+        )  # fmt: skip
+        self.position = Position(course.by_cursor() if is_of_0_5 else course, lambda told: told())
+        self.round, step, schedule = state
+        self.replica = SimpleNamespace(
+            worker=worker, steps_completed=step, skipped_steps=skipped, schedule=dict(schedule)
+        )
+        self.unmerged, self.num_steps = [], 0
+        self.batches = (batch for _ in range(100) for batch in loader)
+        asyncio.run(self.position.enter(self.replica, self.round, self.connect))
+
+    def connect(self, account):
+        self.account = account
+        return self
+
+    async def enter(self):
+        self.claim()
+
+    def claim(self, wish=None):
+        there = self.run.incarnations
+        sites = Sites(there, there, there, lambda _: [*there])
+        self.account.take(self.run.ledger.answer(self.worker, self.account.next_claim(wish), sites))
+        return self.account.answer
+
+    def ask_soon(self, wish):
+        return self.claim(wish).grant if self.run.ledger else self.account.grant_alone(wish)
+
+    def result_of(self, asked):
+        return asked
+
+    def ask_for_stream(self, wish, beyond_ends):
+        self.account.end_shards(beyond_ends)
+        if self.run.ledger is None:
+            return self.account.grant_stream_alone(wish)
+        return self.claim(wish).stream_grant
+
+    def step(self):
+        position = self.position
+        position.follow(position.take_entry(), self.replica.steps_completed)
+        if position.begin_turn(1, self.round):
+            batch = next(self.batches)["n"].tolist()
+            assert len(batch) == self.loader.count_step() == BATCH
+            self.unmerged += batch
+            self.num_steps += 1
+            position.advance()
+        position.show_in(self.replica)
+
+    def settle(self, *, are_lost=False):
+        self.run.model.update(() if are_lost else self.unmerged)
+        self.unmerged = []
+        self.replica.on_settled(self.num_steps, are_lost)
+        if self.run.ledger:
+            self.claim()
+
+    def save(self):
+        self.claim()
+        self.round += 1
+        options = {"is_last": False, "unmerged": 0, "reaches_all": bool}
+        asyncio.run(self.position.pass_boundary(self.replica, self.round, **options))
+        return self.round, self.replica.steps_completed, dict(self.replica.schedule)
+
+
+class Run:
+    """Two planned sites, of which the second has a quarter of the speed."""
+
+    def __init__(self, make, steps=STEPS, state=(0, 0, {}), **options):
+        self.make, self.steps, self.model = make, steps, Counter()
+        self.ledger, self.sites, self.incarnations = DataLedger(), {}, {}
+        for worker in (0, 1):
+            self.start(worker, state, **options)
+
+    def start(self, worker, state=(0, 0, {}), **options):
+        self.incarnations[worker] = self.model.total()
+        self.sites[worker] = Site(self, worker, state, **options)
+
+    def kill(self, worker):
+        del self.incarnations[worker]
+        self.sites.pop(worker).loader.close()
+
+    def train(self, ticks=None, slowdown=4):
+        for tick in range(1, 1 + (ticks or 3 * self.steps)):
+            for site in self.sites.values():
+                if site.worker != 1 or tick % slowdown == 0:
+                    site.step()
+                if tick % H == 0:
+                    site.settle()
+        for site in () if ticks else self.sites.values():
+            site.loader.close()
+        return self.model
+
+
+@pytest.fixture
+def make(request, tmp_path):
+    """Return a function that makes a loader; its `read` has all examples that they have read."""
+    library = getattr(request, "param", "datasets")
+    pytest.importorskip(library)
+    sharded_streams.write(library, tmp_path, SHARDS)
+
+    def make(processes=0):
+        return loader_of(library, tmp_path, processes, lambda n: make.read.append(n) or n)
+
+    make.read = []
+    yield make
+    if library == "webdataset":
+        gc.collect()
+
+
+each_library = pytest.mark.parametrize("make", ["datasets", "webdataset", "litdata"], indirect=True)
+
+
+@each_library
+@pytest.mark.parametrize(
+    "processes", [0, pytest.param(2, marks=[pytest.mark.processes, pytest.mark.scheduled])]
+)
+def test_a_slow_a_lost_and_an_added_site_train_each_example_once(make, processes):
+    run = Run(lambda: make(processes))
+    run.train(18)
+    run.start(2)
+    run.train(13)
+    run.kill(0)
+    assert run.train() == ALL and len(make.read) < 1.2 * len(ALL)
+    assert run.sites[2].num_steps > 2 * run.sites[1].num_steps
+
+
+@each_library
+def test_a_run_goes_on_from_the_state_that_it_returns_to(make):
+    run = Run(make)
+    kept, state = run.train(25).copy(), run.sites[0].save()
+    run.train(10)
+    assert kept + Run(make, state=state).train() == ALL
+
+
+def test_a_rollback_can_skip_examples(make):
+    abandoned = Run(make).train(5, slowdown=1)
+    assert not abandoned & Run(make, skipped=5).train(20)
+
+
+def test_steps_that_miss_their_merge_are_read_again(make):
+    run = Run(make)
+    run.train(24)
+    run.sites[0].settle(are_lost=True)
+    assert run.train() == ALL
+
+
+def test_sites_read_different_shards_while_the_coordinator_is_away(make):
+    run = Run(make)
+    run.train(10)
+    run.ledger = None
+    run.train(20)
+    run.ledger = DataLedger()
+    for site in run.sites.values():
+        site.claim()
+    assert not ALL - run.train()
+
+
+def test_passes_follow_each_other_and_the_account_stays_small(make):
+    run = Run(lambda: DataLoader(make().dataset.repeat(None), BATCH), 3 * STEPS)
+    for _ in range(12):
+        run.train(20)
+        assert len(run.sites[0].account.answer.taken) < 10
+    assert run.train() == ALL + ALL + ALL and len(make.read) < 3.1 * len(ALL)
+
+
+def test_a_run_that_began_with_cursors_keeps_them(make):
+    run = Run(make, is_of_0_5=True)
+    before, state = run.train(20).copy(), run.sites[0].save()
+    assert before + Run(make, state=state).train(20) == run.train(20)
+
+
+def test_reading_goes_on_after_an_error_that_the_program_catches(make):
+    errors = [OSError()]
+
+    def collate(rows):
+        if errors:
+            raise errors.pop()
+        return default_collate(rows)
+
+    run = Run(lambda: DataLoader(make().dataset, BATCH, collate_fn=collate))
+    with pytest.raises(OSError):
+        run.train()
+    run.sites[0].batches = iter(run.sites[0].loader)
+    assert run.train() == ALL
+
+
+def test_a_stream_without_examples_is_an_error(make):
+    with pytest.raises(gm.ConfigError, match="none of the stream's 20 shards gives an example"):
+        Run(lambda: DataLoader(make().dataset.filter(lambda _: False), BATCH)).train()
+
+
+def test_combined_datasets_of_litdata_are_mixed_and_read_once(tmp_path):
+    litdata = pytest.importorskip("litdata")
+    sharded_streams.write("litdata", tmp_path / "a", SHARDS[:6])
+    sharded_streams.write("litdata", tmp_path / "b", SHARDS[6:])
+
+    def combined():
+        parts = [loader_of("litdata", tmp_path / name, 0).dataset for name in "ab"]
+        return litdata.StreamingDataLoader(
+            litdata.CombinedStreamingDataset(parts), batch_size=BATCH
+        )
+
+    run = Run(combined)
+    assert min(run.train(5)) < SHARDS[6].start <= max(run.model)
+    assert run.train() == ALL
