@@ -21,12 +21,11 @@ def main(address: str | None = None, folder: str | None = None) -> None:
 
     accelerator = Accelerator(gradient_accumulation_steps=2)
     model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=2e-3))
+    loader = accelerator.prepare(DataLoader(data, batch_size=4, shuffle=True))
+    scheduler = get_cosine_schedule_with_warmup(optimizer, 40, (len(loader) + 1) // 2)
     site = torch.distributed.group.WORLD if accelerator.num_processes > 1 else None
     run = gm.join(address, model=model, optimizer=optimizer, site=site, folder=folder)
-    loader = run.prepare(accelerator.prepare(DataLoader(data, batch_size=4, shuffle=True)))
-    # Not prepared: Accelerate would step it once for each process.
-    scheduler = get_cosine_schedule_with_warmup(optimizer, 20, (len(loader) + 1) // 2)
-    run.use(scheduler=scheduler)
+    loader, scheduler = run.prepare(loader, scheduler)
     for _ in run.epochs(1, accumulate=2):
         for batch in loader:
             with accelerator.accumulate(model):

@@ -21,10 +21,10 @@ def main(address: str | None = None, folder: str | None = None) -> None:
 
     fabric = Fabric(devices=1)
     model, optimizer = fabric.setup(model, torch.optim.AdamW(model.parameters(), lr=2e-3))
+    loader = DataLoader(data, batch_size=8, shuffle=True)
+    scheduler = get_cosine_schedule_with_warmup(optimizer, 40, len(loader))
     run = gm.join(address, model=model, optimizer=optimizer, folder=folder)
-    loader = run.prepare(DataLoader(data, batch_size=8, shuffle=True))
-    scheduler = get_cosine_schedule_with_warmup(optimizer, 20, len(loader))
-    run.use(scheduler=scheduler)
+    loader, scheduler = run.prepare(loader, scheduler)
     for _ in run.epochs(1):
         for batch in loader:
             loss = model(**fabric.to_device(batch)).loss

@@ -63,8 +63,9 @@ def main() -> None:
         optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, STEPS)
-    run.use(model, optimizer=optimizer, scheduler=scheduler)
-    loader = run.prepare(DataLoader(blocks, BATCH, shuffle=True, drop_last=True))
+    run.use(model, optimizer=optimizer)
+    loader = DataLoader(blocks, BATCH, shuffle=True, drop_last=True)
+    loader, scheduler = run.prepare(loader, scheduler)
     batches = chain.from_iterable(repeat(loader))  # epoch after epoch
     for _ in run.steps(STEPS):
         tokens = next(batches).to(device)

@@ -24,7 +24,7 @@ def main(address: str | None = None, folder: str | None = None) -> None:
         per_device_train_batch_size=8,
         learning_rate=2e-3,
         lr_scheduler_type="cosine",
-        warmup_steps=20,
+        warmup_steps=40,
         save_strategy="no",  # the run has its own checkpoints
         dataloader_pin_memory=False,
         report_to="none",
