@@ -31,6 +31,7 @@ from gossamer.cluster.export import (
     save_model,
     write_averaged,
 )
+from gossamer.cluster.pretrained import complete_from
 from gossamer.cluster.storage.best_record import NO_BEST
 from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.cluster.storage.selection import (
@@ -69,6 +70,7 @@ from gossamer.utils.run_files import (
     DELIVERED,
     DELIVERED_RECIPE,
     PROGRAM_MODEL,
+    TEMPLATE,
     WORKER_GLOB,
     WORKER_PREFIX,
 )
@@ -154,8 +156,14 @@ def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exp
         return Exported(selection, _statistics_note(out))
     if about := program_tensors_in(read_label(paths[0].parent)):
         _refuse_recipe(recipe)
-        _write_by_name(selection, *shapes_in(about), out)
-        return Exported(selection, "; ".join(filter(None, (_TRAINED_ONLY, _statistics_note(out)))))
+        parameters, buffers = shapes_in(about)
+        templates = (path.parents[1] / name for name in (PROGRAM_MODEL, TEMPLATE) for path in paths)
+        with written_atomically(out) as folder:
+            _write_by_name(selection, parameters, buffers, folder)
+            if template := next(filter(Path.is_dir, templates), None):
+                complete_from(template, folder, dict(parameters))
+        notes = None if any(out.rglob("*config.json")) else _TRAINED_ONLY, _statistics_note(out)
+        return Exported(selection, "; ".join(filter(None, notes)) or None)
     own = paths[0].parent if selection.is_final else paths[0].parent.parent
     run = RunFolder(own.parent)
     try:

@@ -237,7 +237,7 @@ def saving_failure(model: nn.Module) -> str | None:
         named = model.state_dict().items()
         shapes = {name: [1] * own.dim() for name, own in named if isinstance(own, Tensor)}
         state = {name: torch.zeros(shape, device="cpu") for name, shape in shapes.items()}
-    elif state is None and not _is_transformers(model):
+    elif state is None and not is_transformers(model):
         return None
     plain = {plain_name(name): value for name, value in (state or {}).items()}
     return failure_of(lambda folder: _write_model(folder, model, plain, None))
@@ -259,16 +259,16 @@ def _write_model(folder: Path, model: nn.Module, state: dict[str, Tensor], task:
     else:
         model.load_state_dict({**model.state_dict(), **state})  # it keeps what is no tensor
         model.save_pretrained(str(folder))
-    if any(map(_is_transformers, model.modules())):
+    if any(map(is_transformers, model.modules())):
         make_portable(folder)
 
 
 def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tensor]) -> None:
     is_sharded = any(isinstance(tensor, ShardedTensor) for tensor in state.values())
     groups = [list(state)]
-    if _saves_adapters(model):
+    if saves_adapters(model):
         groups = [list(without_base(model, state))]
-    elif is_sharded and _is_transformers(model):
+    elif is_sharded and is_transformers(model):
         groups = list(_by_file(state))
     if len(groups) == 1:
         model.save_pretrained(str(folder), state_dict={n: gathered(state[n]) for n in groups[0]})
@@ -287,7 +287,7 @@ def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tens
     (folder / "model.safetensors.index.json").write_text(index)
 
 
-def _is_transformers(model: object) -> bool:
+def is_transformers(model: object) -> bool:
     return any(kind.__name__ == "PreTrainedModel" for kind in type(model).__mro__)
 
 
@@ -313,16 +313,16 @@ def _by_file(state: Mapping[str, Tensor]) -> Iterator[list[str]]:
     yield names
 
 
-def _saves_adapters(model: object) -> bool:
+def saves_adapters(model: object) -> bool:
     """Return whether a model saves only its adapters; one with injected or merged ones does not."""
-    if _is_transformers(model):
+    if is_transformers(model):
         return bool(getattr(model, "_hf_peft_config_loaded", False))
     return isinstance(model, SavesPretrained) and hasattr(model, "peft_config")
 
 
 def without_base(model: Any, state: dict[str, Tensor]) -> dict[str, Tensor]:
     """Return the tensors that a model may save: of PEFT's, all but the frozen hidden matrices."""
-    if not _saves_adapters(model):
+    if not saves_adapters(model):
         return state
     getters = (getattr(model, f"get_{end}_embeddings", None) for end in ("input", "output"))
     embeddings = [module for get in getters if get is not None and (module := get()) is not None]

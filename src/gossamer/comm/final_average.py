@@ -62,7 +62,7 @@ async def average_replicas(
         await _average_buffers(ctx, round_, replica.buffers, replica.counters, steps)
         return workers
     marks = await ctx.compute(buffer_marks.marks_of, replica)
-    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), marks, step=next(steps))
+    round_ = await all_reduce_until_complete(ctx, round_, tally_kind(ctx), marks, step=next(steps))
     of_floats, of_counters = buffer_marks.differing(replica, marks, len(round_.members.workers))
     floats, counters = gather(replica.buffers, of_floats), gather(replica.counters, of_counters)
     await _average_buffers(ctx, round_, floats, counters, steps)
@@ -71,7 +71,7 @@ async def average_replicas(
     return workers
 
 
-def _tally(ctx: Context) -> str:
+def tally_kind(ctx: Context) -> str:
     """Return the kind of an average in which all members count alike."""
     return KIND if ctx.data_weights is None else TALLY
 
@@ -96,7 +96,7 @@ async def _average_buffers(
 
 async def _average_ema(ctx: Context, round_: Round, num_peers: int, steps: Iterator[int]) -> Round:
     """Give all members the mean of the EMAs with the most updates, and return their round."""
-    replica, kind = ctx.replica, _tally(ctx)
+    replica, kind = ctx.replica, tally_kind(ctx)
     shapes, device = replica.ema_shapes, replica.parameters.device
     ends = dict(zip(shapes, accumulate(map(math.prod, shapes.values())), strict=True))
     while True:  # the weights change if a member is lost
@@ -150,7 +150,7 @@ async def _average_parameters(
     parameters = ctx.replica.parameters
     flags = parameters.new_zeros(num_peers)
     flags[ctx.worker] = not has_drifted
-    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), flags)
+    round_ = await all_reduce_until_complete(ctx, round_, tally_kind(ctx), flags)
     sound = tuple(w for w in round_.members.workers if flags[w] > 0)
     if not _weight_of(ctx, sound, round_.members.workers):
         sound = round_.members.workers
@@ -173,7 +173,7 @@ async def _agree_on_final_model(
     replica = ctx.replica
     # A table has a row for each member, so all must first have the same members.
     roll_call = torch.zeros(1, device=replica.parameters.device)
-    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), roll_call)
+    round_ = await all_reduce_until_complete(ctx, round_, tally_kind(ctx), roll_call)
     while True:  # the weights change if a member is lost
         round_, weights = await _final_weights(ctx, round_, own, next(steps))
         members = round_.members.workers
@@ -186,7 +186,7 @@ async def _agree_on_final_model(
             terms.append((replica.buffers, replica.buffers.double() * factor))  # keeps constants
         for _, term in terms:
             round_ = await all_reduce_until_complete(
-                ctx, round_, _tally(ctx), term, step=next(steps)
+                ctx, round_, tally_kind(ctx), term, step=next(steps)
             )
         if round_.members.workers == members:
             for vector, mean in terms:
@@ -207,7 +207,9 @@ async def _final_weights(
     listed = round_.members.workers
     table = row.new_zeros(len(listed), len(row))
     table[listed.index(ctx.worker)] = row
-    round_ = await all_reduce_until_complete(ctx, round_, _tally(ctx), table.view(-1), step=step)
+    round_ = await all_reduce_until_complete(
+        ctx, round_, tally_kind(ctx), table.view(-1), step=step
+    )
     members = round_.members.workers
     rows, records = table.cpu()[[listed.index(m) for m in members]] * len(members), []
     for theirs in rows[:, : len(counts)].round().long():

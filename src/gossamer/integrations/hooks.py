@@ -10,9 +10,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.run import Run
-from gossamer.notices import notify
-
 
 def wrap(owner: object, name: str, around: Callable[..., Any]) -> None:
     """Let `around` stand for an object's method, which it gets as its first argument."""
@@ -78,15 +75,3 @@ class StepFigures:
         """Return the loss of the step: the Trainer has scaled its batches' so that they add up."""
         losses, self._losses = self._losses, []
         return torch.stack(losses).float().sum() if losses else None
-
-
-def warn_of_own_best(run: Run, option: str) -> None:
-    """Warn of an option by which each site would choose a best model."""
-    if run.num_workers > 1 and run._site.is_leader:
-        notify(
-            "own_best_model",
-            f"{option}: each site chooses among its own checkpoints, by its own evaluations, so "
-            f"the sites' best models may differ, and be poor on another site's own data. "
-            f"`gossamer export` writes the run's last model, and with --best its best saved one; "
-            f"early stopping ends the run for all",
-        )

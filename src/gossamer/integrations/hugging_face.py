@@ -15,16 +15,17 @@ from typing import Any
 from torch import nn
 from torch.utils.data import IterableDataset
 
+from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.hyperparameters import values_in, warn_of_restored
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.run_length import LENGTHS_APART
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.integrations.best_checkpoint import share_hugging_face_best
 from gossamer.integrations.data import shuffle_anew
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import (
     StepFigures,
-    warn_of_own_best,
     wrap,
     wrapped,
 )
@@ -206,6 +207,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             shuffle_anew(run, train_dataloader, 0 if is_in_place else run.steps_completed)
         StepFollower(part, trainer, self._figures)
         _share_decisions(run, trainer, part.hooks)
+        share_hugging_face_best(part, trainer)
         if args.eval_on_start:
             part.announce("evaluation")
 
@@ -250,6 +252,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         the rest of the run. After the error `gossamer launch` starts the program again.
         """
         run = self._run
+        if isinstance(run, AloneRun) and run.over and args.load_best_model_at_end:
+            run._results.save(run._model, run._tokenizer)
         if run.over or run.is_alone or control.should_training_stop:
             self._part.leave()
             return
@@ -319,7 +323,7 @@ def _by_pooled(run: Run, args: Any) -> Callable[..., Any]:
 
 
 def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
-    """Let early stopping of a Hugging Face Trainer end the run, and warn of its other choices.
+    """Let early stopping of a Hugging Face Trainer end the run.
 
     A stop at another time than after an evaluation, as before a pre-emption, concerns one site.
     """
@@ -347,7 +351,3 @@ def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
     for stopping in trainer.callback_handler.callbacks:
         if isinstance(stopping, kind):
             hooks.enter_context(wrapped(stopping, "on_evaluate", _by_pooled(run, trainer.args)))
-    if trainer.args.load_best_model_at_end:
-        warn_of_own_best(run, "load_best_model_at_end")
-    elif trainer.args.save_strategy == "best":
-        warn_of_own_best(run, 'save_strategy="best"')

@@ -20,9 +20,10 @@ from gossamer.cluster.join.loaders.streams import nodes_of
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
+from gossamer.integrations.best_checkpoint import share_lightning_best
 from gossamer.integrations.data import shuffle_anew
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
-from gossamer.integrations.hooks import tokens_of, warn_of_own_best, wrapped
+from gossamer.integrations.hooks import tokens_of, wrapped
 from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
 from gossamer.integrations.trainer_run import MARK, TrainerRun
 from gossamer.integrations.trainer_schedules import setup_optimizers
@@ -136,6 +137,7 @@ class LightningCallback:
         if not run.is_alone:
             part.check_schedule(last_step, is_constant=not schedulers or trainer.max_steps < 0)
             _share_decisions(run, trainer, part.hooks, partial(self._report, trainer))
+            share_lightning_best(part, trainer)
             _validate_shared_model(run, trainer.fit_loop.epoch_loop.val_loop, part.hooks)
             if part.is_ordered:
                 self._follower = LoopFollower(part, trainer)
@@ -304,7 +306,7 @@ def _validate_shared_model(run: Run, loop: Any, hooks: ExitStack) -> None:
 
 
 def _share_decisions(run: Run, trainer: Any, hooks: ExitStack, report: Callable[[], None]) -> None:
-    """Let Lightning's `EarlyStopping` end the run, and warn of monitored checkpoints."""
+    """Let Lightning's `EarlyStopping` end the run."""
 
     def judge(value: float, criteria: Callable[[Tensor], Any], own: Tensor) -> Any:
         return criteria(own.float().new_tensor(value))
@@ -330,9 +332,6 @@ def _share_decisions(run: Run, trainer: Any, hooks: ExitStack, report: Callable[
     for stopping in trainer.early_stopping_callbacks:
         around = partial(check, stopping, PooledMonitor(run, stopping.monitor))
         hooks.enter_context(wrapped(stopping, "_run_early_stopping_check", around))
-    for saving in trainer.checkpoint_callbacks:
-        if (monitor := getattr(saving, "monitor", None)) not in (None, "step", "epoch"):
-            warn_of_own_best(run, f"{type(saving).__name__}(monitor={monitor!r})")
 
 
 def _batch_size(batch: Any) -> int:

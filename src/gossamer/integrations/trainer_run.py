@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any
 
@@ -130,7 +130,7 @@ class TrainerRun:
         run, given = self.run, self.given_steps
         steps = last_step - self.first_step
         epochs = epochs if self.epoch_steps and not self.first_step else None
-        run._yields_to_rounds = True
+        run._yields_to_rounds = run._concludes = True
         if given is not None and (steps < 1 or (given in (steps, last_step) and not epochs)):
             run.start()
         elif steps < 1 and not run.is_alone:
@@ -214,6 +214,31 @@ class TrainerRun:
     def end_pause(self) -> None:
         """End the announced work."""
         self._pause.close()
+
+    @property
+    def has_result(self) -> bool:
+        """Return whether the run has ended with this site."""
+        return (outcome := self.run._own.outcome) is not None and outcome.summary is not None
+
+    def share_best(self, load: Callable[[], float | None]) -> float | None:
+        """Give the model the best of the sites' checkpoints, and return its score, if it has one.
+
+        Args:
+            load: loads this site's best checkpoint, if any, and returns its score; lower is better.
+        """
+        run = self.run
+        self.end_pause()
+        if not (run.over or run._has_given_rounds):
+            run._complete_round()
+        if not self.has_result:
+            return None
+        values = run._own.values
+        last, score = values.copy_on_host(), load()
+        run._conclude(math.inf if score is None else score)
+        if (best := run.summary.get("best")) is not None:
+            return float(best["score"])
+        values.restore(last)
+        return score if run.summary.get("came_late") else None
 
     def leave(self, error: BaseException | None = None, *, is_interrupted: bool = False) -> None:
         """Undo the hooks and leave the run. A Trainer that has stopped is like a loop's `break`.

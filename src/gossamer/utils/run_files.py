@@ -25,6 +25,7 @@ SUMMARY = "summary.json"
 FINAL = "final.safetensors"
 OUTSIDE_MODEL, EMA_WEIGHTS = "outside_model", "ema_weights"  # a model's subfolders, and prefixes
 EMA_STEPS = "ema_weights_steps"  # the kept tensor that counts an EMA's updates
+TEMPLATE = "template"  # see `gossamer.cluster.pretrained`
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
 BEST: Final = "best"
 BEST_RECORD, BEST_SIMULATED = "best.json", "best.safetensors"

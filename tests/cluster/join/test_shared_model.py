@@ -109,7 +109,7 @@ def test_a_trainer_evaluates_the_start_of_the_round(
     points = [-0.5 * (1 - 0.5 ** (4 * index)) for index in range(ROUNDS + 1)]
     found = [fields for kind, fields in events if kind == "held_out"]
     losses = [event["loss_sum"] / event["count"] for event in found]
-    assert losses == pytest.approx([(x - 1) ** 2 for x in points[:-1]])
+    assert losses == pytest.approx([(x - 1) ** 2 for x in points])
     assert {event["replica"] for event in found} == {not method.workers_agree}
     assert model.x.tolist() == pytest.approx([points[-1]] * 2)
 

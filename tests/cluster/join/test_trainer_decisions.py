@@ -74,6 +74,7 @@ def stopped_early(folder: Path, fit: Callable[[Run, Model], None]) -> list[dict[
         summary = second.result(PATIENCE_S).summary
     assert run.summary["rounds_completed"] == summary["rounds_completed"] < 50
     assert run.summary["digest"] == summary["digest"]
+    assert torch.equal(model.layer.weight, other.layer.weight)
     return [fields for kind, fields in events if kind == "held_out"]
 
 
@@ -109,7 +110,7 @@ def test_hugging_face(notices: Notices, tmp_path: Path) -> None:
     ]
     logged = [line["eval_loss"] for line in log if "eval_loss" in line]
     assert [event["loss_sum"] / 12 for event in found] == pytest.approx(logged[:2])
-    assert any("load_best_model_at_end" in text for text in notices.texts("own_best_model"))
+    assert "best_not_shared" in notices.codes
 
 
 @pytest.mark.filterwarnings("ignore")  # Lightning's advice
@@ -131,4 +132,4 @@ def test_lightning(notices: Notices, tmp_path: Path) -> None:
         (3, False, 12),
     ]
     assert found[0]["loss_sum"] / 12 == pytest.approx(DATA.square().mean().item())
-    assert "monitor='val_loss'" in notices.texts("own_best_model")[0]
+    assert "best_not_shared" in notices.codes

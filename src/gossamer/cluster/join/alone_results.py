@@ -123,13 +123,17 @@ class AloneResults:
         points = [{**own, "kind": "measure", "round": n} for n, own in enumerate(self._history, 1)]
         if self._is_leader and (warning := overshoot_warning(points, {})):
             notify("overshoot", warning)
-        if self.home is not None:
+        self.save(model, tokenizer)
+        self._emit("end", {"summary": self.summary})
+
+    def save(self, model: nn.Module, tokenizer: object) -> None:
+        """Write the model and the summary of a finished run, if it has a folder."""
+        if self.home is not None and self.summary is not None:
             state = self._gathered(model)
             if self._is_leader:
                 save_user_model(self.home.folder / "model", model, state, tokenizer)
                 write_summary(self.home.folder, self.summary)
                 _upload(self.home)
-        self._emit("end", {"summary": self.summary})
 
     def _own_home(self, run: Home) -> Home:
         """Return worker 0's folder, unless a run of sites has it."""

@@ -108,6 +108,8 @@ class UserEngine:
     """Announces the program's changed hyperparameters; set on a site's rank 0."""
     ranks_per_batch = 1
     """Processes of the site that train on the same batch; known from `begin` on."""
+    is_concluding = False
+    """The run is over for the loop, while its worker waits for `conclude`."""
     tokenizer: object = None
     """A Trainer's, whose vocabulary workers compare."""
     lacks_outside = False
@@ -332,6 +334,11 @@ class UserEngine:
         self._to_load = StateSource(checkpoint, copy, has_donor)
         self._ask(Asked("load"))
 
+    def await_conclusion(self, summary: dict[str, Any]) -> float | None:
+        """End the run for the loop, and return what the program passes to `conclude`."""
+        score: float | None = self._ask(Asked("conclude", summary=summary))
+        return score
+
     def end(self, outcome: EndOfPart) -> None:
         """End the run, or this worker's part in it: `step` returns False from now on."""
         self._turns.end(outcome)
@@ -478,6 +485,21 @@ class UserEngine:
         self._end_turn()
         return self.wait()
 
+    def conclude(self, score: float | None = None) -> None:
+        """Let the worker finish, after a Trainer's last evaluation and save.
+
+        Args:
+            score: offers the model as the run's result, which the lowest score becomes; infinite:
+                only takes that result; None: the program keeps no best model.
+        """
+        self.is_concluding = False
+        if score is not None:
+            self.values.rejoin_model()
+            self.values.read()
+            self._written = set(self._all_slots)
+        self._answer(score)
+        self.wait()
+
     def skip_turn(self) -> bool:
         """End the turn without its remaining steps, and wait as `step` does."""
         self._turn_goes_on = False
@@ -510,10 +532,14 @@ class UserEngine:
             if command.what == "wait":
                 continue
             self._prepare_for(command)
-            if command.what == "over":
+            if command.what in ("over", "conclude"):
+                has_result = self.outcome is not None and not self._written
+                self.is_concluding = command.what == "conclude"
                 self.outcome = EndOfPart(command.summary, raisable(command.error))
-                if self.site.is_leader:
+                if self.site.is_leader and not self.is_concluding:
                     self.outcome = self._turns.outcome
+                if has_result:
+                    return False
                 self.rounds_completed = command.rounds_completed
                 if command.summary is None:  # an error may have ended a round
                     self.values.take_parameters(self._behind)
@@ -605,7 +631,7 @@ class UserEngine:
         self._method_is_new = False
         if isinstance(asked, Asked):
             command = self._command_for(asked, command)
-            if asked.what != "train":
+            if asked.what not in ("train", "conclude"):
                 return command
         is_new = self.optimizer is not None and replica.schedule is not self._own_schedule
         command = replace(
@@ -624,6 +650,7 @@ class UserEngine:
             error = None if asked.error is None else described(asked.error)
             return replace(command, summary=asked.summary, error=error)
         self._on_step = asked.on_step
+        command = replace(command, summary=asked.summary)
         return replace(command, num_steps=asked.num_steps, in_parts=asked.in_parts)
 
     def _command_for(self, asked: Asked, command: SiteCommand) -> SiteCommand:

@@ -25,6 +25,7 @@ Request = Literal[
     "state",
     "save",
     "load",
+    "conclude",
 ]
 
 
@@ -82,6 +83,7 @@ class Asked:
         in_parts: see `Context.train`.
         is_turn: it is a `Turn`; one without steps is an "exchange".
         slots, to_write: the parameters to refresh, None for all; see `Context.refresh_parameters`.
+        summary: the worker's, for "conclude".
     """
 
     what: Request
@@ -91,6 +93,7 @@ class Asked:
     is_turn: bool = False
     slots: Sequence[int] | None = None
     to_write: bool = False
+    summary: dict[str, Any] | None = None
     _answer: Future[Any] = field(default_factory=Future)
 
 

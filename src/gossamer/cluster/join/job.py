@@ -11,11 +11,18 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossamer.cluster.export import SavesPretrained, by_folder, save_model, saving_failure
+from gossamer.cluster.export import (
+    SavesPretrained,
+    by_folder,
+    is_transformers,
+    save_model,
+    saves_adapters,
+    saving_failure,
+)
 from gossamer.cluster.job import StepEngine, user_configuration
 from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.models import models_by_folder
-from gossamer.cluster.join.parameters import plain_parts
+from gossamer.cluster.join.parameters import plain_parts, unwrapped
 from gossamer.cluster.storage.results import write_final
 from gossamer.membership.settings import Interval
 from gossamer.membership.spec import Moments, SharedSettings
@@ -26,6 +33,7 @@ from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.trial_export import SAVING_ERRORS
 from gossamer.utils.checkpoint_folders import written_atomically
+from gossamer.utils.run_files import TEMPLATE
 
 
 def saving_warning(model: nn.Module) -> str | None:
@@ -109,6 +117,17 @@ class UserJob:
     def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> UserJob:
         """Return this job: a user's loop has no `[task]`."""
         return self
+
+    def write_template(self, root: Path) -> None:
+        """Write the template for exports of checkpoints, if it needs no frozen base weights."""
+        model, state = unwrapped(self.own.values.model, None), {}
+        if saves_adapters(model):
+            state = self.own.state_dict()
+        elif not (is_transformers(model) and all(p.requires_grad for p in model.parameters())):
+            return
+        save_user_model(
+            root / TEMPLATE, self.own.values.model if state else model, state, self.tokenizer
+        )
 
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
         """Write the user's model by name."""

@@ -354,12 +354,27 @@ class UserParameters:
 
     def part_from_model(self) -> None:
         """Detach the flat vector from the model's memory, so that `give` can restore its values."""
-        first = self.flat.data_ptr()
+        self._joined_flat, first = self.flat, self.flat.data_ptr()
         owns = [local_part(own) for own, *_ in self._parameters()]
         on_cpu = [own for own in owns if own.is_cpu and self.flat.is_cpu]  # others share no memory
         if any(first <= own.data_ptr() < first + self.flat.nbytes for own in on_cpu):
             self.flat = self.flat.clone()
             self.pieces = self.flat.tensor_split(self._offsets[1:-1])
+
+    def copy_on_host(self) -> list[Tensor]:
+        """Return a copy of the flat vectors, for `restore`."""
+        return [each.to("cpu", copy=True) for each in (self.flat, self.floats, self.integers)]
+
+    def restore(self, copies: list[Tensor]) -> None:
+        """Give the flat vectors and the model the values of `copy_on_host`."""
+        for vector, copy in zip((self.flat, self.floats, self.integers), copies, strict=True):
+            vector.copy_(copy)
+        self.give()
+
+    def rejoin_model(self) -> None:
+        """Undo `part_from_model`."""
+        self.flat = self._joined_flat
+        self.pieces = self.flat.tensor_split(self._offsets[1:-1])
 
     def take(self) -> None:
         """Copy what training has changed since `give` to the flat vectors."""

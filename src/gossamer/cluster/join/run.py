@@ -390,10 +390,11 @@ class Run(Registration):
     _phase = _Phase.NEW
     _last_loss: Tensor | float | Closure = math.nan
     _given: tuple[nn.Module | None, Optimizers, Schedulers] = None, None, None
-    _has_asked_to_end = _has_broken_off = False
+    _has_asked_to_end = _has_completed_round = _has_broken_off = False
     _master_weights: MasterWeights | None = None
     _lacks_outside = False  # see `gossamer.migrations.outside_parameters`
     _has_logged_late = False
+    _concludes = False  # a Trainer evaluates and saves after its last step
     _is_at_boundary = True  # no step has been done in this round
     _noted_round: int | None = None  # of a Trainer's newest evaluation
     _last_known: tuple[HeldOutLoss, ...] = ()  # rank 0's source of `held_out`
@@ -610,8 +611,16 @@ class Run(Registration):
         try:
             if isinstance(cause, GeneratorExit | None) and not self.over:
                 self._complete_round()
+            if error is None:
+                self._conclude()
         finally:
             self._finish(error)
+
+    def _conclude(self, score: float | None = None) -> None:
+        if self._own.is_concluding:
+            self._own.conclude(score)
+            self._renew_held_out()
+            self._raise_failure()
 
     def _complete_round(self) -> None:
         """Do the rest of the round without steps; the run ends there if all loops have ended.
@@ -621,7 +630,9 @@ class Run(Registration):
         is_in_last = self.rounds_completed + 1 == self.num_rounds and not self._is_at_boundary
         if self.tokens is not None or not (is_in_last or (self._wanted and self._own.steps_here)):
             return
-        process = self._process
+        if self._has_completed_round:
+            return
+        process, self._has_completed_round = self._process, True
         if process is not None:
             process.ending.loop = "ended"
             text = f"this loop has ended after {self._position()}; waiting for the round's end"
@@ -805,14 +816,17 @@ class Run(Registration):
 
     def _note_held_out(self, own: Sums) -> None:
         """Record a Trainer's own evaluation, the first in each round; called on all ranks."""
-        if self._phase is not _Phase.INSIDE or self.over or self._options.evaluate is not None:
+        if self._phase is not _Phase.INSIDE or self._options.evaluate is not None:
+            return
+        if self.over and not self._own.is_concluding:
             return
         sums = self._own.over_site(own)
         if self._process is not None and sums and self._noted_round != self.rounds_completed:
             assert self._loop is not None
             self._noted_round = self.rounds_completed
-            is_own = self._process.evaluates_own_model(self._is_at_boundary)
-            report = self._process._evaluator.report(self.rounds_completed, sums, is_own=is_own)
+            is_own = not self.over and self._process.evaluates_own_model(self._is_at_boundary)
+            index = self._process._last_round if self.over else self.rounds_completed
+            report = self._process._evaluator.report(index, sums, is_own=is_own, awaits=self.over)
             # The network thread may have ended, which the next step reports.
             with contextlib.suppress(RuntimeError, CancelledError, TimeoutError):
                 asyncio.run_coroutine_threadsafe(report, self._loop).result(2 * DELIVERY_S)
@@ -1084,6 +1098,8 @@ class Run(Registration):
             )
             self._process.notices = options.events.notices
             self._watchdog.watch_worker(self._process, self._in_network_thread, self._stop)
+            self._process.await_conclusion = self._own.await_conclusion if self._concludes else None
+            self._process.write_template = work.write_template
             self._process.position = self._own.position
             self._process.used_rates = lambda: self._own.rates.used
             self._process.loader_length = self._state.loader_length()

@@ -320,6 +320,9 @@ class Process(Participant):
         if self._trainer is not None:
             self._trainer.stopping = True
 
+    async def _write_results(self, state: MethodState) -> dict[str, Any]:
+        return await self._in_thread("writing its results", self._finish, state)
+
     async def _run_tasks(self) -> dict[str, Any]:
         main = asyncio.create_task(self.take_part(), name="main")
         tasks = [
@@ -341,7 +344,7 @@ class Process(Participant):
             if state is None:
                 raise self._too_late()
             self._rates.emit(always=True)
-            summary = await self._in_thread("writing its results", self._finish, state)
+            summary = await self._write_results(state)
             await self._report_finished(summary.get("failure") or "")
             return summary
         except asyncio.CancelledError as cancelled:

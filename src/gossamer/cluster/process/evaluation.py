@@ -103,17 +103,18 @@ class Evaluator:
             return
         self._evaluated = round_index, is_own, shared is None
         if found := await self._announced(lambda: self._held_out(shared)):
-            is_sent = await self.report(round_index, found, is_own=is_own)
-            self._awaited = (round_index, is_own) if is_sent else None
+            await self.report(round_index, found, is_own=is_own)
 
-    async def report(self, round_index: int, sums: Sums, *, is_own: bool) -> bool:
+    async def report(
+        self, round_index: int, sums: Sums, *, is_own: bool, awaits: bool = True
+    ) -> None:
         """Send an evaluation at once, so that the last site to do so has the pooled result."""
         is_sent = report_held_out(
             self._emit, round_index, sums, is_own=is_own, data_weights=self.data_weights
         )
         self._progress.count()
         await self._client.send_events(DELIVERY_S)
-        return is_sent
+        self._awaited = (round_index, is_own) if is_sent and awaits else None
 
     async def await_pooled(self) -> None:
         """Wait briefly until the last evaluation is pooled, for a program that reads it."""

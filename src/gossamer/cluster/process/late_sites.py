@@ -145,7 +145,7 @@ def _load_from(
         check_model(label.get("model") or replica.model, replica.model, str(folder), stored)
         set_progress(replica, label)
         replica.kept = kept_from(stored, replica)
-    if is_averaged:
+    if is_averaged := is_averaged or "best" in summary:
         fetch(FINAL)
     read_final(folder / (FINAL if is_averaged else saved), replica)
     return True

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -22,21 +22,28 @@ from gossamer.cluster.job import StatefulEngine, spec_of
 from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.process import late_sites, lending
 from gossamer.cluster.process.data_claims import DataClaims
+from gossamer.cluster.process.evaluation import EVALUATION_S
 from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.user_learners import REPEAT_S, DoneLearners
 from gossamer.cluster.process.worker import CLOSE_GRACE_S, WorkerProcess
 from gossamer.cluster.storage.checkpoint import Snapshot
-from gossamer.cluster.storage.results import read_final, read_summary
+from gossamer.cluster.storage.results import read_final, read_summary, write_final, write_summary
 from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
+from gossamer.comm.best_model import share_best
 from gossamer.comm.context import MethodState
 from gossamer.comm.final_average import average_replicas
+from gossamer.comm.syncers.letters import NOTHING
+from gossamer.comm.traffic import CONTROL
 from gossamer.errors import Interrupted, OutOfSync, TooLate
 from gossamer.events import cause_of_end
+from gossamer.measure.pooled import workers_named
 from gossamer.membership.protocol import Entry, View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
 from gossamer.utils.run_files import FINAL
+
+_HAS_CONCLUDED = "has_concluded"
 
 
 class UserWorkerProcess(WorkerProcess):
@@ -47,6 +54,8 @@ class UserWorkerProcess(WorkerProcess):
     _sending_copies: asyncio.Task[None] | None = None
     _has_small_state = True  # as far as is known: objects in `state=` that are cheap to take
     _handed: tuple[Tensor, Tensor] | None = None  # the final model, while it waited
+    write_template: Callable[[Path], None] | None = None  # until it has been called
+    await_conclusion: Callable[[dict[str, Any]], float | None] | None = None  # of a Trainer
     position: Position | None = None  # of a program that has given its length or its loader
 
     @property
@@ -138,12 +147,72 @@ class UserWorkerProcess(WorkerProcess):
             if self.position is not None:
                 failure = await self.position.check_coverage()  # it warns beside another, too
                 self.drift = self.drift or failure
-            await self._serve_late_sites()
+            if self.await_conclusion is None:
+                await self._serve_late_sites()
         finally:
             if self.position is not None:
                 self.position.claims.is_closed = True
             for ended in [task for task in tasks if not task.cancel()]:
                 ended.result()
+
+    async def _write_results(self, state: MethodState) -> dict[str, Any]:
+        """Write the last model; then take a Trainer's last evaluation, and its best model."""
+        earlier = read_summary(self.root) if self.root and self._saved_average(state) else {}
+        summary = await super()._write_results(state)
+        if self.await_conclusion is None or summary["failure"]:
+            return summary
+        if "best" in earlier:
+            summary["best"] = earlier["best"]
+        with self.progress.busy("the Trainer's last evaluation and save", EVALUATION_S):
+            score = await asyncio.to_thread(self.await_conclusion, summary)
+            self.progress.count()
+        if score is not None:
+            await self._run_as_member(self._share_best(state, score, summary))
+        await self._evaluator.await_pooled()
+        if pooled := self._client.held_out:
+            summary["held_out"] = pooled[-1].model_dump(exclude={"sites"})
+        if self.root is not None:
+            await self._in_thread("writing its results", write_summary, self.root, summary)
+        if self._copies is not None:
+            self._copies.push()
+        await self._serve_late_sites()
+        return summary
+
+    async def _share_best(self, state: MethodState, score: float, summary: dict[str, Any]) -> None:
+        """Make the sites' best checkpoint the result, and note it in `summary`."""
+        ctx = self._ctx
+        assert ctx is not None
+        if not await self._await_conclusions():
+            text = "another site has finished with the last model, so this one keeps no best either"
+            notify("best_not_shared", f"{text}; give all sites the same settings")
+            return
+        ctx.end_method()
+        offer = score if math.isfinite(score) else None
+        best = await share_best(ctx, ctx.planned_round(ctx.num_rounds), offer)
+        await self._settle()
+        if best is None:
+            return
+        mean = "the weighted mean of " * (len(best.workers) > 1)
+        text = f"the run's model is {mean}the best checkpoint of {workers_named(best.workers)}"
+        notify("best_model", text, severity="info")
+        if self.root is not None and not self._ends_with_average:
+            await self._in_thread("writing its results", write_final, self.root, self._replica)
+        summary.update(await super()._write_results(state), best=best._asdict())
+
+    async def _await_conclusions(self) -> bool:
+        """Wait until all others offer a best model; return False if one finishes without."""
+        transport, ready = self._transport, {self.peer_id}
+        while not self._finished_workers():
+            for worker in (others := {*self._newest_view().running_workers()} - {self.peer_id}):
+                step = time.monotonic_ns()
+                transport.post(worker, _HAS_CONCLUDED, NOTHING, step=step, traffic=CONTROL)
+                if transport.poll(worker, _HAS_CONCLUDED) is not None:
+                    ready.add(worker)
+            if others <= ready:
+                return True
+            self.progress.count()  # it is not this worker that holds the run up
+            await asyncio.sleep(REPEAT_S)
+        return False
 
     async def _enter_order(self, position: Position, state: MethodState) -> None:
         connect = partial(
@@ -233,6 +302,10 @@ class UserWorkerProcess(WorkerProcess):
         return self._sending_copies
 
     async def _save(self, state: MethodState, *, may_overlap: bool, is_last: bool = False) -> None:
+        if self.root is not None and self.write_template is not None:
+            with suppress(OSError):  # the checkpoint says what is wrong with the disk
+                await self._in_thread("saving the configuration", self.write_template, self.root)
+                self.write_template = None
         await super()._save(state, may_overlap=may_overlap, is_last=is_last)
         sending = self._start_sending_copies()
         if is_last or state.rounds_completed >= self._last_round:
@@ -347,8 +420,6 @@ class UserWorkerProcess(WorkerProcess):
 
     def _saved_average(self, state: MethodState) -> Path | None:
         """Return the file with the final average, if this worker has finished this run before."""
-        if not self._ends_with_average:
-            return None
         if self.root is None or state.rounds_completed < self._last_round:
             return None
         summary, path = read_summary(self.root), self.root / FINAL

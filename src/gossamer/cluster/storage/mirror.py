@@ -34,7 +34,7 @@ from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE, complete, read_sealed, remove, seal
-from gossamer.utils.run_files import WORKER_GLOB, worker_name
+from gossamer.utils.run_files import PROGRAM_MODEL, TEMPLATE, WORKER_GLOB, worker_name
 from gossamer.utils.units import format_bytes
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ _WORKER = r"worker-[0-9]{3,9}"
 _PART = r"/(?!\.\.?(/|$))[^/\\\x00-\x1f\x7f-\x9f]{1,200}"  # of a path that stays in its folder
 _LABEL = re.compile(rf"{_WORKER}/(summary|rollbacks|best|round-[0-9]{{6,16}}/state)\.json")
 _CONTENT = re.compile(
-    rf"{_WORKER}/(final\.safetensors|(model|round-[0-9]{{6,16}})({_PART}){{1,8}})"
+    rf"{_WORKER}/(final\.safetensors|(model|template|round-[0-9]{{6,16}})({_PART}){{1,8}})"
 )
 _BLOCKS_AHEAD = 16
 _TOLD_BYTES = 64 << 20  # a smaller file is fetched without a word
@@ -90,11 +90,27 @@ class Mirror(ABC):
         result = result_in(self.folder)
         selection = select_models(self.folder, result=result, is_valid=self._fetch, which=which)
         used = [own for path in selection.paths.values() for own in (path, path.parent)]
+        if not selection.is_final:
+            used.append(self._fetch_template(worker_name(min(selection.paths))))
         for worker in self.folder.glob(WORKER_GLOB):
-            for path in (*complete(worker).values(), *(worker / name for name in RESULTS[:-1])):
+            for path in (
+                *complete(worker).values(),
+                *(worker / name for name in (*RESULTS[:-1], TEMPLATE)),
+            ):
                 if path not in used:
                     remove(path)
         return selection
+
+    def _fetch_template(self, worker: str) -> Path:
+        """Fetch a worker's template, or else its final model if that can serve as one."""
+        template = self.folder / worker / TEMPLATE
+        source = template if template.is_dir() else template.with_name(PROGRAM_MODEL)
+        if any(source.rglob("*config.json")):
+            for name in self._names:
+                if (self.folder / name).is_relative_to(source):
+                    self.get(name)
+            source.rename(template)
+        return template
 
     def _fetch(self, model: SavedModel) -> bool:
         whole = model.path if model.is_final else model.path.parent

@@ -20,7 +20,7 @@ from gossamer.cluster.storage.checkpoint import SHARED_MODEL, WorkerCheckpoints
 from gossamer.membership.protocol import Counter, Index, Message, Short
 from gossamer.mixing.final_model import ANCHOR, RECORD
 from gossamer.utils.checkpoint_folders import STATE, complete
-from gossamer.utils.run_files import BEST_RECORD, ROUND_PREFIX
+from gossamer.utils.run_files import BEST_RECORD, ROUND_PREFIX, TEMPLATE
 
 BLOCK_BYTES = 1 << 19
 _NEWEST = 16  # checkpoints; each takes two open files
@@ -48,7 +48,7 @@ class ModelFiles:
         numbers = {*list(saved)[-_NEWEST:], *BestRecord.read(root, None).rounds}
         served = [folder for number, folder in saved.items() if number in numbers]
         paths = [folder / name for folder in served for name in (WorkerCheckpoints.file, STATE)]
-        for name in (*RESULTS, ROLLBACKS, BEST_RECORD):
+        for name in (*RESULTS, ROLLBACKS, BEST_RECORD, TEMPLATE):
             paths += [root / name, *(root / name).rglob("*")]
         for path in paths:
             with suppress(FileNotFoundError, IsADirectoryError):
@@ -75,7 +75,8 @@ class ModelFiles:
         if name.startswith(ROUND_PREFIX) and name.endswith(WorkerCheckpoints.file):
             self._ranges[name] = _model_ranges(file, self._verified_label(name).get(SHARED_MODEL))
             for other in self._files.keys() - {name}:  # the reader has chosen
-                self._files[other].close()
+                if other.startswith(ROUND_PREFIX):
+                    self._files[other].close()
         digest, size = hashlib.sha256(), 0
         while block := self._read(name, size):
             digest.update(block)

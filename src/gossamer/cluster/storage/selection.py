@@ -85,6 +85,8 @@ class Selection:
         if self.rounds is None:
             return f"the results of {workers}, whose round is unknown without their summary.json"
         state = "the end of the run" if self.is_final else "the run has not finished"
+        if self.is_final and any("best" in read_summary(p.parent) for p in self.paths.values()):
+            state += ", with its Trainers' best model"
         if self.best is not None:
             whose = " of the sites' own models" if self.best.replica else ""
             state = f"the best saved round: held-out loss {self.best.loss:.4g}{whose}"
@@ -150,7 +152,11 @@ def select_models(
     home = next((own.parent for own in folders.values()), run)
     stores = records_of_stores(home) if run_id is None else []
     back, record = newest_record([*records_in(home), *stores], of_run)
-    if which is not None:
+    # A Trainer's best model is of no round. With data weights nobody has evaluated it.
+    picked = [m for m in models if m.is_final and "best" in read_summary(m.path.parent)]
+    is_picked = any(not m.data_weights and m in _choose(models) for m in picked)
+    if which is not None and not (which == "best" and is_picked):
+        models = [model for model in models if model not in picked]
         live = [m for m in models if not is_abandoned(back, m.generation or 0, m.rounds or 0)]
         final_round = max((m.rounds or 0 for m in live if m.is_final), default=0)
         wanted = which if isinstance(which, int) else best_in(home, of_run, final_round)

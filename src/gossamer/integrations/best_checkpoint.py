@@ -1,0 +1,97 @@
+"""Ends a run whose Trainers keep a best checkpoint with one such model at all sites."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from pickle import UnpicklingError
+from typing import Any
+
+import torch
+
+from gossamer.cluster.join.site import notify_of_site
+from gossamer.integrations.hooks import wrapped
+from gossamer.integrations.trainer_run import TrainerRun
+
+
+def _save_as_evaluated(part: TrainerRun, saver: object) -> None:
+    """Let checkpoints hold the shared model, where that is the one with their score."""
+
+    def save(call: Callable[..., None], *given: Any, **named: Any) -> None:
+        with part.run._using_shared_model():
+            call(*given, **named)
+
+    part.hooks.enter_context(wrapped(saver, "_save_checkpoint", save))
+
+
+def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
+    """Let the sites agree on a best model, before any callback hears of the training's end."""
+    args, state, load_best = trainer.args, trainer.state, trainer._load_best_model
+    sign = -1 if args.greater_is_better else 1
+    earlier = state.best_model_checkpoint if part.first_step else None  # is never overwritten
+
+    def load() -> float | None:
+        if state.best_model_checkpoint is None:
+            return None
+        load_best()
+        return sign * float(state.best_metric)
+
+    def on_train_end(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
+        if (score := part.share_best(load)) is not None:
+            if state.best_model_checkpoint in (None, earlier):
+                folder = Path(trainer._get_output_dir(trial=None))
+                state.best_model_checkpoint = str(folder / f"checkpoint-{state.global_step}")
+            state.best_metric = sign * score
+            trainer.save_model(state.best_model_checkpoint, _internal_call=True)
+            trainer.accelerator.wait_for_everyone()
+        result = call(*given, **named)
+        if args.load_best_model_at_end and not part.has_result:  # it has left the run
+            load()
+        return result
+
+    if args.load_best_model_at_end or args.save_strategy == "best":
+        _save_as_evaluated(part, trainer)
+        part.hooks.enter_context(wrapped(trainer, "_load_best_model", lambda _: None))
+        part.hooks.enter_context(wrapped(trainer.callback_handler, "on_train_end", on_train_end))
+
+
+def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
+    """Let the sites agree on the model in `best_model_path` of the first monitoring callback."""
+    monitoring = (
+        saving
+        for saving in trainer.checkpoint_callbacks
+        if getattr(saving, "monitor", None) not in (None, "step", "epoch")
+    )
+    if (saving := next(monitoring, None)) is None:
+        return
+    strategy, sign = trainer.strategy, -1 if saving.mode == "max" else 1
+    earlier = saving.best_model_path if part.first_step else ""  # is never overwritten
+    checkpoint: dict[str, Any] = {}
+
+    def load() -> float | None:
+        if saving.best_model_score is None:
+            return None
+        try:
+            checkpoint.update(strategy.load_checkpoint(saving.best_model_path))
+        except (FileNotFoundError, UnpicklingError) as error:
+            text = f"{saving.best_model_path} is no candidate for the run's model: {error}"
+            notify_of_site(part.run._site, "best_not_loaded", text)
+            return None
+        strategy.load_model_state_dict(checkpoint, strict=False)
+        return sign * float(saving.best_model_score)
+
+    def on_run_end(call: Callable[[], None]) -> None:
+        if (score := part.share_best(load)) is not None:
+            saving.best_model_score = torch.tensor(sign * score)
+            if checkpoint and saving.best_model_path != earlier:
+                checkpoint["state_dict"] = strategy.lightning_module_state_dict()
+                strategy.save_checkpoint(checkpoint, saving.best_model_path)
+                strategy.barrier()
+            else:
+                name = f"best-step={trainer.global_step}"
+                saving.best_model_path = saving.format_checkpoint_name({}, name)
+                trainer.save_checkpoint(saving.best_model_path, saving.save_weights_only)
+        call()
+
+    _save_as_evaluated(part, saving)
+    part.hooks.enter_context(wrapped(trainer.fit_loop, "on_run_end", on_run_end))
