@@ -212,9 +212,11 @@ def _lose_both(sites: Sites) -> None:
     sites.train_to(86)
 
 
-def failures(folder: Path, method: str, ranks: int = 1, *, is_paced: bool = True) -> str:
+def failures(
+    folder: Path, method: str, ranks: int = 1, *, is_paced: bool = True, data: str = "shared"
+) -> str:
     """A kill, an empty disk, and a third site."""
-    with Sites(folder, method, ranks=ranks) as sites:
+    with Sites(folder, method, ranks=ranks, data=data) as sites:
         if is_paced:
             sites.pace_learners()
         _lose_both(sites)
@@ -279,13 +281,13 @@ def elastic_resumed(folder: Path, method: str) -> str:
         return sites.check(repeats_max=2 * BATCH * H)
 
 
-def cursors(folder: Path, method: str, data: str) -> str:
+def cursors(folder: Path, method: str) -> str:
     """A kill and an empty disk, with data that only one site reads."""
-    with Sites(folder, method, data=data) as sites:
+    with Sites(folder, method, data="own") as sites:
         _lose_both(sites)
         sites.end()
         for site in range(2):
-            own = OWN[site] if data == "own" else range(site, EXAMPLES, 2)
+            own = OWN[site]
             trained = sites.trained(site)
             first = trained[: len(own)]
             assert set(first) <= set(own) and len(first) - len(set(first)) <= BATCH * H, site

@@ -34,8 +34,8 @@ CASES: list[tuple[str, Callable[[Path, str], str], tuple[str, ...]]] = [
     ("coordinator-away", scenarios.coordinator_away, (GOSSIP, DECOUPLED)),
     ("syncer-away", scenarios.syncer_away, (DECOUPLED,)),
     ("skips-fail", scenarios.lost_unnoticed, (GOSSIP,)),
-    ("own-data", partial(scenarios.cursors, data="own"), (GOSSIP, DECOUPLED)),
-    ("stream", partial(scenarios.cursors, data="stream"), (GOSSIP,)),
+    ("own-data", scenarios.cursors, (GOSSIP, DECOUPLED)),
+    ("stream", partial(scenarios.failures, data="stream"), (GOSSIP, DECOUPLED)),
 ]
 
 

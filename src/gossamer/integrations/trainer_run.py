@@ -64,8 +64,10 @@ class TrainerRun:
             elif any(hasattr(own, "repeat_count") for own in samplers_of(loader)):
                 obstacle = "the sampler repeats its batches"  # TRL's, for groups of generations
             try:
-                user = UserLoader(loader)
+                is_other = (user := UserLoader(loader)).is_plain  # perhaps a list of loaders
             except ConfigError:
+                is_other = True
+            if is_other:
                 obstacle = obstacle or f"a {type(loader).__name__} is no single, plain DataLoader"
             if obstacle:
                 run._unprepared, run._implies_size = loader, self._shard is False

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
-from itertools import groupby
+from itertools import groupby, pairwise
 
 from gossamer.order.ranges import NONE, Ranges, Spans
 
@@ -18,12 +18,14 @@ class Batching:
         sizes: examples in one step of each planned site, over its ranks and accumulated batches.
         least: examples that a step needs to leave no batch of any rank empty.
         drops_last: an epoch leaves out the examples that do not fill a step of all sites.
+        is_interleaved: the sites take turns in each step, so all pass the places in their order.
     """
 
     examples: int
     sizes: tuple[int, ...]
     least: int = 1
     drops_last: bool = False
+    is_interleaved: bool = False
 
     def __post_init__(self) -> None:
         if min(self.examples, self.least, len(self.sizes), *self.sizes) < 1 or not self.epoch_steps:
@@ -125,6 +127,8 @@ class Division:
         epoch = self.epoch_at(max(self.first_step, step - 1))
         earlier = Ranges.between(0, (epoch + 1) * self.batching.examples) - self._places(epoch)
         sites = range(len(self.batching.sizes))
+        if self.batching.is_interleaved:
+            return earlier | self._places(epoch).part(0, sum(self._passed(epoch, step)))
         return Ranges.union([earlier, *(self._shard_in(epoch, site, 0, step) for site in sites)])
 
     def again(self, batching: Batching, done: Ranges, step: int, *, rescales: bool) -> Division:
@@ -148,17 +152,30 @@ class Division:
         return Ranges.between(epoch * self.batching.examples, (epoch + 1) * self.batching.examples)
 
     def _shard_in(self, epoch: int, site: int, start: int, stop: int) -> Ranges:
-        places, sizes = self._places(epoch), self.batching.sizes
-        steps, size, total = self.batching.steps_for(len(places)), sizes[site], sum(sizes)
-        count = min(len(places), steps * total)
-        lengths = [count * own // total for own in sizes]
+        places, end = self._places(epoch), self.end_of(epoch)
+        if not self.batching.is_interleaved:
+            first = sum(self._passed(epoch, end)[:site])
+            return places.part(*(first + self._passed(epoch, at)[site] for at in (start, stop)))
+        steps = range(max(start, self.end_of(epoch - 1)), min(stop, end) + 1)
+        return Ranges.union(
+            places.part(*(sum(after[:turn] + before[turn:]) for turn in (site, site + 1)))
+            for before, after in pairwise(self._passed(epoch, step) for step in steps)
+        )
+
+    @lru_cache(256)  # noqa: B019 (each site's shard needs the same ones)
+    def _passed(self, epoch: int, step: int) -> tuple[int, ...]:
+        """Return the number of each site's places in an epoch's steps before `step`."""
+        count, sizes = len(self._places(epoch)), self.batching.sizes
+        steps, total = self.batching.steps_for(count), sum(sizes)
+        count = min(count, steps * total)
+        lengths = [count * size // total for size in sizes]
         spare = count - sum(lengths)  # one more for each of the first sites
-        first, length = sum(lengths[:site]) + min(site, spare), lengths[site] + (site < spare)
+        number = min(steps, max(0, step - self.end_of(epoch - 1)))
 
-        def offset(step: int) -> int:
+        def passed(site: int) -> int:
             # The steps before the last one leave it enough examples, if they can spare them.
-            number = min(steps, max(0, step - self.end_of(epoch - 1)))
+            length = lengths[site] + (site < spare)
             reserved = (steps - number) * min(self.batching.least, length // max(1, steps))
-            return first + min(number * size, length - reserved)
+            return min(number * sizes[site], length - reserved)
 
-        return places.part(offset(start), offset(stop))
+        return tuple(map(passed, range(len(sizes))))

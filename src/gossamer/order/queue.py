@@ -69,6 +69,7 @@ class StepQueue:
         num_drawn: the first queued steps, of which the loop has batches; they keep their order.
         read: the cursor's position after the counted steps; the loader advances it.
         trained, skipped: the places since the last `end_round`.
+        done: the places of an interleaved order that are known to be in the model.
         sharers: of the present round; later rounds are queued as if they had the same.
         supply: of a stream's places, which the loader adds to `trained`.
     """
@@ -80,7 +81,7 @@ class StepQueue:
         self.step = self._queued_to = self._opened_to = min(settings.step, settings.last_step)
         self.num_drawn = 0
         self.read = settings.read
-        self.trained = self.skipped = NONE
+        self.trained = self.skipped = self.done = NONE
         self.sharers: tuple[int, ...] = ()
         self._ask = ask
         self._queued: list[QueuedStep] = []

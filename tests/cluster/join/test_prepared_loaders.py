@@ -279,6 +279,7 @@ STREAMS = {
     "shards split by node": lambda: DataLoader(split_by_node(stream_of(4)), 4),
     "dispatched": lambda: accelerated(DataLoader(Counting(), 4), put_on_device=True),
     "accelerate": lambda: accelerated(DataLoader(Counting(), 4)),
+    "stateful": lambda: stateful(Counting(), 4, num_workers=1),
     "sampler": lambda: DataLoader(DATA, 4, sampler=Counting()),
 }
 
@@ -304,7 +305,9 @@ def test_a_long_stream_resumes_from_a_bookmark(make, monkeypatch):
         collated.append(rows)
         return data.default_collate(rows)
 
-    whole, first, second = (Rank(make(stream_of(4), 2, collate_fn=collate)) for _ in range(3))
+    whole, first, second = (
+        Rank(make(stream_of(4), 2, collate_fn=collate), shard=False) for _ in range(3)
+    )
     expected, before = whole.enter(40).epoch(), first.enter(22).epoch()
     (old,), (new,) = (own.loader.saved_objects().values() for own in (first, second))
     new.load_state_dict(decode_state(encode_state(old.state_dict())))
@@ -323,7 +326,7 @@ def test_a_stream_goes_on_after_an_error_that_the_program_catches():
     rank = Rank(DataLoader(Counting(), 4, collate_fn=collate)).enter(6)
     with pytest.raises(OSError):
         rank.epoch()
-    assert flat(rank.epoch()) == list(range(16, 48, 2))
+    assert flat(rank.epoch()) == [n for n in range(16, 48) if n % 8 < 4]
 
 
 def test_a_streams_metadata_gives_its_epoch_with_a_warning(notices):
@@ -359,12 +362,12 @@ def test_bad_input_is_refused():
     begun.iterator = iter(begun)
     halving = type("Halving", (Prefetcher,), {"__iter__": lambda own: iter([*own.loader][::2])})
     for given, words in [
-        (DATA, "got Tensor"),
-        (iter(begun), "needs a torch DataLoader"),
+        (data.TensorDataset(DATA), "got TensorDataset"),
+        (in_batches, "call a generator function"),
         (begun, "has begun to read"),
         (DataLoader([]), "no examples"),
         (DataLoader(DATA, 30, drop_last=True), "one step needs 60"),
-        (DataLoader(Counting(), 30, drop_last=True), "gives no batch"),
+        (DataLoader(Delegating([])), "ended after 0 items"),
         (halving(DataLoader(DATA), 0), "one batch for each"),
     ]:
         with pytest.raises(gm.ConfigError, match=words):
@@ -423,9 +426,11 @@ class Reshuffled(data.IterableDataset):
         return iter(torch.randperm(50, generator=torch.Generator().manual_seed(self.epoch)))
 
 
-def test_newcomers_read_a_stream_in_orders_of_their_own():
-    ranks = [Rank(DataLoader(Reshuffled(), 4), site).enter(3) for site in (0, 2, 4)]
-    assert len({tuple(batch) for rank in ranks for batch in rank.epoch()}) == 9
+def test_newcomers_take_their_share_of_a_stream():
+    ranks = [Rank(DataLoader(Reshuffled(), 5), site).enter(5) for site in range(3)]
+    for rank in ranks:
+        rank.queue.begin_round(range(3))
+    assert flat(batch for rank in ranks for batch in rank.epoch()) == list(range(50))
 
 
 @pytest.mark.parametrize("dataset", [DATA, Counting()], ids=["map", "stream"])

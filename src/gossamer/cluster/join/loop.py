@@ -21,6 +21,7 @@ from gossamer.order.queue import StepQueue
 T = TypeVar("T")
 
 BETWEEN_EPOCHS_S = 3600.0  # for which the others wait; `Run.busy` allows more
+_READING_PAST_S = 12 * 3600.0  # for an iterable to reach the run's position
 _STARTED = -1  # what a loop yields first, once the run has started
 
 
@@ -93,6 +94,10 @@ class Loops(ABC):
     def _pass_step(self) -> None:
         """Count a step whose batches the loop has drawn and left out."""
 
+    def _of_first_rank(self, value: Any) -> Any:
+        """Return the value that the site's rank 0 passes."""
+        return value
+
     def _begin_pass(self, epoch: int | None) -> None:  # noqa: B027
         """Prepare for the body of the loop: an epoch, or with None a step."""
 
@@ -117,7 +122,7 @@ class Loops(ABC):
         without a loader calls `run.prepare(scheduler)`.
 
         Args:
-            loader: a `DataLoader`, or a wrapper that has one as `.loader`.
+            loader: a `DataLoader`, or any other iterable of this rank's batches.
             shard: False if each site has data of its own, which only its ranks divide. Sites
                 then count by `train.data_weights`, or else by their sizes. None: False if the run
                 has that setting.
@@ -167,6 +172,9 @@ class Loops(ABC):
             exchange=self._site_data,
             queue=self._queue,
             on_draw=self._note_epoch_end,
+            busy=lambda reason: self.busy(reason, at_most=_READING_PAST_S),
+            of_first_rank=self._of_first_rank,
+            is_alone=self.is_alone,
         )
         self._loader = prepared_loader(loader, run, shard=shard)
         return self._loader

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from typing import Any
 
 from torch import nn
 
@@ -155,6 +156,9 @@ class Registration(Loops):
 
     def _data_rank(self) -> tuple[int, int]:
         return data_rank(self._given[0], self._site.rank, self._site.size)
+
+    def _of_first_rank(self, value: Any) -> Any:
+        return self._site.broadcast(lambda: {"value": value})["value"]
 
     def _planned_sites(self) -> int:
         return self._reservation().num_workers

@@ -19,7 +19,7 @@ from gossamer.order.cursor import Cursor, cursors_in, has_cursors
 from gossamer.order.division import Batching
 from gossamer.order.messages import Claim, Grant, Wish
 from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
-from gossamer.order.ranges import NONE, Ranges
+from gossamer.order.ranges import NONE, Ranges, Spans
 from gossamer.order.shares import share
 from gossamer.order.stream_places import STREAM, StreamWish, first_place
 from gossamer.training.replica import Replica
@@ -61,7 +61,10 @@ class Course:
         """Return the course of a run that has begun with cursors."""
         if self.former_cursor is None:
             return self
-        return replace(self, cursor=self.former_cursor, shares_data=False, shards=0)
+        batching = replace(self.batching, is_interleaved=False)
+        return replace(
+            self, batching=batching, cursor=self.former_cursor, shares_data=False, shards=0
+        )
 
 
 class Position:
@@ -335,7 +338,10 @@ class Position:
         assert queue is not None
         if course.shares_data and not course.is_asynchronous and round_index != self._round:
             self._round = round_index
-            told = self._broadcast(lambda: {"members": self.claims.members(round_index)})
+            told = self._broadcast(
+                lambda: {"members": self.claims.members(round_index), "done": self._done()}
+            )
+            queue.done = Ranges.of(told["done"])
             queue.begin_round(told["members"])
             self._num_members = len(told["members"])
         self._turn_end = queue.step + num_steps
@@ -394,11 +400,17 @@ class Position:
         if not (self.course.shares_data or self.course.is_asynchronous):
             return Grant()
         told = self._broadcast(
-            lambda: vars(self._granted(wish)) | {"run_step": self.claims.account.run_step()}
+            lambda: (
+                vars(self._granted(wish))
+                | {"run_step": self.claims.account.run_step(), "done": self._done()}
+            )
         )
         if isinstance(self.queue, AsynchronousQueue):
-            self.queue.run_step = told["run_step"]
+            self.queue.run_step, self.queue.done = told["run_step"], Ranges.of(told["done"])
         return Grant(told["places"], told["due"])
+
+    def _done(self) -> Spans:
+        return self.claims.account.claim.done if self.course.batching.is_interleaved else ()
 
     def _granted(self, wish: Wish) -> Grant:
         assert self.queue is not None

@@ -5,7 +5,6 @@ Everything is read twice under one seed, and the parts that vary are left out as
 
 from __future__ import annotations
 
-import copy
 import itertools
 import os
 import zlib
@@ -19,7 +18,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from gossamer.cluster.join.loaders.sampling import Sampling, generators_kept, seeded
-from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy, start_on_cpu
 from gossamer.membership.protocol import SAMPLED, DataSample, Fingerprint
 from gossamer.order.permutation import shuffled
 
@@ -38,7 +37,7 @@ def sample_of(read: Callable[[], Iterable[Any]]) -> DataSample:
 
 def sample_of_stream(user: UserLoader) -> DataSample:
     """Return the sample of an `IterableDataset`'s first examples, whatever the batch size."""
-    loader = _loader(user, copy.copy(user.dataset), None, _parts_of_example)
+    loader = _loader(user, shallow_copy(user.dataset), None, _parts_of_example)
     return _sample_of_passes(lambda: loader)
 
 
@@ -84,7 +83,7 @@ def _loader(
     user: UserLoader, dataset: Any, keys: list[Any] | None, collate: Callable[[Any], _Parts]
 ) -> Iterable[_Parts]:
     """Return a loader of single examples; with a process if the dataset may open files in one."""
-    return DataLoader(
+    loader = DataLoader(
         dataset,
         sampler=keys,
         collate_fn=collate,
@@ -95,6 +94,8 @@ def _loader(
         generator=torch.Generator(),
         multiprocessing_context=user.loader.multiprocessing_context,
     )
+    start_on_cpu(loader)
+    return loader
 
 
 def _start_process(initialize: Callable[[int], None] | None, index: int) -> None:
@@ -123,7 +124,7 @@ def _parts_of(value: Any, path: str = "") -> _Parts:
         named = value.items() if isinstance(value, Mapping) else enumerate(value)
         nested = (_parts_of(part, f"{path}[{name!a}]") for name, part in named)
         return {name: found for parts in nested for name, found in parts.items()}
-    if isinstance(value, torch.Tensor):
+    if isinstance(value, torch.Tensor) and not value.is_meta:
         value = value.detach().to_dense().cpu().real
         value = (value.double() if value.is_floating_point() else value).numpy()
     if isinstance(value, str | os.PathLike):  # without folders and signatures, which may differ

@@ -1,16 +1,18 @@
-"""The prepared loader of a map-style dataset."""
+"""The prepared loader of a map-style dataset, and its base for data with a key at each place."""
 
 from __future__ import annotations
 
 import itertools
+from abc import abstractmethod
 from collections import deque
-from collections.abc import Iterator, Sized
+from collections.abc import Iterable, Iterator, Sized
 from dataclasses import dataclass
 from typing import Any
 
 from gossamer.cluster.join.loaders.comparison import sample_of_map
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
 from gossamer.cluster.join.loaders.sampling import Sampling, seeded
+from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import DataSample
@@ -39,29 +41,51 @@ class _GivenKeys:
     """A sampler whose next iteration is given to it."""
 
     keys: Iterator[Any]
+    has_ended = False
 
     def __init__(self, length: int) -> None:
         self._length = length
 
     def __iter__(self) -> Iterator[Any]:
-        return self.keys
+        if self.has_ended:
+            raise ConfigError(
+                "run.prepare: this loader begins again by itself, so it has no epochs to divide; "
+                "prepare a plain DataLoader and then make it endless, or prepare `iter(loader)`"
+            )
+        return itertools.chain(self.keys, self._end())
+
+    def _end(self) -> Iterator[Any]:
+        self.has_ended = True
+        yield from ()
 
     def __len__(self) -> int:
         return self._length
 
 
-class MapLoader(PreparedLoader):
+def _seed_of(run: LoaderRun, *, shard: bool) -> int:
+    return run.seed if shard else run.seed << 16 | run.site
+
+
+class KeyedLoader(PreparedLoader):
     """Reads the examples at the places of the site's steps, or at the cursor in its own data."""
 
-    def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
-        self._seed = run.seed if shard else run.seed << 16 | run.site
-        sampling = self._sampling = Sampling(user, self._seed)
-        super().__init__(user, run, sampling.batch, shard=shard)
-        self._examples, self._drops_last = sampling.length, sampling.drops_last
+    def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
+        super().__init__(user, run, batch, shard=shard)
         self.cursor = None if shard else Cursor(run.site)
+        self._batch, self._seed = batch, _seed_of(run, shard=shard)
+        self._share = run.rank, run.ranks  # of a step's places
+        self._has_key_processes = user.loader.num_workers > 0
+        self._previewed: list[int] = []  # the places of the newest batch before the run
 
-    def sample(self) -> DataSample:
-        return sample_of_map(self._user, self._sampling)
+    @abstractmethod
+    def _key(self, queue: StepQueue, places: list[int]) -> Any:
+        """Return what the dataset is asked for in the batch of these places."""
+
+    def _copy(self, keys: Iterable[Any], seed: int) -> Any:
+        return self._user.copy(self._user.dataset, keys, seed)
+
+    def _examples_at(self, queue: StepQueue, places: list[int]) -> int:
+        return len(places)
 
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
         sampled: deque[QueuedStep] = deque()
@@ -86,11 +110,9 @@ class MapLoader(PreparedLoader):
         )
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
-        batches: list[Any] = self._batches_of(queue, 0)
-        if self._sampling.is_of_batches:
-            batches = [self._key(queue, places) for places in batches]
+        count = sum(self._examples_at(queue, places) for places in self._batches_of(queue, 0))
         queue.read += len(step.places)
-        return sum(len(own) if isinstance(own, Sized) else 1 for own in batches)
+        return count
 
     def _preview(self) -> Iterator[Any]:
         batching = self.batching(is_final=True in self._sites)
@@ -106,7 +128,9 @@ class MapLoader(PreparedLoader):
 
         def sample() -> Iterator[Any]:
             while (step := queue.peek(0)) is not None:
-                yield from (self._sent_key(queue, 0, part) for part in range(self.accumulate))
+                for part, places in enumerate(self._batches_of(queue, 0)):
+                    self._previewed = places
+                    yield self._sent_key(queue, 0, part)
                 self._count(queue, step)
                 queue.advance()
 
@@ -115,10 +139,10 @@ class MapLoader(PreparedLoader):
     def _load(self, keys: Iterator[Any]) -> Iterator[Any]:
         """Yield the batches of these keys, from a copy of the user's loader."""
         if not self._idle:
-            given, seed = _GivenKeys(len(self)), self._run.site << 16 | self._run.rank
-            self._idle.append((self._user.copy(self._user.dataset, given, seed), given))
+            given, seed = _GivenKeys(length_of(self) or 0), self._run.site << 16 | self._run.rank
+            self._idle.append((self._copy(given, seed), given))
         loader, given = self._idle.pop()
-        given.keys = keys
+        given.keys, given.has_ended = keys, False
         try:
             yield from loader
         finally:
@@ -132,19 +156,36 @@ class MapLoader(PreparedLoader):
         if self.cursor is not None:
             start = queue.read + sum(len(own.places) for own in before)
             places = list(range(start, start + len(places)))
-        run, parts = self._run, self.accumulate * self._run.ranks
-        count = max(len(places), parts * (self._sampling.batch if self._drops_last else 1))
+        rank, ranks = self._share
+        parts = self.accumulate * ranks
+        count = max(len(places), parts * (self._batch if self._drops_last else 1))
         places = list(itertools.islice(itertools.cycle(places), count))
-        numbers = range(run.rank, parts, run.ranks)
+        numbers = range(rank, parts, ranks)
         return [places[count * n // parts : count * (n + 1) // parts] for n in numbers]
+
+    def _sent_key(self, queue: StepQueue, index: int, within: int) -> Any:
+        places = self._batches_of(queue, index)[within]
+        key = self._key(queue, places)
+        if not self._has_key_processes:
+            return key
+        return _SeededKey(key, shuffled(places[0], 1 << 32, self._seed))
+
+
+class MapLoader(KeyedLoader):
+    """The loader of a map-style dataset, whose keys are those of `Sampling`."""
+
+    def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
+        sampling = self._sampling = Sampling(user, _seed_of(run, shard=shard))
+        super().__init__(user, run, sampling.batch, shard=shard)
+        self._examples, self._drops_last = sampling.length, sampling.drops_last
+
+    def sample(self) -> DataSample:
+        return sample_of_map(self._user, self._sampling)
 
     def _key(self, queue: StepQueue, places: list[int]) -> Any:
         division = queue.settings.division
         return self._sampling.key(places, division.stride if self._is_shared else 1, division.block)
 
-    def _sent_key(self, queue: StepQueue, index: int, within: int) -> Any:
-        places = self._batches_of(queue, index)[within]
-        key = self._key(queue, places)
-        if not self._user.loader.num_workers:
-            return key
-        return _SeededKey(key, shuffled(places[0], 1 << 32, self._seed))
+    def _examples_at(self, queue: StepQueue, places: list[int]) -> int:
+        key = self._key(queue, places) if self._sampling.is_of_batches else places
+        return len(key) if isinstance(key, Sized) else 1

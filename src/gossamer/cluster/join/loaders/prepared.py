@@ -1,4 +1,4 @@
-"""The loader that `Run.prepare` returns: a user's `DataLoader`, in the run's data order."""
+"""The loader that `Run.prepare` returns: a user's batches, in the run's data order."""
 
 from __future__ import annotations
 
@@ -6,8 +6,11 @@ import itertools
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
+
+from torch.utils.data import DataLoader
 
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.cluster.process.position import ENDLESS
@@ -31,6 +34,8 @@ class LoaderRun:
         exchange: returns each planned site's loader, given this site's; it may wait for them.
         queue: returns the site's queue; None before and after the run.
         on_draw: called with False for each batch, and with True when an iteration has ended.
+        busy: announces a long read to the other sites.
+        of_first_rank: returns rank 0's value, as JSON; all ranks call it.
     """
 
     seed: int
@@ -41,9 +46,12 @@ class LoaderRun:
     exchange: Callable[..., tuple[SiteData, ...]]
     queue: Callable[[], StepQueue | None]
     on_draw: Callable[[bool], None] = lambda has_ended: None
+    busy: Callable[[str], AbstractContextManager[object]] = nullcontext
+    of_first_rank: Callable[[Any], Any] = lambda value: value
+    is_alone: bool = False
 
 
-class PreparedLoader(ABC):
+class PreparedLoader(DataLoader[Any], ABC):
     """Yields this rank's batches for the rest of the run's present epoch.
 
     Before and after the run it yields the site's shard of the first epoch, which counts for
@@ -56,7 +64,6 @@ class PreparedLoader(ABC):
         shown_length: what `len` gives for now, in place of the site's share.
         cursor: of examples that only this site reads; None if any site can train them.
         former_cursor, dealt_shards: see `Course`.
-        caveat: what cannot be guaranteed, for the user.
     """
 
     accumulate = site_batch = 1
@@ -65,10 +72,11 @@ class PreparedLoader(ABC):
     cursor: Cursor | None = None
     former_cursor: Cursor | None = None
     dealt_shards = 0
-    caveat: str | None = None
     _examples: int | None
     _drops_last: bool
-    _is_by_epochs = _is_closed = False
+    _is_by_epochs = _is_closed = _is_interleaved = _has_run = False
+    _holds_uncounted = False  # the loop has drawn a batch ahead that is of no queued step
+    _is_accelerate_prepared = True  # so that `accelerator.prepare` does not divide it again
 
     def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
         self._user, self._run, self._is_shared = user, run, shard
@@ -79,17 +87,20 @@ class PreparedLoader(ABC):
         self._num_drawn = self._num_trained = 0  # batches
         self._backlogs = deque([0], _STEPS_CHECKED + 1)  # of drawn batches, after the last steps
         self._num_empty_steps = 0
+        vars(self).update(user.settings())  # Fabric's wrapper copies them from here
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
             raise AttributeError(name)
-        return getattr(self._user.given, name)
+        is_inner = name in vars(self._user.loader) and not hasattr(self._user.given, name)
+        return getattr(self._user.loader if is_inner else self._user.given, name)
 
     def __setattr__(self, name: str, value: object) -> None:
         if name.startswith("_") or hasattr(PreparedLoader, name):
             super().__setattr__(name, value)
         else:
             setattr(self._user.given, name, value)
+            vars(self).update(self._user.settings())
             self._idle.clear()
 
     def __len__(self) -> int:
@@ -107,7 +118,7 @@ class PreparedLoader(ABC):
         """Return nothing, for programs that save their loader: the run has its position."""
         return {}
 
-    def load_state_dict(self, state: object) -> None:  # noqa: B027
+    def load_state_dict(self, state: object) -> None:
         """Do nothing; see `state_dict`."""
 
     def saved_objects(self) -> dict[str, Any]:
@@ -174,7 +185,14 @@ class PreparedLoader(ABC):
         least = max(own.ranks * count for own, count in sites)
         # `drop_last` drops no whole batch, which a `len` before `accumulate` may have counted.
         has_last_batch = examples % sum(sizes) >= sum(own.batch for own, _ in sites)
-        return Batching(examples, sizes, least, self._drops_last and not has_last_batch)
+        drops_last = self._drops_last and not has_last_batch
+        return Batching(
+            examples,
+            sizes,
+            least,
+            drops_last,
+            is_interleaved=self._is_interleaved and self._is_shared,
+        )
 
     @property
     def prefetched_steps(self) -> int:
@@ -197,13 +215,23 @@ class PreparedLoader(ABC):
         """
         if not self.has_drawn_step:
             self._num_empty_steps += 1
-            if self._num_empty_steps > _EMPTY_STEPS_MAX + self.accumulate:
+            is_stuck = self._num_empty_steps > _EMPTY_STEPS_MAX + self.accumulate
+            if is_stuck and self.has_ended:
+                raise ConfigError(
+                    "run.step: this loop repeats the batches that it has stored, as "
+                    "`itertools.cycle(loader)` does, so this site would train only its part of one "
+                    "epoch; write `itertools.chain.from_iterable(itertools.repeat(loader))`"
+                )
+            if is_stuck:
                 raise ConfigError(
                     "run.step: this loop draws no batches from the loader that `run.prepare` "
                     "returned; write `loader = run.prepare(loader)`, and iterate over that"
                 )
             return None
         self._num_empty_steps = 0
+        if self._holds_uncounted:  # so the newest batch is still to be trained
+            self._holds_uncounted = False
+            return None
         self._num_trained += self.accumulate
         self._backlogs.append(self._num_drawn - self._num_trained)
         growth = [after - before for before, after in itertools.pairwise(self._backlogs)]
@@ -218,15 +246,17 @@ class PreparedLoader(ABC):
         assert step is not None
         return self._count(self._queue, step)
 
-    def __iter__(self) -> Iterator[Any]:
+    def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         for batch in self._iterate():
             self._run.on_draw(False)
             yield self._user.placed(batch)
         self._run.on_draw(True)
 
     def _iterate(self) -> Iterator[Any]:
+        num_previewed = 0
         if self._follow() is None:
             for batch in self._preview():
+                num_previewed += 1
                 yield batch
                 if self._follow() is not None:  # the program drew its first batch before the run
                     break
@@ -237,13 +267,23 @@ class PreparedLoader(ABC):
         self._num_drawn = self._num_trained + (backlog if is_ahead else 0)
         self.has_ended = False
         epoch = None
+        if num_previewed and self._queue is not None:
+            self._adopt_previewed(self._queue, num_previewed)
         while (queue := self._follow()) is not None:
             step = self._next_step(queue, self._num_drawn)
             run = queue.settings
             is_cut = run.division.end_of(epoch or 0) > run.last_step and not self._is_by_epochs
             if step is None and (epoch is None or is_cut):
                 # The loop looks ahead beyond the run's last step, and would fail or spin.
-                yield from itertools.takewhile(lambda _: self._follow() is queue, self._preview())
+                for batch in self._beyond_end():
+                    yield batch
+                    index = (self._num_drawn - self._num_trained) // self.accumulate
+                    if self._follow() is not queue or queue.peek(index):
+                        break
+                else:
+                    break
+                self._holds_uncounted = True  # if the run goes on, for a lost site's places
+                continue
             if step is None or epoch not in (None, step.epoch):
                 break
             epoch = step.epoch
@@ -254,6 +294,7 @@ class PreparedLoader(ABC):
         """Return the site's queue; a new one begins at another position, with nothing drawn."""
         if (queue := self._run.queue()) is not self._queue:
             self._queue, self._num_drawn, self._num_trained = queue, 0, 0
+            self._has_run = True
         return queue
 
     def _next_step(self, queue: StepQueue, number: int) -> QueuedStep | None:
@@ -284,6 +325,13 @@ class PreparedLoader(ABC):
             if step is None or step.epoch != epoch:
                 return
             yield number, step
+
+    def _adopt_previewed(self, queue: StepQueue, count: int) -> None:
+        """Account for the batches that this iteration has yielded before the run."""
+
+    def _beyond_end(self) -> Iterator[Any]:
+        """Return batches for a loop that draws ahead of the run's last step."""
+        return self._preview()
 
     @abstractmethod
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:

@@ -144,6 +144,18 @@ def sampler_at(sampler: Any, epoch: int, seed: int, rank: int | None = None) -> 
     return _SamplerCopy(sampler, seed).at(epoch, rank)
 
 
+class EndlessSampler(ConfigError):
+    """A sampler that has a `__len__` and no end."""
+
+
+def _one_pass(sampler: Any) -> list[Any]:
+    """Return a sampler's items. Raises `EndlessSampler`."""
+    most = 4 * len(sampler) + 100_000  # a length may be an estimate, or that of one rank
+    if most >> 31 or len(items := list(itertools.islice(sampler, most))) == most:
+        raise EndlessSampler(f"run.prepare: the loader's {type(sampler).__name__} does not end")
+    return items
+
+
 class Sampling:
     """An epoch's *items*: indices, or whole batches if the loader does not form them as usual.
 
@@ -220,7 +232,7 @@ class Sampling:
             for rank, copy in enumerate(copies):
                 sampler = seeded(copy, seed).at(epoch, rank)
                 before = None if epoch else copy.position()
-                parts.append(list(sampler))
+                parts.append(_one_pass(sampler))
                 if self._moved or (not epoch and copy.position() != before):
                     self._moved, self._next_epoch = [moved.sampler for moved in copies], epoch + 1
         starts = range(0, max(map(len, parts)), self.batch)

@@ -54,7 +54,11 @@ class StreamLoader(PreparedLoader):
 
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
         for number, step in self._ahead(queue, epoch, first):
-            yield step, self._stream.batch(queue.settings.read // self._cursor_batch + number)
+            yield step, self.batch_at(queue, number)
+
+    def batch_at(self, queue: StepQueue, number: int) -> Any:
+        """Return a batch by its number since the queue's beginning."""
+        return self._stream.batch(queue.settings.read // self._cursor_batch + number)
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
         queue.read += self._cursor_batch * self.accumulate

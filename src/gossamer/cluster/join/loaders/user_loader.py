@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections.abc import Iterable, Iterator
+import weakref
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampler, IterableDataset
 
 from gossamer.errors import ConfigError
 
+_SETTINGS = ("batch_size", "drop_last", "collate_fn", "num_workers", "pin_memory")
 _MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # which a copy replaces
 
 
@@ -34,12 +36,73 @@ def _is_of_accelerate(own: object) -> bool:
     return type(own).__module__ == "accelerate.data_loader"
 
 
+def start_on_cpu(loader: DataLoader[Any]) -> None:
+    """Let a loader draw its seed from a CPU generator, whatever the default device is."""
+    reference = weakref.ref(loader)  # a cycle would keep its processes
+
+    def start() -> Any:
+        started: Any = reference()
+        with torch.device("cpu"):
+            return type(started)._get_iterator(started)
+
+    vars(loader)["_get_iterator"] = start
+
+
+class _DividedSampler(DistributedSampler[Any]):
+    """A view of the program's sampler, by whose class Fabric knows not to divide it again."""
+
+    def __init__(self, sampler: Any) -> None:
+        vars(self)["_sampler"] = sampler
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_sampler"), name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._sampler, name, value)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._sampler)
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Do nothing: the run sets the epoch."""
+
+
+def _begun_part(layer: object) -> str | None:
+    """Return the attribute in which a loader or its wrapper holds a running iteration."""
+    running = (name for name, value in vars(layer).items() if isinstance(value, Iterator))
+    return next((name for name in running if name not in _MAY_ITERATE), None)
+
+
+def _is_wrapper(layer: object) -> bool:
+    """Return whether each iteration of an object may be one of its `.loader`."""
+    has_loader = isinstance(layer, Iterable) and "loader" in getattr(layer, "__dict__", ())
+    if not has_loader or isinstance(layer, DataLoader) or _begun_part(layer):
+        return False
+    if isinstance(layer, Sized) or not isinstance(layer, Iterator):
+        return True
+    with torch.random.fork_rng(devices=[]):  # an endless iterator's `iter` begins nothing
+        return iter(tried := shallow_copy(layer)) is not tried or _begun_part(tried) is not None
+
+
+def _check_iterable(given: object) -> None:
+    is_indexed = hasattr(given, "__getitem__") and not isinstance(given, Dataset | type)
+    if isinstance(given, str | bytes | Mapping) or not (isinstance(given, Iterable) or is_indexed):
+        raise ConfigError(
+            f"run.prepare: needs a DataLoader or another iterable of batches; got "
+            f"{type(given).__name__}. Put a dataset in a DataLoader, and call a generator function"
+        )
+
+
 class UserLoader:
     """The parts of a loader, without Accelerate's division over ranks. Raises `ConfigError`.
 
     Attributes:
         given: the program's object: a loader, or a wrapper with a `.loader`, such as a prefetcher.
         of_library: the loader, if it is WebDataset's or litdata's; these divide by rank themselves.
+        is_plain: `given` is any other iterable of batches, and `loader` an empty stand-in.
         keys: the sampler that yields what the dataset is asked for in each batch.
         batch: examples in a rank's batch; 1 if that is unknown.
     """
@@ -52,15 +115,15 @@ class UserLoader:
             if not isinstance(inner.pipeline[0], DataLoader):
                 inner = sys.modules["webdataset"].WebLoader(inner, None, collate_fn=lambda x: x)
             self.of_library, inner = inner, inner.pipeline[0]
-        while not isinstance(inner, DataLoader):
-            if not hasattr(inner, "__iter__") or "loader" not in getattr(inner, "__dict__", ()):
-                raise ConfigError(
-                    f"run.prepare: needs a torch DataLoader, or a wrapper that has one as "
-                    f"`.loader`; got {type(given).__name__}. Prepare the DataLoader before you "
-                    f"wrap it, or draw batches yourself under `run.steps(n)`"
-                )
+        while _is_wrapper(inner):
             self._wrappers.append(inner)
             inner = inner.loader
+        self._of_fabric: Any = inner if type(inner).__name__ == "_FabricDataLoader" else None
+        inner = inner if self._of_fabric is None else inner._dataloader
+        self.is_plain = not isinstance(inner, DataLoader)
+        if self.is_plain:
+            _check_iterable(given)
+            inner, self._wrappers = DataLoader(ChainDataset([]), batch_size=None), []
         self.is_wrapped = bool(self._wrappers)
         self._accelerated: Any = inner if _is_of_accelerate(inner) else None
         self.loader: DataLoader[Any] = getattr(inner, "base_dataloader", inner)
@@ -75,14 +138,21 @@ class UserLoader:
         self.batch: int = max(1, (getattr(self.keys, "batch_size", None) or 1) // splits)
 
     def _check_not_begun(self) -> None:
-        for layer in (*self._wrappers, self.loader):
-            for name, value in vars(layer).items():
-                if name not in _MAY_ITERATE and isinstance(value, Iterator):
-                    raise ConfigError(
-                        f"run.prepare: this {type(layer).__name__} has begun to read (its "
-                        f"`{name}`), so its order cannot be set; prepare a plain DataLoader, with "
-                        f"`persistent_workers=True` to keep its processes"
-                    )
+        if name := _begun_part(self.loader):
+            raise ConfigError(
+                f"run.prepare: this {type(self.loader).__name__} has begun to read (its "
+                f"`{name}`), so its order cannot be set; prepare a plain DataLoader, with "
+                f"`persistent_workers=True` to keep its processes"
+            )
+
+    def settings(self) -> dict[str, Any]:
+        """Return the attributes of a `DataLoader`, as the program's object has them."""
+        names = () if self.is_plain else (*_SETTINGS, "dataset", "sampler", "batch_sampler")
+        found = {name: getattr(self.given, name, getattr(self.loader, name)) for name in names}
+        has_ranks = torch.distributed.is_available() and torch.distributed.is_initialized()
+        if found and has_ranks and not isinstance(found["sampler"], DistributedSampler):
+            found["sampler"] = _DividedSampler(found["sampler"])
+        return found
 
     def _undo_accelerate(self) -> int:
         """Unwrap the dataset and the sampler; return the ranks over which a batch is split."""
@@ -103,18 +173,25 @@ class UserLoader:
             self.keys = self.keys.batch_sampler
         return ranks if splits else 1
 
-    def copy(self, dataset: object, keys: Iterable[Any], seed: int) -> Any:
+    def copy(
+        self,
+        dataset: object,
+        keys: Iterable[Any],
+        seed: int,
+        changes: Mapping[str, Any] | None = None,
+    ) -> Any:
         """Return a loader of the same class and settings, in copies of the same wrappers."""
         # With the global generator each iteration would draw a number from it, and a resumed run
         # would have other dropout masks.
         loader = shallow_copy(self.loader)
         vars(loader).update(
-            {self.keys_name: keys},
+            {self.keys_name: keys, **(changes or {})},
             dataset=dataset,
             generator=torch.Generator().manual_seed(seed % (1 << 63)),
             in_order=True,
             _iterator=None,
         )
+        start_on_cpu(loader)
         if hasattr(loader, "next_iter_state"):  # a StatefulDataLoader forgets its position
             vars(loader).update(next_iter_state=None, _initial_iter_for_state_dict=False)
         for wrapper in reversed(self._wrappers):
@@ -128,12 +205,14 @@ class UserLoader:
             self.dataset.set_epoch(epoch)
 
     def placed(self, batch: Any) -> Any:
-        """Return a batch on the device of the program's `Accelerator`, if it has one.
+        """Return a batch on the device of the program's `Fabric` or `Accelerator`, if it has one.
 
         `accelerator.prepare` returns a prepared loader unchanged, so it would move no batches.
         """
+        if (device := getattr(self._of_fabric, "device", None)) is not None:
+            return sys.modules[type(self._of_fabric).__module__].move_data_to_device(batch, device)
         state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
-        if state is None:
+        if state is None or self.is_plain:
             return batch
         device = getattr(self._accelerated, "device", state._shared_state.get("device"))
         if device is None or device.type == "cpu":

@@ -1,0 +1,328 @@
+"""The prepared loaders of data that can only be read in its order.
+
+Every site reads all of it. Its n-th item is place n of the run's data order.
+"""
+
+from __future__ import annotations
+
+import itertools
+import zlib
+from abc import abstractmethod
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data.dataloader import _DatasetKind
+
+from gossamer.cluster.join.loaders.comparison import sample_of, sample_of_keys, sample_of_stream
+from gossamer.cluster.join.loaders.map_loader import KeyedLoader
+from gossamer.cluster.join.loaders.numbered import NumberedItems, map_leaves
+from gossamer.cluster.join.loaders.prepared import LoaderRun
+from gossamer.cluster.join.loaders.sampling import replicas_of, sampler_at, stock_name
+from gossamer.cluster.join.loaders.stream_loader import StreamLoader
+from gossamer.cluster.join.loaders.streams import length_of, nodes_of
+from gossamer.cluster.join.loaders.swapped_generators import SwappedGenerators, generator_checksums
+from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy, start_on_cpu
+from gossamer.errors import ConfigError, GossamerError
+from gossamer.membership.protocol import SAMPLED, DataSample
+from gossamer.notices import notify, notify_once
+from gossamer.order.queue import QueuedStep, StepQueue
+from gossamer.order.ranges import Ranges
+from gossamer.utils.seeding import derive_seed
+
+_CHUNK = 32  # examples that a loader process gives in its turn; not the batch, which may differ
+_FAR_STEPS = 100  # of all sites; reading past more is announced
+
+
+class _Itself:
+    """A dataset whose keys are its examples."""
+
+    def __getitem__(self, example: Any) -> Any:
+        return example
+
+
+class _AsArray:
+    """A tensor on its way from a loader process, without a shared-memory file for each example."""
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self._array = tensor.numpy()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return torch.from_numpy, (self._array,)
+
+
+def _packed(examples: list[Any]) -> Any:
+    def pack(leaf: Any) -> Any:
+        try:
+            return _AsArray(leaf) if type(leaf) is torch.Tensor else leaf
+        except (TypeError, RuntimeError):  # NumPy has no such array
+            return leaf
+
+    return map_leaves(pack, examples)
+
+
+class IterableLoader(KeyedLoader):
+    """Reads the items at the places of the site's steps, past those of the other sites."""
+
+    _is_interleaved = True
+
+    def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
+        super().__init__(user, run, batch, shard=shard)
+        self._items = NumberedItems(self._read)
+        self._generators = SwappedGenerators([self._seed] * 3)
+        self._newest = [0]  # the places of the newest batch
+        self._first: int | None = None  # the checksum of the first item
+
+    def sample(self) -> DataSample:
+        return sample_of(lambda: [self._item(0)])
+
+    def close(self) -> None:
+        super().close()
+        self._items.close()
+
+    @abstractmethod
+    def _passes(self) -> Iterator[Iterable[Any]]:
+        """Yield the passes over the data, from the first on."""
+
+    def _read(self) -> Iterator[Any]:
+        self._generators.seed()
+        total = 0
+        for items in self._passes():
+            count = 0
+            for item in items:
+                if not total + count:
+                    self._check_beginning([item])
+                count += 1
+                yield item
+            total += count
+            if not total:
+                self._check_beginning([])
+            if not count:
+                raise ConfigError(
+                    f"run.prepare: this {type(self._user.given).__name__} has ended after {total} "
+                    f"items, and the steps of all sites need more; make it endless, give it an "
+                    f"`__iter__` that begins again, or train fewer steps"
+                )
+            if self._is_by_epochs and count != self._examples:
+                notify_once(
+                    "pass_is_no_epoch",
+                    f"a pass over the data has {count} items, and an epoch has {self._examples}, "
+                    f"its stated length; correct `__len__`, or use `run.steps(n)`",
+                )
+
+    def _check_beginning(self, first: list[Any]) -> None:
+        checksum = zlib.crc32(repr(sample_of(lambda: first)).encode())
+        if self._first not in (None, checksum):
+            # No `ConfigError`: the launcher restarts the site, which makes its iterable anew.
+            raise GossamerError(
+                f"run.prepare: the run needs batches that this {type(self._user.given).__name__} "
+                f"has passed, and it does not begin again with the same ones; start this site "
+                f"again, and it continues with them"
+            )
+        self._first = checksum
+
+    def _item(self, number: int) -> Any:
+        with self._generators.in_place():
+            return self._items.get(number)
+
+    def _items_at(self, queue: StepQueue, places: list[int]) -> list[Any]:
+        division, self._newest = queue.settings.division, places
+        with ExitStack() as stack:
+            if queue is self._queue:
+                is_handed_back = self._is_shared and not self._run.is_alone
+                done = queue.done if is_handed_back else Ranges.between(0, queue.read)
+                self._items.release(done - Ranges.between(min(places), max(places) + 1))
+                distance = self._items.distance_to(places[0])
+                if distance > _FAR_STEPS * sum(division.batching.sizes):
+                    text = f"reading past {distance} items of the data, up to the run's position"
+                    notify("stream_read_again", text, severity="info")
+                    stack.enter_context(self._run.busy(text))
+            stack.enter_context(self._generators.in_place())
+            return [self._items.get(place) for place in places]
+
+    def _beyond_end(self) -> Iterator[Any]:
+        assert self._queue is not None
+        return self._load(map(partial(self._key, self._queue), itertools.repeat(self._newest)))
+
+    def _differs_from_first_rank(self) -> bool:
+        checksum = zlib.crc32(repr(self.sample()).encode())
+        return bool(self._run.of_first_rank(checksum) != checksum)
+
+
+class UnshardedLoader(IterableLoader):
+    """The loader of a stream without shards, or of an endless sampler.
+
+    Args:
+        fixed: reads a fixed part for each rank, as runs that began before 0.6.0 do.
+    """
+
+    def __init__(self, user: UserLoader, run: LoaderRun, fixed: StreamLoader) -> None:
+        self._is_of_sampler = not isinstance(user.dataset, IterableDataset)
+        self._is_batched = stock_name(user.keys) == BatchSampler.__name__
+        super().__init__(user, run, user.batch if self._is_batched else 1, shard=True)
+        self._fixed, self.former_cursor = fixed, fixed.cursor
+        self._examples, self._drops_last = fixed._examples, fixed._drops_last
+        self._has_key_processes &= self._is_of_sampler
+        self._sample = self._read_sample()  # once on every rank: it may advance a stream's shuffle
+        if run.ranks > 1 and self._differs_from_first_rank() and run.rank == 1:
+            notify(
+                "ranks_read_differently",
+                "the site's ranks read different examples, and each trains only a part of those; "
+                "give all ranks the whole stream, or prepare `iter(loader)`",
+            )
+
+    def sample(self) -> DataSample:
+        return self._sample
+
+    def _read_sample(self) -> DataSample:
+        user = self._user
+        if self._is_of_sampler:
+            keys = [self._item(number) for number in range(SAMPLED)]
+            is_nested = user.loader.batch_sampler is not None and not self._is_batched
+            return sample_of_keys(user, [key[0] for key in keys] if is_nested else keys)
+        is_one_shot = any(isinstance(part, Iterator) for part in vars(user.dataset).values())
+        return (
+            super().sample()
+            if is_one_shot or nodes_of(user.dataset) > 1
+            else sample_of_stream(user)
+        )
+
+    def saved_objects(self) -> dict[str, Any]:
+        return self._fixed.saved_objects()
+
+    def close(self) -> None:
+        super().close()
+        self._fixed.close()
+
+    def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
+        if not queue.settings.has_cursor:
+            return super()._fetch(queue, epoch, first)
+        ahead = self._ahead(queue, epoch, first)
+        return ((step, self._fixed.batch_at(queue, number)) for number, step in ahead)
+
+    def _count(self, queue: StepQueue, step: QueuedStep) -> int:
+        self._fixed.accumulate = self.accumulate
+        return (self._fixed._count if queue.settings.has_cursor else super()._count)(queue, step)
+
+    def use_epochs(self) -> None:
+        super().use_epochs()
+        self._fixed.use_epochs()
+        self._examples = self._fixed._examples
+
+    def _key(self, queue: StepQueue, places: list[int]) -> Any:
+        items = self._items_at(queue, places)
+        return items if self._is_batched else items[0]
+
+    def _copy(self, keys: Iterable[Any], seed: int) -> Any:
+        if self._is_of_sampler:
+            return super()._copy(keys, seed)
+        settings = {"_dataset_kind": _DatasetKind.Map, "num_workers": 0, "timeout": 0}
+        return self._user.copy(_Itself(), keys, seed, settings)
+
+    def _passes(self) -> Iterator[Iterable[Any]]:
+        return self._sampler_passes() if self._is_of_sampler else self._stream_passes()
+
+    def _sampler_passes(self) -> Iterator[Iterable[Any]]:
+        sampler = self._user.keys.sampler if self._is_batched else self._user.keys
+        for epoch in itertools.count():
+            seed = derive_seed(self._seed, epoch) % (1 << 32)
+            ranks = [sampler_at(sampler, epoch, seed, rank) for rank in range(replicas_of(sampler))]
+            turns = itertools.chain.from_iterable(itertools.zip_longest(*ranks))
+            yield (key for key in turns if key is not None)
+
+    def _stream_passes(self) -> Iterator[Iterable[Any]]:
+        stream, loader = shallow_copy(self._user.dataset), self._user.loader
+        if nodes_of(stream) > 1:  # replaced, as a DistributedSampler is
+            stream._distributed = None
+        chunks = DataLoader(
+            stream,
+            _CHUNK if self._is_batched else 1,
+            collate_fn=_packed,
+            generator=torch.Generator().manual_seed(self._seed % (1 << 63)),
+            num_workers=loader.num_workers,
+            worker_init_fn=loader.worker_init_fn,
+            multiprocessing_context=loader.multiprocessing_context,
+            persistent_workers=loader.persistent_workers,
+            timeout=loader.timeout,
+        )
+        if loader.num_workers:  # as many steps ahead as the program's loader
+            per_step = self._run.sites * self.site_batch / (chunks.batch_size or 1)
+            chunks.prefetch_factor = max(2, round((loader.prefetch_factor or 2) * per_step))
+        start_on_cpu(chunks)
+        for epoch in itertools.count():
+            if hasattr(stream, "set_epoch"):
+                stream.set_epoch(epoch)
+            yield itertools.chain.from_iterable(chunks) if loader.num_workers else stream
+
+
+class BatchesLoader(IterableLoader):
+    """The loader of any iterable of batches. Each rank has its own, so a place is one of each."""
+
+    def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
+        super().__init__(user, run, 1, shard=shard)
+        self.site_batch, self._share = 1, (0, 1)
+        self._examples, self._drops_last = length_of(user.given), False
+        if self._examples == 0:
+            raise ConfigError("run.prepare: the loader has no batches; give it at least one")
+        # Ranks that the program has seeded alike stay alike, and the others stay apart.
+        states = generator_checksums()
+        pairs = zip(states, run.of_first_rank(states), strict=True)
+        seeds = [derive_seed(self._seed, run.rank * (here != first)) for here, first in pairs]
+        self._generators = SwappedGenerators(None if run.is_alone else seeds)
+        has_ranks = run.ranks > 1 and not run.is_alone
+        if has_ranks and not self._differs_from_first_rank() and run.rank == 1:
+            notify(
+                "ranks_read_alike",
+                "the site's ranks begin with the same batch, and only a DataLoader is divided over "
+                "them; give each rank its own batches, or prepare the DataLoader itself",
+            )
+
+    def _key(self, queue: StepQueue, places: list[int]) -> Any:
+        if isinstance(given := self._user.given, Sequence):
+            return given[places[0] % len(given)]
+        return self._items_at(queue, places)[0]
+
+    def _load(self, keys: Iterator[Any]) -> Iterator[Any]:
+        return keys
+
+    def _adopt_previewed(self, queue: StepQueue, count: int) -> None:
+        index, within = divmod(count - 1, self.accumulate)
+        if queue.peek(index) and self._batches_of(queue, index)[within] == self._previewed:
+            self._num_drawn, queue.num_drawn = count, index + 1
+        else:
+            self._holds_uncounted = True
+
+    def _preview(self) -> Iterator[Any]:
+        return iter(self._user.given) if self._has_run else super()._preview()
+
+    def _passes(self) -> Iterator[Iterable[Any]]:
+        given = self._user.given
+        for epoch in itertools.count():
+            if hasattr(given, "set_epoch"):
+                given.set_epoch(epoch)
+            yield given
+
+
+class IteratorLoader(BatchesLoader):
+    """The loader of an iterator, such as a generator: `next` and all loops share one position."""
+
+    _running: Iterator[Any] | None = None
+
+    def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
+        if self._examples is not None:  # a loader that is its own iterator begins again
+            self._running = None
+        running = self._running = self._running or super().__iter__()
+        for batch in running:  # noqa: UP028 (`yield from` would close it after a `break`)
+            yield batch
+        self._running = None
+
+    def __next__(self) -> Any:
+        for _ in range(1 if self._examples else 2):  # without a length it outlasts the run
+            self._running = self._running or super().__iter__()
+            for batch in self._running:
+                return batch
+            self._running = None
+        raise StopIteration

@@ -1,0 +1,134 @@
+"""The items of an iterable by their numbers, which go on from pass to pass.
+
+A site reads past the other sites' items. It keeps copies until they are in the model, because it
+may have to train those of a lost site, and a generator cannot go back.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections import OrderedDict, UserDict
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, fields, is_dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+from gossamer.order.ranges import NONE, Ranges
+
+KEPT_BYTES_MAX = 1 << 30
+SPARE_BYTES = 4 << 20  # up to which items stay that are done, for a short rollback
+_OVERHEAD_BYTES = 256  # of an entry, or of a tensor
+
+
+def map_leaves(change: Callable[[Any], Any], item: Any) -> Any:
+    """Return a copy of a batch's containers, with changed contents. A list of numbers is a leaf."""
+    if isinstance(item, dict | UserDict):
+        mapping = copy.copy(item)
+        for name, value in item.items():
+            mapping[name] = map_leaves(change, value)
+        return mapping
+    if type(item) is list and set(map(type, item)) <= {int, float}:
+        return change(item.copy())
+    if type(item) in (list, tuple) or (isinstance(item, tuple) and hasattr(item, "_make")):
+        return getattr(item, "_make", type(item))(map_leaves(change, part) for part in item)
+    if is_dataclass(item) and not isinstance(item, type | _HostTensor):
+        record = copy.copy(item)
+        for name in (field.name for field in fields(item) if hasattr(item, field.name)):
+            object.__setattr__(record, name, map_leaves(change, getattr(item, name)))
+        return record
+    return change(item)
+
+
+@dataclass
+class _HostTensor:
+    values: torch.Tensor
+    device: torch.device
+
+
+class _Copy:
+    """An item in host memory, safe from an iterable that fills the same buffers again."""
+
+    def __init__(self, item: Any) -> None:
+        self.num_bytes = _OVERHEAD_BYTES
+        self._item = map_leaves(self._store, item)
+
+    def item(self) -> Any:
+        return map_leaves(self._restore, self._item)
+
+    def _store(self, leaf: Any) -> Any:
+        if isinstance(leaf, torch.Tensor) and not leaf.is_meta:
+            self.num_bytes += leaf.numel() * leaf.element_size() + _OVERHEAD_BYTES
+            values = leaf.detach().to("cpu", copy=True, non_blocking=leaf.is_cuda)
+            return _HostTensor(values, leaf.device)
+        leaf = np.array(leaf) if isinstance(leaf, np.ndarray) else leaf
+        self.num_bytes += sys.getsizeof(leaf) + (32 * len(leaf) if type(leaf) is list else 0)
+        return leaf
+
+    @staticmethod
+    def _restore(leaf: Any) -> Any:
+        if isinstance(leaf, _HostTensor):
+            return leaf.values.to(leaf.device, copy=True)
+        return leaf.copy() if isinstance(leaf, np.ndarray) else leaf
+
+
+class NumberedItems:
+    """Reads on to an item, or takes its copy, or else reads from the start again.
+
+    Args:
+        read: returns the items from the first on, without an end.
+    """
+
+    def __init__(self, read: Callable[[], Iterator[Any]]) -> None:
+        self._read = read
+        self._items: Iterator[Any] | None = None
+        self._next = 0  # the number of the item that `_items` yields next
+        self._copies: OrderedDict[int, _Copy] = OrderedDict()
+        self._num_bytes = 0
+        self._done = NONE
+
+    def distance_to(self, number: int) -> int:
+        """Return the items that have to be read before this one."""
+        if number in self._copies:
+            return 0
+        return number if self._items is None or number < self._next else number - self._next
+
+    def get(self, number: int) -> Any:
+        """Return an item."""
+        if number in self._copies:
+            return self._copies[number].item()
+        items, self._items = self._items, None  # after an error, reading begins again
+        if items is None or number < self._next:
+            self.close()
+            items, self._next = self._read(), 0
+        for passed in range(self._next, number + 1):
+            item = next(items)
+            if passed == number or not self._is_done(passed):
+                self._keep(passed, item)
+        self._items, self._next = items, number + 1
+        return item
+
+    def release(self, done: Ranges) -> None:
+        """Drop the copies of items that no site will train again."""
+        newly, self._done = done - self._done, done
+        for number in list(self._copies) if newly and self._num_bytes > SPARE_BYTES else ():
+            if self._num_bytes <= SPARE_BYTES // 2:
+                break
+            if self._is_done(number):
+                self._num_bytes -= self._copies.pop(number).num_bytes
+
+    def close(self) -> None:
+        """Drop the copies and the present pass, which ends its loader processes."""
+        self._items, self._num_bytes = None, 0
+        self._copies.clear()
+
+    def _is_done(self, number: int) -> bool:
+        return any(start <= number < stop for start, stop in self._done.spans)
+
+    def _keep(self, number: int, item: Any) -> None:
+        self._copies[number] = kept = _Copy(item)
+        self._num_bytes += kept.num_bytes
+        while self._num_bytes > KEPT_BYTES_MAX:
+            self._num_bytes -= self._copies.popitem(last=False)[1].num_bytes
