@@ -31,6 +31,7 @@ FUNCTION_LINES_MAX = 70
 LONG_FUNCTIONS: dict[str, str] = {}
 # "file.py:function": why it may catch everything.
 BROAD_HANDLERS = {
+    "cluster/join/declaring.py:shared_sample": "a check that only warns must end no program",
     "tracking.py:_follow": "whatever a tracker raises is no reason to stop training",
 }
 # "file.py": why its functions may take any keyword.

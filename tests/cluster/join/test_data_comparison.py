@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler
 
 from gossamer.cluster.coordinator.declarations import difference
-from gossamer.cluster.join.loaders.comparison import sample_of_map, sample_of_stream
+from gossamer.cluster.join.loaders.comparison import sample_of, sample_of_map, sample_of_stream
 from gossamer.cluster.join.loaders.sampling import Sampling
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 
@@ -71,6 +71,13 @@ def test_another_order_is_found_but_no_augmentation_machine_or_batch_size(kind, 
 def test_loader_processes_give_no_false_alarm(kind, make):
     samples = [sample(make(kind, site), num_workers=min(site, 1)) for site in range(3)]
     assert not any(itertools.starmap(difference, itertools.pairwise(samples)))
+
+
+def test_a_batch_that_is_read_once_is_compared_by_its_labels():
+    def of(labels):
+        return sample_of([(torch.rand(2, 3), labels)].copy)
+
+    assert not difference(of([1, 2]), of([1, 2])) and difference(of([1, 2]), of([2, 1]))
 
 
 def test_a_sampler_that_differs_is_named():

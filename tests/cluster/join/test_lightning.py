@@ -234,7 +234,8 @@ def test_each_callback_needs_only_its_own_library(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setitem(sys.modules, "transformers.trainer_callback", None)
     monkeypatch.setitem(sys.modules, "lightning.pytorch", SimpleNamespace(Callback=Callback))
     names = runpy.run_path(hugging_face.__file__)
-    callback = LightningCallback(None)
+    run = SimpleNamespace(is_alone=False)
+    callback = LightningCallback(run)
     assert isinstance(callback, pl.Callback) and isinstance(callback, Callback)
     with pytest.raises(gm.ConfigError, match="GossamerCallback needs transformers; install"):
         names["GossamerCallback"](None)
@@ -242,7 +243,7 @@ def test_each_callback_needs_only_its_own_library(monkeypatch: pytest.MonkeyPatc
     for name in ("lightning.pytorch", "pytorch_lightning"):
         monkeypatch.setitem(sys.modules, name, None)
     names = runpy.run_path(hugging_face.__file__)
-    names["GossamerCallback"](None)
+    names["GossamerCallback"](run)
     with pytest.raises(gm.ConfigError, match="import `lightning` or `pytorch_lightning`"):
         LightningCallback(None)
 

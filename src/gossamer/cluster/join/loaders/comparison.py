@@ -63,6 +63,10 @@ def _sample_of_passes(read: Callable[[], Iterable[_Parts]]) -> DataSample:
     with generators_kept():
         first, again = (list(itertools.islice(seeded(read, 0)(), SAMPLED)) for _ in range(2))
     parts = _repeated(first, again)
+    if len(first) == 1:  # a kept batch hides its augmentation, so labels and tokens are preferred
+        exact = {path: column for path, column in parts.items() if not column[0][1]}
+        return DataSample(parts=exact or parts)
+    # If nothing that repeats tells the items apart, their order itself may be random.
     is_in_order = any(len(set(column)) > 1 for column in parts.values())
     return DataSample(parts=parts if is_in_order else _repeated(first, first))
 
