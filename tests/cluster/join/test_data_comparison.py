@@ -92,6 +92,9 @@ class Nested:
         self.generator = torch.Generator()
         self.parts = {n: [RandomSampler(range(5), generator=self.generator)] for n in (0, 5)}
 
+    def __len__(self):
+        return 10
+
     def set_epoch(self, epoch):
         self.generator.manual_seed(epoch)
 
@@ -105,6 +108,9 @@ class Moving:
     def __init__(self, kind):
         self.kind = kind
         self.state = {"count": 0, "pool": [*range(50)], "iterator": (n for n in range(50))}[kind]
+
+    def __len__(self):
+        return 10
 
     def __iter__(self):
         for _ in range(10):
