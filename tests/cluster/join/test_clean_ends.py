@@ -102,7 +102,7 @@ def test_with_ends_any_loop(tmp_path, method, rounds, has_loader):
         loader = run.prepare(DataLoader(range(100))) if has_loader else None
         with suppress(SystemExit), run:
             passes = (b for _ in run.epochs(2) for b in loader) if has_loader else run.steps(100)
-            for _ in islice(passes, 2 + run.worker):
+            for _ in islice(passes, 2 + 50 * run.worker):
                 site.step()
             if run.worker:
                 sys.exit(0)

@@ -110,7 +110,7 @@ def test_a_trainer_evaluates_the_start_of_the_round(
     found = [fields for kind, fields in events if kind == "held_out"]
     losses = [event["loss_sum"] / event["count"] for event in found]
     assert losses == pytest.approx([(x - 1) ** 2 for x in points])
-    assert {event["replica"] for event in found} == {not method.workers_agree}
+    assert [event["replica"] for event in found] == [not method.workers_agree] * ROUNDS + [False]
     assert model.x.tolist() == pytest.approx([points[-1]] * 2)
 
 

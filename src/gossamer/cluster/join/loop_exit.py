@@ -15,9 +15,11 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from types import FrameType
+
+import torch.distributed as dist
 
 from gossamer.errors import ConfigError, Interrupted
 
@@ -67,6 +69,27 @@ def _exit_codes() -> list[object]:
         if hasattr(owner, name):
             setattr(owner, name, partial(noting, getattr(owner, name)))
     return codes
+
+
+@contextmanager
+def keeping_process_group() -> Iterator[None]:
+    """Put off `dist.destroy_process_group()` to the block's end: the run's end needs it."""
+    destroy, later = dist.destroy_process_group, ExitStack()
+
+    def put_off(group: dist.ProcessGroup | None = None) -> None:
+        is_clean = sys.exception() is None or is_clean_exit(sys.exception())
+        if group is None and is_clean and dist.destroy_process_group is put_off:
+            later.pop_all()
+            later.callback(destroy)
+        else:
+            destroy(group)
+
+    dist.destroy_process_group = put_off
+    with later:
+        try:
+            yield
+        finally:
+            dist.destroy_process_group = destroy
 
 
 class ExitHandler:

@@ -41,7 +41,12 @@ from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.job import UserJob, saving_warning
-from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break, uncaught
+from gossamer.cluster.join.loop_exit import (
+    is_clean_exit,
+    is_left_by_break,
+    keeping_process_group,
+    uncaught,
+)
 from gossamer.cluster.join.models import Models, as_module, outside_parameters, thawed, with_outside
 from gossamer.cluster.join.options import (
     Options,
@@ -394,6 +399,7 @@ class Run(Registration):
     _master_weights: MasterWeights | None = None
     _lacks_outside = False  # see `gossamer.migrations.outside_parameters`
     _has_logged_late = False
+    _has_block = False  # a `with`, after which the program expects the run's model
     _concludes = False  # a Trainer evaluates and saves after its last step
     _is_at_boundary = True  # no step has been done in this round
     _noted_round: int | None = None  # of a Trainer's newest evaluation
@@ -417,6 +423,7 @@ class Run(Registration):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._main: asyncio.Task[Any] | None = None
         self._process: UserWorkerProcess | None = None
+        self._after_leaving = contextlib.ExitStack()
         self._started_in: threading.Thread | None = None  # or has stepped in last; not of a `with`
         self._uncaught_before = id(uncaught())  # the error itself would keep its frames alive
         _of_thread.runs = [weakref.ref(run) for run in (*_own_runs(), self)]
@@ -508,6 +515,10 @@ class Run(Registration):
             raise ConfigError(declaring.NO_LENGTH)
 
     def __enter__(self) -> Run:
+        self._has_block = True
+        return self._enter()
+
+    def _enter(self) -> Run:
         self._check_new()
         self._options.events.notices.enter()
         _ = self._own  # raises if the model is still not built
@@ -580,11 +591,13 @@ class Run(Registration):
         uncaught exception. It is also left
         when this thread calls `gm.join` for the same coordinator again, as a notebook's cell does.
         """
-        self.__enter__()
+        self._enter()
         if self._phase is _Phase.AWAITS_LOOP:
             return self
         self._started_in = threading.current_thread()
         self._at_exit.register(self._finish_at_exit)
+        if self._site.size > 1:
+            self._after_leaving.enter_context(keeping_process_group())
         return self
 
     def finish(self, error: BaseException | None = None) -> None:
@@ -634,6 +647,8 @@ class Run(Registration):
             return
         process, self._has_completed_round = self._process, True
         if process is not None:
+            is_final = self._has_block and not self._watchdog._signals.was_told_to_stop()
+            process.ending.ends_all = is_final or self._has_asked_to_end
             process.ending.loop = "ended"
             text = f"this loop has ended after {self._position()}; waiting for the round's end"
             notify("loop_ended", text, severity="info")
@@ -646,6 +661,12 @@ class Run(Registration):
         if not is_clean or self.over or self._watchdog._signals.was_told_to_stop():
             self._finish(error)  # a pre-empted program resumes later, whatever its exit code
             return
+        if self._site.size > 1 and not torch.distributed.is_initialized():
+            self._leave()
+            raise ConfigError(
+                "this program has destroyed its process group before the run could save its "
+                "model; put `with run:` around a loop that leaves early"
+            )
         self.finish()
         if self._process is not None and self._process.summary and self._process.has_peers:
             notify(
@@ -1046,6 +1067,7 @@ class Run(Registration):
         self._own.close()
         self._watchdog.leave_ranks()
         self._site.close()
+        self._after_leaving.close()
         self._phase = _Phase.LEFT
         self._watchdog.close()
         if self._loader is not None:

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.events import LOOPS_ENDED
+from gossamer.events import LOOP_LEFT, LOOPS_ENDED
 from gossamer.membership.protocol import View
 
 _POLL_S = 0.05
@@ -23,6 +23,7 @@ class EarlyEnding:
 
     Attributes:
         loop: the state of the program's loop; "ended alone" once the others are seen to train on.
+        ends_all: the end of this loop ends the run, even if the others train on.
         next_boundary: the first at which the worker can still hold.
     """
 
@@ -31,6 +32,7 @@ class EarlyEnding:
         self._view = view
         self._reason: str | None = None  # until the coordinator has it
         self.loop: Literal["trains", "ended", "ended alone"] = "trains"
+        self.ends_all = False
         self.next_boundary = 0
 
     @property
@@ -73,10 +75,11 @@ class EarlyEnding:
                 if max(done, default=rounds) >= rounds:
                     break
             await asyncio.sleep(_POLL_S)
-        if not client.connected or (done and max(done) >= rounds):
+        others_train = max(done, default=-1) >= rounds
+        if not client.connected or (others_train and not self.ends_all):
             self.loop = "ended alone"
         else:
-            self.ask(LOOPS_ENDED)
+            self.ask(self._reason or (LOOP_LEFT if others_train else LOOPS_ENDED))
 
     async def hold(self, client: Client, boundary: int) -> None:
         """Wait at a boundary while an end is being decided."""
