@@ -235,3 +235,9 @@ def test_prepare_returns_its_arguments_in_order_and_refuses_others():
         run.prepare(program.loader, program.optimizer)
     first, loader, last = run.prepare(scheduler, program.loader, None)
     assert first is scheduler and len(loader) == 23 and last is None
+
+
+@pytest.mark.parametrize("when", ["epoch", *scheduled("before")])
+def test_epochs_of_one_step_do_not_confuse_the_two_kinds_of_schedules(tmp_path, when):
+    for program in together(tmp_path, [Program("decay", when, examples=4) for _ in "ab"]):
+        program.check(4)

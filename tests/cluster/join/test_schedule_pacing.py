@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from fractions import Fraction
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -133,3 +134,17 @@ def test_a_scheduler_of_epochs_is_left_alone_and_named(tmp_path: Path) -> None:
     with noticed("schedule_drifts", match="MultiStepLR.*run.progress"):
         skip(tmp_path, loop, loop.optimizer.step, 4, scheduler=loop.scheduler)
     assert loop.scheduler.last_epoch == 0
+
+
+def test_a_joiner_follows_a_donor_whose_wrapper_steps_for_two_ranks() -> None:
+    donor, loop = Loop("one_cycle"), Loop("one_cycle")
+    for _ in range(3):
+        donor.step()
+        donor.scheduler.step()
+        donor.paced.after_step()
+    loop.paced.load(donor.paced.state(), 3, 6)
+    loop.paced.change_clock(Fraction(1, 2))
+    rates = [loop.step()]
+    loop.paced.after_step()
+    loop.paced.move_to(9)
+    assert [*rates, loop.step()] == rates_at("one_cycle", [6, 9])

@@ -38,6 +38,7 @@ class _Cadence:
     """The calls of one scheduler by loops, here or at a donor; times are in their steps."""
 
     calls: int = 0
+    between_epochs: int = 0  # of these calls; with one step in an epoch they look like a step's
     last_call: int = 0
     period: int = 0  # between the last two calls
     is_late: bool = False
@@ -188,6 +189,7 @@ class PacedSchedule:
         has_trained, calls = self._awaits_late_calls, self._note_late_calls()
         for own, made in zip(self._cadences, calls, strict=True) if has_trained else ():
             own.is_by_epoch = made > 0
+            own.between_epochs += made if self.has_clock else 0
         if self._epoch is not None and epoch != self._epoch + 1:
             self._move_to_epoch(epoch, calls)
         elif has_trained:
@@ -335,7 +337,9 @@ class PacedSchedule:
         """Return each scheduler's calls in a step of the loop; 0 unless it goes by steps."""
         return [
             round(own.calls / max(1, self._num_steps - (own.is_late and self._awaits_late_calls)))
-            if is_movable and self._num_steps - own.last_call <= _PAUSE_MAX
+            if is_movable
+            and own.calls > own.between_epochs
+            and self._num_steps - own.last_call <= _PAUSE_MAX
             else 0
             for own, is_movable in zip(self._cadences, self._are_counting, strict=True)
         ]
