@@ -35,7 +35,7 @@ CASES: list[tuple[str, Callable[[Path, str], str], tuple[str, ...]]] = [
     ("syncer-away", scenarios.syncer_away, (DECOUPLED,)),
     ("skips-fail", scenarios.lost_unnoticed, (GOSSIP,)),
     ("own-data", scenarios.cursors, (GOSSIP, DECOUPLED)),
-    ("stream", partial(scenarios.failures, data="stream"), (GOSSIP, DECOUPLED)),
+    ("stream", partial(scenarios.failures, ranks=2, data="stream"), (GOSSIP, DECOUPLED)),
 ]
 
 

@@ -18,7 +18,7 @@ from gossamer.cluster.join.loaders.comparison import (
     sample_of_map,
     sample_of_stream,
 )
-from gossamer.cluster.join.loaders.sampling import Sampling
+from gossamer.cluster.join.loaders.sampling import EndlessSampler, Sampling
 from gossamer.cluster.join.loaders.shards import shards_in
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
@@ -38,7 +38,10 @@ def is_shared(run: Run, user: UserLoader) -> bool:
     elif length_of(user.keys) is None:
         sample = sample_of_keys(user, [0])
     else:
-        sample = sample_of_map(user, Sampling(user, 0))
+        try:
+            sample = sample_of_map(user, Sampling(user, 0))
+        except EndlessSampler:
+            sample = sample_of_keys(user, [0])
     asked = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample)
     agreement = declare(asked, run._options, run._site).agreement
     is_same = agreement.sites[0].is_shared if agreement.sites else agreement.has_one_dataset

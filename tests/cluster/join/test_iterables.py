@@ -182,6 +182,17 @@ def test_a_batch_that_the_loop_holds_does_not_count_as_trained(steps, accumulate
     assert len(queue.trained) == 3 * accumulate == len(seen) - accumulate * (steps[0] != 0)
 
 
+def test_a_run_that_began_with_fixed_parts_of_a_stream_keeps_them():
+    class Counting(IterableDataset):
+        def __iter__(self):
+            return itertools.count()
+
+    site = Learner(DataLoader(Counting(), 2), site=1)
+    site.enter([7, 8])
+    site.queue.settings = replace(site.queue.settings, has_cursor=True, read=4)
+    assert site.loader.former_cursor and next(iter(site.loader)).tolist() == [9, 11]
+
+
 def alone(make, steps):
     model = torch.nn.Linear(1, 1)
     optimizer, seen = torch.optim.SGD(model.parameters(), 0.1), []

@@ -222,6 +222,7 @@ class Registration(Loops):
             inner_steps=inner_steps,
             is_by_epochs=epochs is not None and self.tokens is None,
             is_asynchronous=self._method.is_asynchronous(self._reservation().num_workers),
+            counts_batches=loader is not None and loader.counts_batches,
             shares_data=loader is not None and loader.cursor is None,
             cursor=None if loader is None else loader.cursor,
             former_cursor=None if loader is None else loader.former_cursor,

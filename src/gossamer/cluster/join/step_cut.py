@@ -115,7 +115,7 @@ class StepCut:
         elif course.is_by_epochs:
             alone = "only this site's data"
         whole, own = f"{sum(sizes)}", f"a batch of {course.size}"
-        if self._has_whole_data is None:
+        if self._has_whole_data is None or course.counts_batches:
             whole, own = f"{len(sizes)} times the program's", "its own batch"
         return (
             f"{course.steps} steps for each of {len(sizes)} site{'s' * (len(sizes) > 1)}, with a "

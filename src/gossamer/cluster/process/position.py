@@ -39,6 +39,7 @@ class Course:
         cursor: of a loader whose examples only this site reads.
         former_cursor: takes its place in a run that has begun with cursors, as up to 0.5.0.
         shards: of a stream that the run hands out.
+        counts_batches: a place is a batch of unknown size.
         has_ranks: the site has several processes.
     """
 
@@ -55,6 +56,7 @@ class Course:
     former_cursor: Cursor | None = None
     shards: int = 0
     keeps_steps: bool = False
+    counts_batches: bool = False
     has_ranks: bool = False
 
     def by_cursor(self) -> Course:
@@ -109,6 +111,12 @@ class Position:
             replica.steps_completed *= course.batching.epoch_steps
             replica.steps_completed //= old.epoch_steps
         division, done = stored_order(saved, course.batching, replica.steps_completed)
+        if old.is_interleaved and course.cursor is not None:
+            notify(
+                "stream_repeated",
+                "the sites have shared this stream so far, and this one now reads it by itself, "
+                "from its start; to continue it, resume with `--workers` and `shard` as before",
+            )
         if replica.steps_completed and course.shares_data and not is_same:
             notify(
                 "data_changed",

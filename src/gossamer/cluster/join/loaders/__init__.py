@@ -26,6 +26,7 @@ from gossamer.cluster.join.loaders.stream_loader import StreamLoader
 from gossamer.cluster.join.loaders.streams import length_of, nodes_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.errors import ConfigError
+from gossamer.notices import notify
 
 __all__ = ["LoaderRun", "PreparedLoader", "prepared_loader"]
 
@@ -39,7 +40,8 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     shard = shard or max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks
     if (shards := shards_in(user)) is not None:
         return ShardLoader(user, run, shards, shard=shard)
-    if user.is_plain:
+    is_divided = shard and not run.is_alone
+    if user.is_plain or (is_divided and user.of_library is not None):
         kind = IteratorLoader if isinstance(user.given, Iterator) else BatchesLoader
         return kind(user, run, shard=shard)
     if not isinstance(user.dataset, IterableDataset) and length_of(user.keys) is not None:
@@ -47,4 +49,12 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
             return MapLoader(user, run, shard=shard)
     fixed = StreamLoader(user, run, shard=shard)
     seeks = run.sites == 1 and fixed.saved_objects()  # a lone reader resumes from its bookmarks
-    return fixed if not shard or run.is_alone or seeks else UnshardedLoader(user, run, fixed)
+    if is_divided and not seeks:
+        return UnshardedLoader(user, run, fixed)
+    if is_divided and run.site:
+        notify(
+            "stream_repeated",
+            "the run's one planned site reads this stream by its `state_dict`, so an added site "
+            "repeats its examples; resume with more `--workers`",
+        )
+    return fixed

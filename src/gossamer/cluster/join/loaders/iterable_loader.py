@@ -264,6 +264,7 @@ class BatchesLoader(IterableLoader):
     def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
         super().__init__(user, run, 1, shard=shard)
         self.site_batch, self._share = 1, (0, 1)
+        self._has_key_processes, self.counts_batches = False, True
         self._examples, self._drops_last = length_of(user.given), False
         if self._examples == 0:
             raise ConfigError("run.prepare: the loader has no batches; give it at least one")

@@ -63,11 +63,11 @@ class PreparedLoader(DataLoader[Any], ABC):
         has_told_length: the program has asked for `len`.
         shown_length: what `len` gives for now, in place of the site's share.
         cursor: of examples that only this site reads; None if any site can train them.
-        former_cursor, dealt_shards: see `Course`.
+        former_cursor, dealt_shards, counts_batches: see `Course`.
     """
 
     accumulate = site_batch = 1
-    has_ended = has_told_length = False
+    has_ended = counts_batches = has_told_length = False
     shown_length: int | None = None
     cursor: Cursor | None = None
     former_cursor: Cursor | None = None
