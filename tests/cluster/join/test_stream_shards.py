@@ -7,6 +7,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+import torch
 from torch.utils.data import DataLoader, default_collate
 
 import gossamer as gm
@@ -242,3 +243,30 @@ def test_combined_datasets_of_litdata_are_mixed_and_read_once(tmp_path):
     run = Run(combined)
     assert min(run.train(5)) < SHARDS[6].start <= max(run.model)
     assert run.train() == ALL
+
+
+@pytest.mark.parametrize("make", ["webdataset", "litdata"], indirect=True)
+def test_alone_a_librarys_loader_reads_as_it_does_unprepared(make):
+    model = torch.nn.Linear(1, 1)
+    run = gm.join(model=model, optimizer=torch.optim.SGD(model.parameters(), 0.1))
+    batches, read = iter(run.prepare(make())), Counter()
+    for _ in run.steps(2 * STEPS):
+        read.update(next(batches)["n"].tolist())
+        run.step(0.0)
+    assert read == ALL
+
+
+def test_litdata_downloads_only_the_chunks_that_a_site_trains(tmp_path):
+    litdata = pytest.importorskip("litdata")
+    sharded_streams.write("litdata", tmp_path / "remote", SHARDS)
+    caches = iter("ab")
+
+    def remote():
+        stream = litdata.StreamingDataset(
+            f"local:{tmp_path}/remote", str(tmp_path / next(caches)), litdata.TokensLoader(2),
+            transform=lambda tokens: {"n": tokens[0]},
+        )  # fmt: skip
+        return litdata.StreamingDataLoader(stream, batch_size=BATCH)
+
+    assert Run(remote).train() == ALL
+    assert len(SHARDS) <= len([*tmp_path.glob("[ab]/**/*.bin")]) <= len(SHARDS) + 2
