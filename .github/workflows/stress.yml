@@ -59,6 +59,7 @@ jobs:
           - kill_everything.py --method diloco --kills 50
           - kill_everything.py --method decoupled_diloco --kills 50
           - data_order.py
+          - stream_shards.py datasets webdataset
           - soak.py --rounds 1000 --kill-every 20
           - attached_trl.py
     steps:

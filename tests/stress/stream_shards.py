@@ -4,6 +4,7 @@
 
 No example may be skipped. Each event may repeat one shard for each reader of a site, and beyond
 that the sites may read 1.2 times the data. The exit status is 1 otherwise, or if memory grows.
+litdata is no dependency of the project, and has to be installed first.
 """
 
 from __future__ import annotations

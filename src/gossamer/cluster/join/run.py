@@ -531,7 +531,8 @@ class Run(Registration):
         if self._wanted is not None or self._loader is not None:
             self._declare_length()
             if self._loader is not None and self._options.folder is not None:
-                self._state.add(self._loader.saved_objects())
+                has_cursor = self._loader.cursor or self._settings.began_before_0_6
+                self._state.add(self._loader.saved_objects() if has_cursor else {})
             self._own.position = Position(self._course(), self._site.broadcast, self._site.gather)
         self._own.rates.pace(*self._fit_schedules())
         data = self._declared_data
