@@ -129,6 +129,21 @@ def test_a_scheduler_that_was_not_passed_is_named(tmp_path: Path) -> None:
         skip(tmp_path, loop, loop.step, 4)
 
 
+def test_a_rate_computed_from_the_step_and_initial_lr_gets_no_warning(tmp_path, notices) -> None:
+    model, method = nn.Linear(1, 1), Skipping(inner_steps=5)
+    optimizer = torch.optim.SGD([{"params": model.parameters(), "initial_lr": 1.0}])
+    (group,) = optimizer.param_groups
+    with (
+        coordinator(tmp_path, method, workers=1, rounds=4, linger_s=0.0) as address,
+        gm.join(address, method=method, model=model, optimizer=optimizer) as run,
+    ):
+        while not run.over:
+            group["lr"] = group["initial_lr"] * (1 - run.steps_completed / STEPS)
+            optimizer.step()
+            run.step(0.0)
+    assert not notices.texts("schedule_drifts")
+
+
 def test_a_scheduler_of_epochs_is_left_alone_and_named(tmp_path: Path) -> None:
     loop = Loop("milestones")
     with noticed("schedule_drifts", match="MultiStepLR.*run.progress"):

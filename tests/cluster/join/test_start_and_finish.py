@@ -33,6 +33,14 @@ run.step()
 """
 
 
+def test_a_loader_that_is_prepared_too_late_is_told_where_it_goes() -> None:
+    run = gm.join(model=nn.Linear(1, 1))
+    for _ in run.steps(1):
+        with pytest.raises(gm.ConfigError, match=r"before `run\.steps`"):
+            run.prepare([1, 2])
+        run.step()
+
+
 def test_a_started_run_is_finished_and_freed(tmp_path: Path) -> None:
     with coordinator(tmp_path, METHOD, workers=1, rounds=2) as address:
         run = gm.join(address, method=METHOD, model=nn.Linear(1, 1))

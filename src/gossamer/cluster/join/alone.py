@@ -245,7 +245,10 @@ class AloneRun(Loops):
 
     def _check_new(self) -> None:
         if self._step_queue is not None:
-            raise ConfigError("this run has been entered; call `gm.join` again for another")
+            raise ConfigError(
+                "this run has been entered: `run.prepare` and `run.use` go before `run.steps` and "
+                "`run.epochs`. For another run, call `gm.join` again"
+            )
 
     def _data_rank(self) -> tuple[int, int]:
         return data_rank(self._given_model, self._rank, self._size)

@@ -28,12 +28,18 @@ def call_before_steps(optimizer: UserOptimizer, call: Callable[[], None]) -> lis
     return [own.register_step_pre_hook(hook) for own in hooked]
 
 
+def _has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
+    # `initial_lr` is no sign of one: loops that compute their rates set it too.
+    return hasattr(optimizer.step, "_wrapped_by_lr_sched")
+
+
 def unpassed_warning(optimizer: UserOptimizer, passed: Iterable[object]) -> str | None:
     """Return a warning if an optimizer has a scheduler of PyTorch that is not among `passed`."""
     known = [getattr(own, "optimizer", None) for own in schedulers_in(passed)]
     for layers in map(layers_of, optimizer.optimizers if None not in known else ()):
-        has_scheduler = any(hasattr(own.step, "_wrapped_by_lr_sched") for own in layers)
-        if has_scheduler and not any(layers[0] in layers_of(own) for own in known):
+        if any(map(_has_scheduler, layers)) and not any(
+            layers[0] in layers_of(own) for own in known
+        ):
             return (
                 f"{type(layers[0]).__name__} has a scheduler that the run does not know, so the "
                 f"schedule would begin again after a restart; give it to `run.prepare`"
@@ -75,7 +81,7 @@ class DriftCheck:
         if self._schedule is not None:
             what = " and ".join(self._schedule.unmoved())
         else:  # without tokens, a rate that the loop computes may go by `steps_completed`
-            has_scheduler = "initial_lr" in self._optimizer.optimizers[0].param_groups[0]
+            has_scheduler = any(map(_has_scheduler, layers_of(self._optimizer.optimizers[0])))
             is_off = rate != first_rate and (has_scheduler or length.tokens is not None)
             what = "its learning-rate schedule" if is_off else ""
         if not what:

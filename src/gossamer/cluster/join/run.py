@@ -505,9 +505,9 @@ class Run(Registration):
     def _check_new(self) -> None:
         if self._phase.has_started:
             raise ConfigError(
-                "this run has been entered; call `gm.join` again, and use what it returns (with a "
-                "Trainer: in a new callback). With --rounds, `run.prepare` and `run.use` go before "
-                "`with`"
+                "this run has been entered: `run.prepare` and `run.use` go before `run.steps`, "
+                "`run.epochs` and `with`. For another run, call `gm.join` again, and use what it "
+                "returns (with a Trainer: in a new callback)"
             )
 
     def _check_has_length(self) -> None:
