@@ -31,9 +31,9 @@ from gossamer.cluster.export import (
     save_model,
     write_averaged,
 )
-from gossamer.cluster.pretrained import complete_from
 from gossamer.cluster.storage.best_record import NO_BEST
 from gossamer.cluster.storage.folder_settings import settings_in
+from gossamer.cluster.storage.pretrained import complete_from
 from gossamer.cluster.storage.selection import (
     Selection,
     Which,

@@ -288,6 +288,7 @@ def _save_pretrained(folder: Path, model: SavesPretrained, state: dict[str, Tens
 
 
 def is_transformers(model: object) -> bool:
+    """Return whether a model is a `PreTrainedModel`, without importing Transformers."""
     return any(kind.__name__ == "PreTrainedModel" for kind in type(model).__mro__)
 
 

@@ -17,11 +17,11 @@ from gossamer.integrations.trainer_run import TrainerRun
 def _save_as_evaluated(part: TrainerRun, saver: object) -> None:
     """Let checkpoints hold the shared model, where that is the one with their score."""
 
-    def save(call: Callable[..., None], *given: Any, **named: Any) -> None:
+    def _save(call: Callable[..., None], *given: Any, **named: Any) -> None:
         with part.run._using_shared_model():
             call(*given, **named)
 
-    part.hooks.enter_context(wrapped(saver, "_save_checkpoint", save))
+    part.hooks.enter_context(wrapped(saver, "_save_checkpoint", _save))
 
 
 def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
@@ -36,7 +36,7 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
         load_best()
         return sign * float(state.best_metric)
 
-    def on_train_end(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def _on_train_end(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
         if (score := part.share_best(load)) is not None:
             if state.best_model_checkpoint in (None, earlier):
                 folder = Path(trainer._get_output_dir(trial=None))
@@ -52,7 +52,7 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
     if args.load_best_model_at_end or args.save_strategy == "best":
         _save_as_evaluated(part, trainer)
         part.hooks.enter_context(wrapped(trainer, "_load_best_model", lambda _: None))
-        part.hooks.enter_context(wrapped(trainer.callback_handler, "on_train_end", on_train_end))
+        part.hooks.enter_context(wrapped(trainer.callback_handler, "on_train_end", _on_train_end))
 
 
 def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
@@ -82,7 +82,7 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
 
     def on_run_end(call: Callable[[], None]) -> None:
         if (score := part.share_best(load)) is not None:
-            saving.best_model_score = torch.tensor(sign * score)
+            saving.best_model_score = torch.tensor(sign * score, device="cpu")
             if checkpoint and saving.best_model_path != earlier:
                 checkpoint["state_dict"] = strategy.lightning_module_state_dict()
                 strategy.save_checkpoint(checkpoint, saving.best_model_path)
