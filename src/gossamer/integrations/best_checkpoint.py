@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from pickle import UnpicklingError
 from typing import Any
 
 import torch
@@ -73,7 +72,7 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
             return None
         try:
             checkpoint.update(strategy.load_checkpoint(saving.best_model_path))
-        except (FileNotFoundError, UnpicklingError) as error:
+        except Exception as error:  # noqa: BLE001 - of whichever checkpoint plugin
             text = f"{saving.best_model_path} is no candidate for the run's model: {error}"
             notify_of_site(part.run._site, "best_not_loaded", text)
             return None
