@@ -32,7 +32,7 @@ from gossamer.integrations.hooks import (
 from gossamer.integrations.hugging_face_steps import StepFollower
 from gossamer.integrations.output_folder import read_state
 from gossamer.integrations.trainer_run import MARK, TrainerRun
-from gossamer.integrations.trainer_schedules import AnyEpochs, create_scheduler
+from gossamer.integrations.trainer_schedules import AnyEpochs, scheduler_hook
 from gossamer.integrations.versions import check_versions
 from gossamer.utils.shell import needs_extra
 
@@ -91,7 +91,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         hooks: dict[str, Callable[..., Any]] = {
             "get_train_dataloader": partial(self._loader, trainer),
             "set_initial_training_values": self._plan,
-            "create_scheduler": partial(create_scheduler, part, trainer),
+            "create_scheduler": scheduler_hook(part, trainer),
             "_load_optimizer_and_scheduler": partial(self._load_optimizer, trainer),
         }
         for name, hook in () if self._run.is_alone else hooks.items():

@@ -34,7 +34,7 @@ class AnyEpochs(int):
 def _may_count_alone(part: TrainerRun) -> bool:
     """Return whether neither a setting nor earlier training has fixed the schedule's steps."""
     is_fixed = part.first_step or part.given_steps or part.run.tokens
-    return not (is_fixed or part.run._run_settings().began_before_0_6)
+    return not (is_fixed or part.run._keeps_former_schedule())
 
 
 def _batches_alone(part: TrainerRun) -> int | None:
@@ -47,20 +47,21 @@ def _batches_alone(part: TrainerRun) -> int | None:
     return batches
 
 
-def create_scheduler(
-    part: TrainerRun, trainer: Any, create: Callable[..., Any], /, *given: Any, **named: Any
-) -> Any:
-    """Stand for `create_scheduler` of a Hugging Face Trainer."""
+def scheduler_hook(part: TrainerRun, trainer: Any) -> Callable[..., Any]:
+    """Return the hook for `create_scheduler` of a Hugging Face Trainer."""
     args = trainer.args
-    if args.max_steps > 0 or not _may_count_alone(part) or not (batches := _batches_alone(part)):
-        return create(*given, **named)
-    steps = math.ceil(args.num_train_epochs * -(-batches // args.gradient_accumulation_steps))
-    if given:
-        made = create(steps, *given[1:], **named)
-    else:
-        made = create(**named | {"num_training_steps": steps})
-    part.run._schedules.count_alone(trainer.lr_scheduler)
-    return made
+
+    def _create(
+        create: Callable[..., Any], num_training_steps: int, *more: Any, **named: Any
+    ) -> Any:
+        if args.max_steps > 0 or not _may_count_alone(part) or not (count := _batches_alone(part)):
+            return create(num_training_steps, *more, **named)
+        steps = math.ceil(args.num_train_epochs * -(-count // args.gradient_accumulation_steps))
+        made = create(steps, *more, **named)
+        part.run._schedules.count_alone(trainer.lr_scheduler)
+        return made
+
+    return _create
 
 
 def setup_optimizers(part: TrainerRun, setup: Callable[[Any], None], trainer: Any) -> None:

@@ -12,7 +12,7 @@ from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.join.registration import Registration
+from gossamer.cluster.join.loop_rates import LoopRates
 from gossamer.errors import ConfigError, TooLate
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled
@@ -208,10 +208,19 @@ def test_other_forms_end_with_the_run_or_say_so(tmp_path, notices, kind, form, s
 
 
 def test_a_run_of_an_earlier_release_keeps_its_schedule(tmp_path, notices, monkeypatch):
-    read, old = Registration._run_settings, {"began_before_0_6": True}
-    monkeypatch.setattr(Registration, "_run_settings", lambda run: read(run).model_copy(update=old))
-    program, _ = together(tmp_path, [Program("cycle", form="used") for _ in "ab"])
-    assert [r for _, r in program.rates] == [r for _, r in Program("cycle").train().rates[:36]]
+    with monkeypatch.context() as former:
+        state = LoopRates.state
+        former.setattr(LoopRates, "pace", lambda *_: None)
+        former.setattr(
+            LoopRates, "state", lambda *a: {k: v for k, v in state(*a).items() if k != "is_former"}
+        )
+        together(tmp_path, [Program("cycle", form="used") for _ in "ab"], (9, 9))
+    plain = Program("cycle").train().rates
+    for crash_at in (29, -1):  # by then the former checkpoints are gone
+        program, _ = together(
+            tmp_path, [Program("cycle", form="used") for _ in "ab"], [crash_at] * 2
+        )
+        assert all(step and rate == plain[step][1] for step, rate in program.rates)
     assert "cut short" in notices.texts("schedule_length")[0]
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from fractions import Fraction
 from typing import Any
@@ -28,13 +28,21 @@ RATES_APART = 2.0
 """Learning rates that differ by a larger factor are assumed to be from different schedules."""
 
 
+def has_former_schedule(label: Mapping[str, Any]) -> bool:
+    """Return whether a worker's checkpoint has a schedule that began before 0.6.0."""
+    saved = label.get("schedule") or {}
+    return bool(saved.get("is_former", "schedulers" in saved and label.get("steps_completed")))
+
+
 class LoopRates:
     """The part of the engine that knows the rates, in the user's thread of each rank.
 
     Attributes:
         used: the first rate of each recent round, which the coordinator compares.
+        is_former: see `has_former_schedule`.
     """
 
+    is_former = False
     _position: Position | None = None
     _length: RunLength | None = None
     _hooks: Sequence[RemovableHandle] = ()
@@ -82,7 +90,7 @@ class LoopRates:
     def state(self, worker: int) -> dict[str, Any]:
         """Return what checkpoints and joiners get, as JSON."""
         assert self._program is not None
-        state = {} if self.schedule is None else self.schedule.state()
+        state = self.schedule.state() | {"is_former": self.is_former} if self.schedule else {}
         if self._length is not None:
             state["length"] = [self._length.tokens, self._length.num_steps]
         if self._clock is not None:

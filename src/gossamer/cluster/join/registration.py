@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch import nn
@@ -13,14 +13,14 @@ from gossamer.cluster.coordinator.reservations import reserve_index
 from gossamer.cluster.join import declaring, own_data
 from gossamer.cluster.join.engine import Optimizers, Schedulers
 from gossamer.cluster.join.loop import Loops
+from gossamer.cluster.join.loop_rates import LoopRates, has_former_schedule
 from gossamer.cluster.join.options import (
     Options,
     ask_coordinator,
     check_method,
     check_takes_programs,
 )
-from gossamer.cluster.join.schedule_clock import ScheduleClock
-from gossamer.cluster.join.schedules import EpochPlan, check_pace
+from gossamer.cluster.join.schedules import check_pace
 from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.join.tensor_parallel import data_rank
 from gossamer.cluster.net.certs import Credentials, own_credentials
@@ -144,15 +144,24 @@ class Registration(Loops):
         return self._reservation().tokens
 
     def _began_without_outside(self) -> bool:
-        """Ask this site's checkpoints, as the store may have been lost, or else the coordinator."""
-        folder, worker = self._options.folder, self.worker
+        return self._began_before_0_6(lacks_outside)
+
+    def _keeps_former_schedule(self) -> bool:
+        return self._began_before_0_6(has_former_schedule)
+
+    def _began_before_0_6(self, shows: Callable[[Mapping[str, Any]], bool]) -> bool:
+        """Ask the checkpoints in the run's folder, as a resume clears the store, or else that."""
+        folder, worker, settings = self._options.folder, self.worker, self._run_settings()
 
         def look() -> dict[str, bool]:
-            saved = complete(worker_folder(Home.of(folder).folder, worker)) if folder else {}
-            label = next(filter(None, map(read_label, saved.values())), None)
-            return {"lacks": lacks_outside(label) if label else self._settings.began_before_0_6}
+            homes = (
+                [worker_folder(Home.of(folder).folder, n) for n in (worker, 0)] if folder else []
+            )
+            saved = (checkpoint for home in homes for checkpoint in complete(home).values())
+            label = next(filter(None, map(read_label, saved)), None)
+            return {"is_old": shows(label) if label else settings.began_before_0_6}
 
-        return bool(self._site.broadcast(look)["lacks"])
+        return bool(self._site.broadcast(look)["is_old"])
 
     def _data_rank(self) -> tuple[int, int]:
         return data_rank(self._given[0], self._site.rank, self._site.size)
@@ -203,11 +212,12 @@ class Registration(Loops):
         if not self._has_given_rounds and length is not None:
             check_pace(self._schedules.unprepared, self._site.size, lambda: length.steps)
 
-    def _fit_schedules(self) -> tuple[EpochPlan | None, ScheduleClock | None]:
-        if self._wanted is None:
-            return None, None
-        is_old = self._run_settings().began_before_0_6
-        return self._schedules.fit(self._wanted[1], self._site.size, began_before_0_6=is_old)
+    def _fit_schedules(self, rates: LoopRates) -> None:
+        if rates.schedule is None:
+            return
+        is_old = rates.is_former = self._keeps_former_schedule()
+        epochs = None if self._wanted is None else self._wanted[1]
+        rates.pace(*self._schedules.fit(epochs, self._site.size, began_before_0_6=is_old))
 
     def _course(self) -> Course:
         loader, inner_steps = self._loader, self._method.inner_steps

@@ -534,7 +534,7 @@ class Run(Registration):
                 has_cursor = self._loader.cursor or self._settings.began_before_0_6
                 self._state.add(self._loader.saved_objects() if has_cursor else {})
             self._own.position = Position(self._course(), self._site.broadcast, self._site.gather)
-        self._own.rates.pace(*self._fit_schedules())
+        self._fit_schedules(self._own.rates)
         data = self._declared_data
         self._own.has_whole_data = None if data is None else data.is_shared
         self._own.replica.always_scales = self._method.always_scales

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import sys
 from dataclasses import dataclass
 from fractions import Fraction
 
@@ -24,7 +24,7 @@ class ScheduleClock:
     epoch_steps: Fraction
     size: int
     calls: int = 1
-    limit: float = math.inf
+    limit: int = sys.maxsize
 
     def step_at(self, run_step: int) -> int:
         """Return the program's step at the point of the data where a step of the run begins."""
@@ -32,8 +32,8 @@ class ScheduleClock:
         if abs(batching.examples / size - self.epoch_steps) >= 1:  # as with data of its own
             size = batching.examples / self.epoch_steps
         epoch, steps = divmod(run_step, batching.epoch_steps)
-        within = min(steps * sum(batching.sizes) / size, max(0, self.epoch_steps - 1))
-        return int(min(epoch * self.epoch_steps + within, self.limit))
+        within = min(steps * sum(batching.sizes) / size, max(Fraction(0), self.epoch_steps - 1))
+        return min(int(epoch * self.epoch_steps + within), self.limit)
 
     def state(self) -> dict[str, float]:
         """Return what tells the clocks of two sites apart, as JSON."""
