@@ -194,6 +194,9 @@ def with_ema(join: Join, worker: int) -> Any:
                 weight.lerp_(model.weight.data, 0.1)
             seen.append(model.weight.detach().clone())
             run.step(1.0)
+        twin.weight.data.add_(worker)
+        run._has_reported_end = False  # as `inclusive=True` allows a further step
+        run.step(1.0)
     return [held.state_dict() for held in (shadows, averaged, twin)], seen
 
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from gossamer.cluster.join.models import apart_from, originals_of
 from gossamer.cluster.join.parameters import unwrapped
-from gossamer.cluster.join.site import Site, named_parameters, share_of
+from gossamer.cluster.join.site import Site, local_part, named_parameters, share_of
 from gossamer.errors import ConfigError
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import unusual_kind
@@ -36,6 +36,7 @@ class Ema:
         self.steps = 0
         self.shapes: dict[str, tuple[int, ...]] = {}
         self._originals: dict[str, str] = {}
+        self._final: dict[str, Tensor] = {}
 
     def _add(self, name: str, given: Any) -> None:
         if not hasattr(given, "state_dict"):
@@ -81,6 +82,18 @@ class Ema:
                 if self.shapes[name] == weights[original].shape:
                     part = share_of(site, self.shapes[name])
                     site.write(tensors[name], part, site.read(weights[original], part))
+
+    def end(self) -> None:
+        """Remember the run's result for `undo_updates`."""
+        self._final = {
+            n: local_part(value).to("cpu", copy=True) for n, value in self.kept().items()
+        }
+
+    def undo_updates(self) -> None:
+        """Return to the values at `end`."""
+        with self.writing() as tensors:
+            for name, final in self._final.items():
+                local_part(tensors[name]).copy_(final)
 
     def kept(self) -> dict[str, Tensor]:
         """Return the tensors that sites exchange, with `steps`."""

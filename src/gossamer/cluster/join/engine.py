@@ -441,6 +441,7 @@ class UserEngine:
         self._num_over_reads = 0
         if self.outcome is not None:  # undo further steps, to keep the run's result
             self.values.give()
+            self.ema.undo_updates()
             return False
         if self._num_steps == 0:
             raise ConfigError("run.step: enter the run first, with `with gm.join(...) as run:`")
@@ -547,6 +548,7 @@ class UserEngine:
                 self._written = set(self._all_slots)
                 self._load_state(command)
                 self.values.part_from_model()
+                self.ema.end()
                 return False
             if command.what == "train":
                 self.rounds_completed = command.rounds_completed

@@ -88,7 +88,7 @@ def thawed(optimizer: object) -> Iterator[None]:
         for tensors in trained if len(trained) > 1 else ():
             if not any(tensor.requires_grad for tensor in tensors):
                 for tensor in filter(Tensor.is_floating_point, tensors):
-                    restore.callback(tensor.requires_grad_().requires_grad_, requires_grad=False)
+                    restore.callback(setattr, tensor.requires_grad_(), "requires_grad", False)
         yield
 
 
