@@ -457,12 +457,9 @@ ENDINGS = ("end", "stopped", "failed")
 """The kinds with which a journal ends, unless its process was killed."""
 
 
-LOOP_LEFT = "has left its loop"
 LOOPS_ENDED = "the loops of all sites have ended"
 
 
 def cause_of_end(who: str, reason: str) -> str:
     """Return why a run ends early, for messages; any worker may report `LOOPS_ENDED`."""
-    return {LOOPS_ENDED: reason, LOOP_LEFT: f"{who} {reason}"}.get(
-        reason, f"{who} has asked: {reason}"
-    )
+    return reason if reason == LOOPS_ENDED else f"{who} has asked: {reason}"

@@ -33,7 +33,6 @@ LONG_FUNCTIONS: dict[str, str] = {}
 BROAD_HANDLERS = {
     "cluster/join/declaring.py:shared_sample": "a check that only warns must end no program",
     "cluster/join/loop_exit.py:at_exit": "Python would print the error, and exit with 0",
-    "integrations/best_checkpoint.py:load": "an unreadable candidate must not fail a trained run",
     "tracking.py:_follow": "whatever a tracker raises is no reason to stop training",
 }
 # "file.py": why its functions may take any keyword.

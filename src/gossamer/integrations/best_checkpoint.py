@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 
-from gossamer.cluster.join.site import notify_of_site
 from gossamer.integrations.hooks import wrapped
 from gossamer.integrations.trainer_run import TrainerRun
 
@@ -35,14 +34,16 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
         load_best()
         return sign * float(state.best_metric)
 
+    def save(score: float) -> None:
+        if state.best_model_checkpoint in (None, earlier):
+            folder = Path(trainer._get_output_dir(trial=None))
+            state.best_model_checkpoint = str(folder / f"checkpoint-{state.global_step}")
+        state.best_metric = sign * score
+        trainer.save_model(state.best_model_checkpoint, _internal_call=True)
+        trainer.accelerator.wait_for_everyone()
+
     def _on_train_end(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        if (score := part.share_best(load)) is not None:
-            if state.best_model_checkpoint in (None, earlier):
-                folder = Path(trainer._get_output_dir(trial=None))
-                state.best_model_checkpoint = str(folder / f"checkpoint-{state.global_step}")
-            state.best_metric = sign * score
-            trainer.save_model(state.best_model_checkpoint, _internal_call=True)
-            trainer.accelerator.wait_for_everyone()
+        part.share_best(load, save, keeps=args.load_best_model_at_end)
         result = call(*given, **named)
         if args.load_best_model_at_end and not part.has_result:  # it has left the run
             load()
@@ -63,34 +64,32 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
     )
     if (saving := next(monitoring, None)) is None:
         return
-    strategy, sign = trainer.strategy, -1 if saving.mode == "max" else 1
-    earlier = saving.best_model_path if part.first_step else ""  # is never overwritten
-    checkpoint: dict[str, Any] = {}
+    module, sign = trainer.lightning_module, -1 if saving.mode == "max" else 1
+    weights: dict[str, Any] = {}  # of the best checkpoint, whose file only unpickling could read
+
+    def keep_weights(call: Callable[..., None], trainer: Any, path: str) -> None:
+        call(trainer, path)
+        if path == saving.best_model_path:
+            for name, value in module.state_dict().items():
+                weights[name] = value.to("cpu", copy=True) if torch.is_tensor(value) else value
 
     def load() -> float | None:
-        if saving.best_model_score is None:
+        if not weights:
             return None
-        try:
-            checkpoint.update(strategy.load_checkpoint(saving.best_model_path))
-        except Exception as error:  # noqa: BLE001 - of whichever checkpoint plugin
-            text = f"{saving.best_model_path} is no candidate for the run's model: {error}"
-            notify_of_site(part.run._site, "best_not_loaded", text)
-            return None
-        strategy.load_model_state_dict(checkpoint, strict=False)
+        module.load_state_dict(weights, strict=False)
         return sign * float(saving.best_model_score)
 
+    def save(score: float) -> None:
+        saving.best_model_score = torch.tensor(sign * score, device="cpu")
+        if not weights:  # an earlier process's checkpoint is never overwritten
+            name = f"best-step={trainer.global_step}"
+            saving.best_model_path = saving.format_checkpoint_name({}, name)
+        trainer.save_checkpoint(saving.best_model_path, saving.save_weights_only)
+
     def on_run_end(call: Callable[[], None]) -> None:
-        if (score := part.share_best(load)) is not None:
-            saving.best_model_score = torch.tensor(sign * score, device="cpu")
-            if checkpoint and saving.best_model_path != earlier:
-                checkpoint["state_dict"] = strategy.lightning_module_state_dict()
-                strategy.save_checkpoint(checkpoint, saving.best_model_path)
-                strategy.barrier()
-            else:
-                name = f"best-step={trainer.global_step}"
-                saving.best_model_path = saving.format_checkpoint_name({}, name)
-                trainer.save_checkpoint(saving.best_model_path, saving.save_weights_only)
+        part.share_best(load, save, keeps=False)
         call()
 
+    part.hooks.enter_context(wrapped(saving, "_save_checkpoint", keep_weights))
     _save_as_evaluated(part, saving)
     part.hooks.enter_context(wrapped(trainer.fit_loop, "on_run_end", on_run_end))

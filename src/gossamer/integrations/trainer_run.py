@@ -222,25 +222,31 @@ class TrainerRun:
         """Return whether the run has ended with this site."""
         return (outcome := self.run._own.outcome) is not None and outcome.summary is not None
 
-    def share_best(self, load: Callable[[], float | None]) -> float | None:
-        """Give the model the best of the sites' checkpoints, and return its score, if it has one.
+    def share_best(
+        self, load: Callable[[], float | None], save: Callable[[float], None], *, keeps: bool
+    ) -> None:
+        """Make the best of the sites' checkpoints the run's model.
 
         Args:
             load: loads this site's best checkpoint, if any, and returns its score; lower is better.
+            save: saves the model as the best checkpoint, with this score.
+            keeps: the program goes on with that model, and not with the last.
         """
         run = self.run
         self.end_pause()
         if not (run.over or run._has_given_rounds):
             run._complete_round()
         if not self.has_result:
-            return None
+            return
         values = run._own.values
         last, score = values.copy_on_host(), load()
         run._conclude(math.inf if score is None else score)
         if (best := run.summary.get("best")) is not None:
-            return float(best["score"])
-        values.restore(last)
-        return score if run.summary.get("came_late") else None
+            save(float(best["score"]))
+        if best is None or not keeps:
+            values.restore(last)
+        if best is None and score is not None and run.summary.get("came_late"):
+            save(score)
 
     def leave(self, error: BaseException | None = None, *, is_interrupted: bool = False) -> None:
         """Undo the hooks and leave the run. A Trainer that has stopped is like a loop's `break`.

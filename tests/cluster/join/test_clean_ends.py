@@ -106,5 +106,19 @@ def test_with_ends_any_loop(tmp_path, method, rounds, has_loader):
                 site.step()
             if run.worker:
                 sys.exit(0)
+            run.end_early()
 
     assert_one_saved_model(tmp_path, together(tmp_path, method, rounds, loop))
+
+
+@pytest.mark.filterwarnings("ignore:this worker has left")
+def test_the_others_train_on_when_one_site_leaves_its_block(tmp_path):
+    def loop(site, run):
+        with run:
+            for _ in islice(run.steps(20), None if run.worker else 2):
+                site.step()
+        steps[run.worker] = run.steps_completed
+
+    steps = {}
+    together(tmp_path, DILOCO, None, loop)
+    assert steps[1] == 20

@@ -88,7 +88,10 @@ def test_all_sites_hold_and_save_the_best_checkpoint(tmp_path, fit, method, opti
     def train(worker):
         disk, model = tmp_path / str(worker), models[worker]
         run = gm.join(address, worker=worker, folder=disk / "run")
-        states = [fit(run, model, disk / "out", built, **options), model.state_dict()]
+        states = [fit(run, model, disk / "out", built, **options)]
+        loads_best = fit is hugging_face and "saves" not in options
+        held = states[0]["weight"].item() if loads_best else model.evaluated[-1]
+        assert model.weight.item() == held  # as alone
         export_run(disk / "run", disk / "model", which="best" if worker and is_shared else None)
         states.append(load_file(disk / "model/model.safetensors"))
         last = run.summary["held_out"]

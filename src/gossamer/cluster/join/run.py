@@ -399,7 +399,6 @@ class Run(Registration):
     _master_weights: MasterWeights | None = None
     _lacks_outside = False  # see `gossamer.migrations.outside_parameters`
     _has_logged_late = False
-    _has_block = False  # a `with`, after which the program expects the run's model
     _concludes = False  # a Trainer evaluates and saves after its last step
     _is_at_boundary = True  # no step has been done in this round
     _noted_round: int | None = None  # of a Trainer's newest evaluation
@@ -515,7 +514,6 @@ class Run(Registration):
             raise ConfigError(declaring.NO_LENGTH)
 
     def __enter__(self) -> Run:
-        self._has_block = True
         return self._enter()
 
     def _enter(self) -> Run:
@@ -648,8 +646,7 @@ class Run(Registration):
             return
         process, self._has_completed_round = self._process, True
         if process is not None:
-            is_final = self._has_block and not self._watchdog._signals.was_told_to_stop()
-            process.ending.ends_all = is_final or self._has_asked_to_end
+            process.ending.ends_all = self._has_asked_to_end
             process.ending.loop = "ended"
             text = f"this loop has ended after {self._position()}; waiting for the round's end"
             notify("loop_ended", text, severity="info")

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.process.trainer import ProcessProgress
-from gossamer.events import LOOP_LEFT, LOOPS_ENDED
+from gossamer.events import LOOPS_ENDED
 from gossamer.membership.protocol import View
 
 _POLL_S = 0.05
@@ -79,7 +79,7 @@ class EarlyEnding:
         if not client.connected or (others_train and not self.ends_all):
             self.loop = "ended alone"
         else:
-            self.ask(self._reason or (LOOP_LEFT if others_train else LOOPS_ENDED))
+            self.ask(self._reason or LOOPS_ENDED)
 
     async def hold(self, client: Client, boundary: int) -> None:
         """Wait at a boundary while an end is being decided."""
