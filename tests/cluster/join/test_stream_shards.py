@@ -270,3 +270,18 @@ def test_litdata_downloads_only_the_chunks_that_a_site_trains(tmp_path):
 
     assert Run(remote).train() == ALL
     assert len(SHARDS) <= len([*tmp_path.glob("[ab]/**/*.bin")]) <= len(SHARDS) + 2
+
+
+@pytest.mark.parametrize("is_sorted", [True, False])
+def test_shards_that_are_each_of_one_class_get_a_warning(notices, is_sorted):
+    labels = [n // 80 if is_sorted else n % 2 for n in ALL]
+    rows = pytest.importorskip("datasets").Dataset.from_dict({"n": labels, "same": [7] * len(ALL)})
+    Run(lambda: DataLoader(rows.to_iterable_dataset(6).shuffle(0), BATCH)).train()
+    assert ("shards_sorted" in notices.codes) == is_sorted
+
+
+def test_later_passes_keep_out_what_a_shuffled_stream_skips(make):
+    stream = make().dataset
+    held_out = Counter(row["n"] for row in stream.take(40))
+    trained = Run(lambda: DataLoader(stream.skip(40), BATCH), 2 * STEPS).train()
+    assert trained.keys() == (ALL - held_out).keys()

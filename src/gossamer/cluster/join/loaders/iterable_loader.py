@@ -23,7 +23,7 @@ from gossamer.cluster.join.loaders.numbered import NumberedItems, map_leaves
 from gossamer.cluster.join.loaders.prepared import LoaderRun
 from gossamer.cluster.join.loaders.sampling import replicas_of, sampler_at, stock_name
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
-from gossamer.cluster.join.loaders.streams import length_of, nodes_of
+from gossamer.cluster.join.loaders.streams import length_of, nodes_of, set_pass
 from gossamer.cluster.join.loaders.swapped_generators import SwappedGenerators, generator_checksums
 from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy, start_on_cpu
 from gossamer.errors import ConfigError, GossamerError
@@ -253,8 +253,7 @@ class UnshardedLoader(IterableLoader):
             chunks.prefetch_factor = max(2, round((loader.prefetch_factor or 2) * per_step))
         start_on_cpu(chunks)
         for epoch in itertools.count():
-            if hasattr(stream, "set_epoch"):
-                stream.set_epoch(epoch)
+            set_pass(stream, epoch)
             yield itertools.chain.from_iterable(chunks) if loader.num_workers else stream
 
 

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import itertools
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
+
+import torch
+from torch.utils._pytree import tree_leaves
 
 from gossamer.cluster.join.loaders.comparison import sample_of
 from gossamer.cluster.join.loaders.prepared import LoaderRun
@@ -14,6 +18,7 @@ from gossamer.cluster.join.loaders.shards import Shards
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.membership.protocol import DataSample
+from gossamer.notices import notify
 from gossamer.order.permutation import shuffled, strided
 from gossamer.order.queue import GRANT_STEPS_MAX, QueuedStep, StepQueue
 from gossamer.order.ranges import NONE, Ranges
@@ -21,6 +26,7 @@ from gossamer.order.stream_places import RankReport, StreamSupply
 
 _STEPS_HELD_MAX = 256  # each grant costs a round trip
 _PARTS_LEAST = 16  # into which grants cut the rest of a run, so that a slow site trains its last
+_SORTED_LEAST = 16  # batches of one label, for each of two labels, that suggest sorted shards
 
 
 def _choose(shards: Shards, seed: int, stride: int, slot: int) -> tuple[int, int]:
@@ -50,6 +56,9 @@ class ShardLoader(StreamLoader):
         self._readers: ShardReaders | None = None
         self._batches: dict[int, tuple[Ranges, Any]] = {}  # by number, until they are trained
         self._newest: list[Any] = []
+        self._checks_mixing = shards.is_shuffled and shards.batch >= 4 and not run.rank
+        # By field, the batches that have only one label; under None, the mixed ones.
+        self._labels = defaultdict[int, Counter[int | None]](Counter)
 
     def sample(self) -> DataSample:
         return sample_of(self._shards.names).model_copy(update={"order": self._shards.count})
@@ -68,7 +77,25 @@ class ShardLoader(StreamLoader):
             if number not in self._batches:
                 batch = self._read(queue, number)
                 self._batches[number], self._newest = (queue.supply.take_drawn(), batch), [batch]
+                if self._checks_mixing:
+                    self._check_mixing(batch)
             yield step, self._shards.finish(self._batches[number][1])
+
+    def _check_mixing(self, batch: Any) -> None:
+        """Warn once if a shuffled stream's batches are each of one class."""
+        for field, labels in enumerate(tree_leaves(batch)):
+            if torch.is_tensor(labels) and labels.dim() == 1 and labels.dtype == torch.int64:
+                seen, values = self._labels[field], set(labels.tolist())
+                seen[values.pop() if len(values) == 1 else None] += 1
+                if sum(count >= _SORTED_LEAST + seen[None] for count in seen.values()) > 1:
+                    self._checks_mixing = False
+                    notify(
+                        "shards_sorted",
+                        "the stream's shards seem sorted by class, and the run shuffles only "
+                        "within a shard, which can spoil the model; write mixed shards, or wrap "
+                        "the stream in your own IterableDataset, which each site reads whole",
+                    )
+                    return
 
     def _begin(self, queue: StepQueue, supply: StreamSupply) -> None:
         run, shards = self._run, self._shards

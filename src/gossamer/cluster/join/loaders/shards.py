@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from gossamer.cluster.join.loaders.streams import length_of
+from gossamer.cluster.join.loaders.streams import length_of, stages_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader, is_of
 from gossamer.errors import ConfigError
 
@@ -80,14 +80,6 @@ def _name(stage: Any) -> str:
     return getattr(getattr(stage, "f", stage), "__name__", type(stage).__name__)
 
 
-def _stages(stage: Any) -> Iterator[Any]:
-    """Yield a stage of a `datasets` stream, and all that it reads from."""
-    yield stage
-    inner = getattr(stage, "ex_iterable", None)
-    for source in getattr(stage, "ex_iterables", ()) if inner is None else [inner]:
-        yield from _stages(source)
-
-
 def _once(stage: Any) -> Any:
     """Return a stage of a `datasets` stream without `repeat`, which the run's passes replace."""
     if _name(stage) == "RepeatExamplesIterable":
@@ -104,7 +96,7 @@ class _DatasetsShards(Shards):
         stream = self._stream = copy.copy(self._stream)
         stream._distributed = None  # replaced, as a DistributedSampler is
         stream._ex_iterable = _once(stream._ex_iterable)
-        stages = list(_stages(stream._ex_iterable))
+        stages = list(stages_of(stream._ex_iterable))
         kinds = {_name(stage).removesuffix("ExamplesIterable") for stage in stages}
         self.examples, self.is_shuffled = length_of(stream), "BufferShuffled" in kinds
         count = getattr(stream, "num_shards", 0)
@@ -121,7 +113,7 @@ class _DatasetsShards(Shards):
     def names(self) -> list[Any]:
         return [
             source.data.slice(0, 1).to_pydict() if is_of(source, "datasets", "Dataset") else source
-            for stage in _stages(self._stream._ex_iterable)
+            for stage in stages_of(self._stream._ex_iterable)
             for sources in getattr(stage, "kwargs", {}).values()
             if isinstance(sources, list)
             for source in sources

@@ -137,8 +137,7 @@ class Stream:
         loader = self._loader(part)
         stateful = loader if hasattr(loader, "state_dict") else part
         for number in itertools.count(first_pass):
-            if hasattr(part, "set_epoch"):
-                part.set_epoch(self._first_epoch + number)
+            set_pass(part, self._first_epoch + number)
             if state is not None:
                 stateful.load_state_dict(decode_state(state))
             first = self._next
@@ -201,6 +200,27 @@ class Stream:
             keys = shallow_copy(keys)
             keys.batch_size = user.batch
         return user.copy(part, keys, seed)
+
+
+def stages_of(stage: Any) -> Iterator[Any]:
+    """Yield a stage of a `datasets` stream, and all that it reads from."""
+    yield stage
+    inner = getattr(stage, "ex_iterable", None)
+    for source in getattr(stage, "ex_iterables", ()) if inner is None else [inner]:
+        yield from stages_of(source)
+
+
+def set_pass(stream: Any, number: int) -> None:
+    """Reshuffle a stream for a pass, unless its `skip` or `take` would let held-out examples in."""
+    stream = stream._whole if isinstance(stream, _Strided) else stream
+    is_cut_at_random = any(
+        hasattr(source, "generator")
+        for stage in stages_of(getattr(stream, "_ex_iterable", None))
+        if type(stage).__name__ in ("SkipExamplesIterable", "TakeExamplesIterable")
+        for source in stages_of(stage)
+    )
+    if hasattr(stream, "set_epoch") and not is_cut_at_random:
+        stream.set_epoch(number)
 
 
 def nodes_of(stream: Any) -> int:
