@@ -38,6 +38,7 @@ class Position:
     merges: int = 0
     held_out_note: str = ""  # says if that loss is not of all sites' data
     held_out_round: int = 0
+    best_score: str = ""  # see `Status`
 
     def line(self, left_s: float | None = None) -> str:
         """Return the figures that are known as one line."""
@@ -50,8 +51,9 @@ class Position:
             f"merge {self.merges} done" if self.merges else "",
             "" if self.loss is None else f"loss {self.loss:.4g}",
             ""
-            if self.held_out is None
+            if self.held_out is None or self.best_score
             else f"held-out loss {self.held_out:.4g}{when}{self.held_out_note}",
+            self.best_score and f"best checkpoint's {self.best_score}",
             "" if self.goodput is None else f"goodput {self.goodput:.0%}",
             f"about {format_duration(left_s)} left" if left_s else "",
         ]
@@ -76,6 +78,7 @@ def position_of(status: Status) -> Position | None:
         held_out=None if status.held_out is None else status.held_out.loss,
         held_out_note=missing_note(status.held_out.missing if status.held_out else ()),
         held_out_round=status.held_out.round if status.held_out else 0,
+        best_score=status.best_score,
         merges=min((age.count for age in merges if age is not None), default=0),
     )
 

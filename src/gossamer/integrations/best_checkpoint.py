@@ -43,7 +43,8 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
         trainer.accelerator.wait_for_everyone()
 
     def _on_train_end(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        part.share_best(load, save, keeps=args.load_best_model_at_end)
+        metric = "eval_" + (args.metric_for_best_model or "loss").removeprefix("eval_")
+        part.share_best(load, save, (metric, sign), keeps=args.load_best_model_at_end)
         result = call(*given, **named)
         if args.load_best_model_at_end and not part.has_result:  # it has left the run
             load()
@@ -87,7 +88,7 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
         trainer.save_checkpoint(saving.best_model_path, saving.save_weights_only)
 
     def on_run_end(call: Callable[[], None]) -> None:
-        part.share_best(load, save, keeps=False)
+        part.share_best(load, save, (saving.monitor, sign), keeps=False)
         call()
 
     part.hooks.enter_context(wrapped(saving, "_save_checkpoint", keep_weights))

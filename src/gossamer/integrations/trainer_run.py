@@ -223,13 +223,19 @@ class TrainerRun:
         return (outcome := self.run._own.outcome) is not None and outcome.summary is not None
 
     def share_best(
-        self, load: Callable[[], float | None], save: Callable[[float], None], *, keeps: bool
+        self,
+        load: Callable[[], float | None],
+        save: Callable[[float], None],
+        metric: tuple[str, int],
+        *,
+        keeps: bool,
     ) -> None:
         """Make the best of the sites' checkpoints the run's model.
 
         Args:
             load: loads this site's best checkpoint, if any, and returns its score; lower is better.
             save: saves the model as the best checkpoint, with this score.
+            metric: its name, and the sign that makes a score of it.
             keeps: the program goes on with that model, and not with the last.
         """
         run = self.run
@@ -238,6 +244,8 @@ class TrainerRun:
             run._complete_round()
         if not self.has_result:
             return
+        if run._process is not None:
+            run._process.best_metric = metric
         values = run._own.values
         last, score = values.copy_on_host(), load()
         run._conclude(math.inf if score is None else score)

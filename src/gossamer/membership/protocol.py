@@ -784,6 +784,7 @@ class LeaveRequest(FromProcess):
     left_out: tuple[Index, ...] = ()  # workers without which its last average was repeated
     failure: Text = ""  # of one that has finished: why its result is spoilt; empty if it is not
     mixing: Mixing = Mixing()  # of a worker that has finished
+    best_score: Text = ""  # see `Status`
     effort: Effort | None = None  # as reports lag
     kept: Kept | None = None  # likewise
 
@@ -903,6 +904,7 @@ class Status(Message):
     incidents: tuple[Event, ...] = ()  # the same, of the whole history
     problems: tuple[Event, ...] = ()  # the newest warning of each process and code, with "count"
     held_out: HeldOutLoss | None = None  # the newest
+    best_score: Text = ""  # metric and value, if the run's model is a Trainer's best checkpoint
     failure: Text = ""  # why the run's result is spoilt; empty if it is not
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_SHOWN)] = ()
     pairs_left_out: Counter = 0  # see `membership.pair_selection`

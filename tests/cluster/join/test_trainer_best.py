@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader
 from transformers import EarlyStoppingCallback, Trainer, TrainingArguments
 
 import gossamer as gm
+from gossamer.cluster.coordinator import server
+from gossamer.cluster.progress_lines import showing_progress
 from gossamer.exporting import export_run
 from gossamer.integrations import GossamerCallback, LightningCallback
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
@@ -84,7 +86,9 @@ def lightning(run, model, out, built):
         ),
     ],
 )
-def test_all_sites_hold_and_save_the_best_checkpoint(tmp_path, fit, method, options):
+def test_all_sites_hold_and_save_the_best_checkpoint(
+    tmp_path, monkeypatch, caplog, *, fit, method, options
+):
     def train(worker):
         disk, model = tmp_path / str(worker), models[worker]
         run = gm.join(address, worker=worker, folder=disk / "run")
@@ -101,6 +105,10 @@ def test_all_sites_hold_and_save_the_best_checkpoint(tmp_path, fit, method, opti
 
     models, built = [Model(), Model()], threading.Barrier(2, timeout=PATIENCE_S)
     is_shared = options.get("shard", True)
+    lines = []
+    monkeypatch.setattr(
+        server, "showing_progress", lambda at, _: showing_progress(at, lines.append)
+    )
     with (
         coordinator_and_syncers(tmp_path, method, workers=2, rounds=None) as address,
         ThreadPoolExecutor(2) as threads,
@@ -109,3 +117,7 @@ def test_all_sites_hold_and_save_the_best_checkpoint(tmp_path, fit, method, opti
     bests = [min(model.evaluated, key=lambda w: abs(w - 2)) for model in models]
     expected = min(bests, key=lambda w: abs(w - 2)) if is_shared else sum(bests) / 2
     assert weight == pytest.approx(expected)
+    loss = (expected - 2) ** 2 if is_shared else sum((w - 2) ** 2 for w in bests) / 2
+    shown = lines[-1].partition("best checkpoint's")[2].split()
+    assert float(shown[1]) == pytest.approx(loss, 1e-3)
+    assert "overshoots" not in caplog.text

@@ -181,6 +181,7 @@ class Client:
         self._num_outages = 0
         self.outbox = Outbox()
         self.held_out: tuple[HeldOutLoss, ...] = ()  # the run's pooled evaluations so far
+        self.best_score = ""  # see `Status`; sent on leaving
         self.before_leaving: Callable[[], None] = lambda: None  # may add to the outbox
         self.answer = Accepted(revision=0)  # to the newest report
         self._follows = asyncio.Event()  # cleared between leaving the run and joining it again
@@ -483,6 +484,7 @@ class Client:
             left_out=left_out,
             failure=failure,
             mixing=mixing or Mixing(),
+            best_score=self.best_score,
             effort=effort,
             kept=self.kept(),
         )

@@ -176,6 +176,7 @@ class Coordinator:
     _began_before_0_6 = False
     _told_interval = -1  # rounds between checkpoints, as last printed
     _places: PlaceLeases | None = None  # from the start on
+    _best_score = ""  # see `Status`
 
     def __init__(
         self,
@@ -315,7 +316,7 @@ class Coordinator:
         """Say if the run has ended far above its lowest loss; a recipe's launcher does so later."""
         run, method = self.membership, dict(self.settings.method or {})
         trains = any(own.role == "worker" and own.phase == "running" for own in run.seats)
-        if not trains and not self.settings.evaluated_every:
+        if not (trains or self.settings.evaluated_every or self._best_score):
             rows, verdict = evaluations(self._store, run), run.checkpoints.verdict
             kept = verdict.best.round if verdict and verdict.best else None
             if line := overshoot_warning(rows, method, kept, has_own_data=bool(self.data_weights)):
@@ -496,6 +497,7 @@ class Coordinator:
             "shares": site_shares(summed_work(self.history.latest().values())),
             "problems": _aged(self.history.problems()),
             "held_out": held_out and HeldOutLoss(**held_out),
+            "best_score": self._best_score,
         }
 
     def note_measurement(self, event: Mapping[str, Any]) -> None:
@@ -1061,6 +1063,7 @@ class Coordinator:
             self._offsets.note_leave(request.worker, request.effort.rounds)
         run = self.membership
         if request.cause == "finished" and run.seats[request.worker].role == "worker":
+            self._best_score = request.best_score or self._best_score
             self._warn_of_overshoot()
         return Accepted(revision=run.revision, verdict=run.checkpoints.verdict)
 

@@ -55,6 +55,7 @@ class UserWorkerProcess(WorkerProcess):
     _has_small_state = True  # as far as is known: objects in `state=` that are cheap to take
     _handed: tuple[Tensor, Tensor] | None = None  # the final model, while it waited
     write_template: Callable[[Path], None] | None = None  # until it has been called
+    best_metric = ("score", 1)  # a Trainer's name for it, and -1 if higher is better
     await_conclusion: Callable[[dict[str, Any]], float | None] | None = None  # of a Trainer
     position: Position | None = None  # of a program that has given its length or its loader
 
@@ -168,6 +169,9 @@ class UserWorkerProcess(WorkerProcess):
             self.progress.count()
         if score is not None:
             await self._run_as_member(self._share_best(state, score, summary))
+        if "best" in summary:
+            name, sign = self.best_metric
+            self._client.best_score = f"{name:.80} {sign * summary['best']['score']:.4g}"
         await self._evaluator.await_pooled()
         if pooled := self._client.held_out:
             summary["held_out"] = pooled[-1].model_dump(exclude={"sites"})

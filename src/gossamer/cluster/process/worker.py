@@ -545,6 +545,7 @@ class WorkerProcess(Process, Worker):
             goodput=self._goodput(),
             held_out=self._held_out,
             held_out_round=self._held_out_round,
+            best_score=self._client.best_score,
             held_out_note=" (at this site)" if self.data_weights else "",
         )
 
