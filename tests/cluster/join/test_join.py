@@ -602,7 +602,7 @@ def test_a_loop_that_does_not_end_with_the_run_is_told(tmp_path: Path) -> None:
     method, model = gm.LocalSGD(inner_steps=2), nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with coordinator(tmp_path, method, workers=1, rounds=3) as address:
-        early = pytest.warns(UserWarning, match="after 1 of 6 steps.* until `run.step` returns F")
+        early = pytest.warns(UserWarning, match="after 1 of 6 steps.* lacks the final model")
         with early, gm.join(address, method=method, model=model) as run:
             run.step()
         results = []

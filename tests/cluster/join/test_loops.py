@@ -88,7 +88,8 @@ def test_a_trainer_keeps_its_place_while_it_evaluates(tmp_path: Path) -> None:
         process.wait(PATIENCE_S)
     told = log.read_text()
     assert process.returncode == 0, told
-    assert re.findall(r"^evaluates (.*)$", told, re.MULTILINE) == ["evaluation", "evaluation", ""]
+    announced = re.findall(r"^evaluates (.*)$", told, re.MULTILINE)
+    assert announced == ["evaluation", "evaluation", "the Trainer's last evaluation and save"]
     losses = [float(loss) for loss in re.findall(r"^loss (.*)$", told, re.MULTILINE)]
     rounds = RunFolder(tmp_path / "worker-000").events("round")
     assert [event["train_loss"] for event in rounds] == pytest.approx(losses, rel=1e-3)

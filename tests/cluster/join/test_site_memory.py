@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.export import save_model
+from gossamer.cluster.join.models import tensors_to_save
 from gossamer.cluster.join.optimizer import UserOptimizer
 from gossamer.cluster.join.parameters import UserParameters
 from gossamer.cluster.join.site import ALONE, Site
@@ -136,7 +137,7 @@ def test_a_base_is_fetched_only_if_the_model_saves_it(how: str, tmp_path: Path) 
         model.add_adapter(lora)
     else:
         model = getattr(peft, how)(model=model, peft_config=lora)
-    state = UserParameters(model, None, ALONE).state_dict()
+    state = UserParameters(model, None, ALONE).state_dict(tensors_to_save(model))
     assert any("k_proj" in name for name in state) == (how == "inject_adapter_in_model")
     save_model(tmp_path / "ours", model, state)
     model.save_pretrained(tmp_path / "own")

@@ -12,6 +12,7 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor, nn
 
+from gossamer.cluster.export import without_base
 from gossamer.cluster.join.site import (
     ALONE,
     Site,
@@ -281,8 +282,9 @@ class UserParameters:
         return {index: each.own for index, each in found if not hasattr(each.own, "to_local")}
 
     def state_dict(self, tensors: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
-        """Return these tensors, or else all of the model's, on a site's rank 0; see `whole_of`."""
-        tensors = exported_tensors(self.model) if tensors is None else tensors
+        """Return these tensors, or else the model's to save, on a site's rank 0; see `whole_of`."""
+        if tensors is None:
+            tensors = without_base(self.model, exported_tensors(self.model))
         named = {plain_name(name): whole_of(self._site, value) for name, value in tensors.items()}
         self._site.barrier()
         return {name: whole.cpu() for name, whole in named.items()} if self._site.is_leader else {}

@@ -514,9 +514,6 @@ class Run(Registration):
             raise ConfigError(declaring.NO_LENGTH)
 
     def __enter__(self) -> Run:
-        return self._enter()
-
-    def _enter(self) -> Run:
         self._check_new()
         self._options.events.notices.enter()
         _ = self._own  # raises if the model is still not built
@@ -590,7 +587,7 @@ class Run(Registration):
         uncaught exception. It is also left
         when this thread calls `gm.join` for the same coordinator again, as a notebook's cell does.
         """
-        self._enter()
+        self.__enter__()
         if self._phase is _Phase.AWAITS_LOOP:
             return self
         self._started_in = threading.current_thread()
