@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, default_collate
 
 import gossamer as gm
 from gossamer.cluster.join.loaders import LoaderRun, prepared_loader
-from gossamer.cluster.process.position import Course, Position
+from gossamer.cluster.process.position import Course, Position, reads_by_cursor
 from gossamer.order.ledger import DataLedger, Sites
 from harnesses import sharded_streams
 from harnesses.sharded_streams import BATCH, loader_of
@@ -170,6 +170,7 @@ def test_a_run_goes_on_from_the_state_that_it_returns_to(make):
     kept, state = run.train(25).copy(), run.sites[0].save()
     run.train(10)
     assert kept + Run(make, state=state).train() == ALL
+    assert not reads_by_cursor({"schedule": state[2]})
 
 
 def test_a_rollback_can_skip_examples(make):
@@ -207,6 +208,7 @@ def test_a_run_that_began_with_cursors_keeps_them(make):
     run = Run(make, is_of_0_5=True)
     before, state = run.train(20).copy(), run.sites[0].save()
     assert before + Run(make, state=state).train(20) == run.train(20)
+    assert reads_by_cursor({"schedule": state[2]})
 
 
 def test_reading_goes_on_after_an_error_that_the_program_catches(make):

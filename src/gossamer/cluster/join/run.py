@@ -79,7 +79,7 @@ from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.process.evaluation import DELIVERY_S
 from gossamer.cluster.process.logged import checked_values
-from gossamer.cluster.process.position import Position
+from gossamer.cluster.process.position import Position, reads_by_cursor
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.cluster.storage.remote import Home
 from gossamer.errors import ConfigError, Interrupted
@@ -526,7 +526,7 @@ class Run(Registration):
         if self._wanted is not None or self._loader is not None:
             self._declare_length()
             if self._loader is not None and self._options.folder is not None:
-                has_cursor = self._loader.cursor or self._settings.began_before_0_6
+                has_cursor = self._loader.cursor or self._began_before_0_6(reads_by_cursor)
                 self._state.add(self._loader.saved_objects() if has_cursor else {})
             self._own.position = Position(self._course(), self._site.broadcast, self._site.gather)
         self._fit_schedules(self._own.rates)

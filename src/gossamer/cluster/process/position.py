@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -67,6 +67,12 @@ class Course:
         return replace(
             self, batching=batching, cursor=self.former_cursor, shares_data=False, shards=0
         )
+
+
+def reads_by_cursor(label: Mapping[str, Any]) -> bool:
+    """Return whether a worker's checkpoint is of a run whose sites read fixed parts."""
+    saved = (label.get("schedule") or {}).get(ORDER)
+    return bool(saved and has_cursors(Ranges.of(saved["done"])))
 
 
 class Position:
