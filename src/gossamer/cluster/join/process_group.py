@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossamer import sharding
+from gossamer.cluster.join.partitioned import Part, Partitioned, repartition
 from gossamer.cluster.join.site import (
     ALONE,
     Shapes,
@@ -98,6 +99,11 @@ def _share_sizes(shapes: Shapes, num_ranks: int) -> list[list[int]]:
     return [[part.stop - part.start for part in own] for own in rows]
 
 
+@cache
+def _rows_of_ranks(shape: tuple[int, ...], num_ranks: int) -> tuple[slice, ...]:
+    return tuple(rows_of_rank(shape, rank, num_ranks) for rank in range(num_ranks))
+
+
 def _ranks_by_rows(mesh: DeviceMesh, placements: tuple[object, ...]) -> list[int] | None:
     """Return the ranks that a `DTensor`'s rows are cut over; None if it is cut in another way."""
     from torch.distributed.tensor import Shard
@@ -165,6 +171,8 @@ class GroupSite(ReleasedSiteNames):
         """Return whether each process's part of a tensor is its share; the same on all."""
         from torch.distributed.tensor import DTensor  # takes a while to import
 
+        if isinstance(own, Partitioned):
+            return own.ranges == _rows_of_ranks(own.shape, self.size)
         if not isinstance(own, DTensor) or tuple(shape or own.shape) != tuple(own.shape):
             return False
         return self._ranks_by_rows(own.device_mesh, own.placements) == self._ranks
@@ -173,6 +181,8 @@ class GroupSite(ReleasedSiteNames):
     def read(self, own: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
         from torch.distributed.tensor import DTensor
 
+        if isinstance(own, Partitioned):
+            return own.local if self._holds_share(own) else self.read_all([own], [own.shape])
         if not isinstance(own, DTensor):
             return own.data.reshape(-1)[part]
         local = local_part(own)
@@ -193,6 +203,11 @@ class GroupSite(ReleasedSiteNames):
         self.write_all([own], [shape or own.shape], values.reshape(-1))
 
     def read_all(self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
+        if isinstance(owns[0], Partitioned) and not all(map(self._holds_share, owns)):
+            sizes = _share_sizes(tuple(map(tuple, shapes)), self.size)[self.rank]
+            shares = owns[0].local.new_empty(sum(sizes))
+            self._repartition(owns, shares, writes=False)
+            return shares
         each = zip(owns, shapes, strict=True)
         return joined([self.read(own, share_of(self, shape), shape) for own, shape in each])
 
@@ -203,6 +218,9 @@ class GroupSite(ReleasedSiteNames):
         targets = [local_part(own) for own in owns]
         if all(map(self._holds_share, owns, shapes)):
             write_joined(targets, values)
+            return
+        if isinstance(owns[0], Partitioned):
+            self._repartition(owns, values.to(targets[0]).contiguous(), writes=True)
             return
         sizes = _share_sizes(tuple(map(tuple, shapes)), self.size)
         padded = targets[0].new_empty(self.size, sum(sizes[0]))  # no share is longer than the first
@@ -222,6 +240,17 @@ class GroupSite(ReleasedSiteNames):
         for own, target in zip(owns, targets, strict=True):
             target.copy_(local_part(placed(whole[: own.numel()].view(own.shape), own)))
             whole = whole[own.numel() :]
+
+    def _repartition(self, tensors: Sequence[Any], shares: Tensor, *, writes: bool) -> None:
+        """Copy `Partitioned` tensors to this process's joined shares of them, or back."""
+        sizes = _share_sizes(tuple(tensor.shape for tensor in tensors), self.size)[self.rank]
+        pairs = []
+        for tensor, share in zip(tensors, shares.split_with_sizes(sizes), strict=True):
+            held = Part(tensor.local, tensor.ranges)
+            rows = Part(share, _rows_of_ranks(tensor.shape, self.size))
+            pairs.append((rows, held) if writes else (held, rows))
+        with self._peers_alive():
+            repartition(pairs, self._group_for(shares) or self._group)
 
     def _all_gather(self, rows: Tensor, own: Tensor) -> None:
         with self._peers_alive():

@@ -1,0 +1,78 @@
+"""Tensors of which each process of a site holds one range of elements, whatever the rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+
+class Partitioned(Tensor):
+    """A tensor with its whole shape and only this rank's values; a `Site` reads and writes it.
+
+    Args:
+        local: this rank's elements, flat.
+        ranges: each rank's elements of the flattened tensor.
+    """
+
+    local: Tensor
+    ranges: Sequence[slice]
+
+    def __new__(cls, local: Tensor, shape: Sequence[int], ranges: Sequence[slice]) -> Partitioned:
+        tensor: Any = Tensor._make_wrapper_subclass(
+            cls, shape, dtype=local.dtype, device=local.device
+        )
+        tensor.local, tensor.ranges = local, ranges
+        partitioned: Partitioned = tensor
+        return partitioned
+
+    def to_local(self) -> Tensor:
+        """Return this rank's elements, as a `DTensor` does."""
+        return self.local
+
+    @classmethod
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is not torch.ops.aten.detach.default:
+            return NotImplemented
+        return cls(args[0].local, args[0].shape, args[0].ranges)
+
+
+class Part(NamedTuple):
+    """This rank's elements of a flattened tensor, and the range that each rank has."""
+
+    values: Tensor
+    ranges: Sequence[slice]
+
+    def within(self, rank: int, other: slice) -> Tensor:
+        """Return a view of those elements of this rank that lie in the range `other`."""
+        start = self.ranges[rank].start
+        return self.values[max(other.start - start, 0) : max(other.stop - start, 0)]
+
+
+def repartition(pairs: Iterable[tuple[Part, Part]], group: dist.ProcessGroup) -> None:
+    """Copy tensors from one division over the ranks to another; each element is sent at most once.
+
+    Args:
+        pairs: source and target of each tensor, of one type and device.
+    """
+    rank, peers = group.rank(), dist.get_process_group_ranks(group)
+    transfers, kept = [], []
+    for source, target in pairs:
+        for other, peer in enumerate(peers):
+            sent = source.within(rank, target.ranges[other])
+            received = target.within(rank, source.ranges[other])
+            if other == rank:
+                kept.append((received, sent))
+                continue
+            if sent.numel():
+                transfers.append(dist.P2POp(dist.isend, sent, peer, group))
+            if received.numel():
+                transfers.append(dist.P2POp(dist.irecv, received, peer, group))
+    pending = dist.batch_isend_irecv(transfers) if transfers else []
+    for received, sent in kept:
+        received.copy_(sent)
+    for work in pending:
+        work.wait()
