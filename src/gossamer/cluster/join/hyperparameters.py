@@ -17,7 +17,7 @@ from torch import Tensor
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.join.optimizer import UserOptimizer, plain_part
 from gossamer.cluster.join.schedule_pacing import PacedSchedule
-from gossamer.cluster.join.scheduler_kinds import schedulers_in
+from gossamer.cluster.join.scheduler_kinds import LAST_BATCH, schedulers_in
 from gossamer.notices import notify
 
 _OF_GROUPS = ("lr", "weight_decay", "betas", "momentum", "eps", "max_lr", "min_lr", "max_momentum")
@@ -168,7 +168,7 @@ def _places_in(optimizers: Iterable[Any], schedulers: list[tuple[str, Any]]) -> 
         attributes = getattr(scheduler, "__dict__", {})
         is_pytorchs = type(scheduler).__module__.startswith("torch.")
         for name in (*inspect.signature(type(scheduler).__init__).parameters, *_RENAMED):
-            if name in attributes and name != "last_epoch":
+            if name in attributes and name not in ("last_epoch", LAST_BATCH):
                 places[f"{prefix}.{name.lstrip('_')}"] = _Place(attributes, name, is_pytorchs)
         for function in attributes.get("lr_lambdas", ()):  # as Transformers makes them
             keywords = getattr(function, "keywords", {})

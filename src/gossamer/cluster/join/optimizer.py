@@ -53,7 +53,7 @@ class UserOptimizer:
             between workers; only parameters that are not in the model are named by their number.
         master_weights: returns copies of the weights that are updated without this object.
 
-    Raises `ConfigError` for optimizers that cannot take part, such as DeepSpeed's.
+    Raises `ConfigError` for optimizers that cannot take part.
     """
 
     def __init__(
@@ -82,6 +82,14 @@ class UserOptimizer:
     def learning_rate(self) -> float:
         """Return the learning rate of the first group; 0 if the optimizer chooses it itself."""
         return float(self.optimizers[0].param_groups[0].get("lr") or 0.0)
+
+    def schedule_of(self, schedulers: Sequence[KeepsSchedule]) -> UserSchedule:
+        """Return the schedule of these optimizers."""
+        return UserSchedule(schedulers, self)
+
+    def stepping(self) -> Sequence[torch.optim.Optimizer]:
+        """Return the optimizers whose hooks are called once in a step, and see all groups."""
+        return self.optimizers
 
     def stepped(self) -> None:
         """Look for copies of the weights after steps 1, 2, 4, ...: later they may be far away."""
@@ -206,19 +214,13 @@ class UserOptimizer:
         Args:
             forms: descriptions of all tensors, if only another process of the site has them.
         """
-        named: dict[str, Any] = {}
-        trained, present = self._trained(), self._writable()
+        trained = self._trained()
         forms = forms_of(tensors) if forms is None else forms
         wholes = [
             (tensors[name], (tuple(shape),)) for name, shape, _ in forms if self._site.is_leader
         ]
-        for (name, shape, _), share in zip(forms, self._site.divide(wholes), strict=True):
-            value = share.clone() if copy else inherited(share)
-            number, of, _ = _parts(name)
-            like = trained[number].get(of) if number < len(trained) else None
-            held = self._site.hold(value, torch.Size(shape), like)
-            named[name] = _written_to(present.get(name), held)
-        named = without_plain_values(named)
+        shares = zip(forms, self._site.divide(wholes), strict=True)
+        named = without_plain_values(self._receive(shares, copy=copy))
         states: list[Entries] = [{} for _ in self.optimizers]
         known = set(self._named()).union(*trained)
         for name, value in named.items():
@@ -238,6 +240,21 @@ class UserOptimizer:
                 of = next(islice(trained[number], int(of), None), of)
             if of in trained[number] or of == OWN or not is_in_group(key):
                 states[number].setdefault(trained[number].get(of, of), {})[key] = value
+        self._load(states)
+
+    def _receive(self, shares: Iterator[tuple[Form, Tensor]], *, copy: bool) -> dict[str, Tensor]:
+        """Return the site's tensors by name, given this process's share of each."""
+        named = {}
+        trained, present = self._trained(), self._writable()
+        for (name, shape, _), share in shares:
+            value = share.clone() if copy else inherited(share)
+            number, of, _ = _parts(name)
+            like = trained[number].get(of) if number < len(trained) else None
+            held = self._site.hold(value, torch.Size(shape), like)
+            named[name] = _written_to(present.get(name), held)
+        return named
+
+    def _load(self, states: Sequence[Entries]) -> None:
         for state, given in zip(self._states, states, strict=True):
             with state.keeping_tensors():
                 state.load(given)

@@ -23,7 +23,7 @@ def call_before_steps(optimizer: UserOptimizer, call: Callable[[], None]) -> lis
         if not torch.compiler.is_compiling():  # each new count would compile the step again
             call()
 
-    layers = layers_of(optimizer.optimizers[0])
+    layers = layers_of(optimizer.stepping()[0])
     hooked = (own for own in layers if "_optimizer_step_pre_hooks" in vars(own))
     return [own.register_step_pre_hook(hook) for own in hooked]
 

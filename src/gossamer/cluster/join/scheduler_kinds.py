@@ -9,7 +9,9 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-_LENGTHS = ("T_max", "total_steps", "num_training_steps")  # in PyTorch's and in Transformers'
+# As PyTorch, Transformers and DeepSpeed name them.
+_LENGTHS = ("T_max", "total_steps", "num_training_steps", "total_num_steps")
+LAST_BATCH = "last_batch_iteration"  # the attribute of schedulers that count from -1
 
 
 def is_scheduler(given: object) -> bool:
@@ -55,12 +57,15 @@ def stated_length(scheduler: Any) -> int | None:
 
 def calls_by_wrapper(given: object, num_processes: int) -> int:
     """Return how often one `step()` of a scheduler steps it; Accelerate's do so for each rank."""
-    is_wrapper = getattr(given, "step_with_optimizer", False)
+    is_idle = type(given).__name__.endswith("SchedulerWrapper")  # an engine steps what it wraps
+    is_wrapper = getattr(given, "step_with_optimizer", False) and not is_idle
     return num_processes if is_wrapper and not getattr(given, "split_batches", True) else 1
 
 
 def count_of(scheduler: Any) -> int | None:
-    """Return how often a scheduler has been stepped; None if it does not count as PyTorch's do."""
+    """Return how often a scheduler has been stepped; None if it keeps no known count."""
+    if hasattr(scheduler, LAST_BATCH):
+        return int(getattr(scheduler, LAST_BATCH)) + 1
     while not hasattr(scheduler, "last_epoch") and getattr(scheduler, "_schedulers", None):
         scheduler = scheduler._schedulers[0]  # `ChainedScheduler`
     return getattr(scheduler, "last_epoch", None) if isinstance(scheduler, LRScheduler) else None

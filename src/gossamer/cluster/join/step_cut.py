@@ -39,7 +39,7 @@ class StepCut:
     ) -> None:
         self._model, self._site, self._position = model, site, position
         self._has_whole_data = has_whole_data
-        self._steps = ScaledSteps(() if optimizer is None else optimizer.optimizers)
+        self._steps = ScaledSteps(() if optimizer is None else optimizer.stepping())
         self._steps.always = always
         self._planned = 1.0  # the cut with the planned sites, at equal speeds
         self._course: Course | None = None  # if the program's own length ends the run

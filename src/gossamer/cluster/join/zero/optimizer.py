@@ -1,0 +1,151 @@
+"""The state of DeepSpeed's optimizer, in the form that PyTorch's has without DeepSpeed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossamer.cluster.join.optimizer import Form, KeepsSchedule, UserOptimizer, UserSchedule
+from gossamer.cluster.join.site import Site, share_of
+from gossamer.cluster.join.zero.partitions import Partition
+from gossamer.cluster.join.zero.schedules import ZeroSchedule
+from gossamer.cluster.join.zero.support import basic_optimizer, is_elementwise
+from gossamer.errors import ConfigError
+from gossamer.training.optimizer_state import OWN, Entries
+from gossamer.training.weight_points import is_pytorchs
+
+_ENGINE = "engine:"  # begins the keys of its numbers, which other sites pass over
+_OF_ENGINE = ("global_steps", "global_samples", "skipped_steps")
+_OF_SCALER = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
+_COUNTERS = {"step": 0, "mu_product": 1}  # of a whole flat tensor, with their first values
+
+
+class _WholeStep(torch.optim.Optimizer):
+    """Gives the step of DeepSpeed's wrapper PyTorch's hooks.
+
+    Those of the basic optimizer are called once for each group, with the other groups hidden.
+    """
+
+    def __init__(self, wrapper: Any) -> None:
+        super().__init__([{"params": []}], {})
+        self._step, wrapper.step = wrapper.step, self.step
+
+    def step(self, *closure: Any, **named: Any) -> Any:
+        return self._step(*closure, **named)
+
+
+class ZeroOptimizer(UserOptimizer):
+    """Cuts the moments of an engine's flat tensors by parameter, and adds the engine's counters."""
+
+    def __init__(self, engine: Any, partitions: Mapping[str, Partition], *, site: Site) -> None:
+        self._engine, self._basic = engine, basic_optimizer(engine)
+        super().__init__(self._basic, model=engine.module, site=site)
+        # Any other is in stage 0 with fp32, where it steps the parameters themselves.
+        self._partitions = partitions if is_elementwise(self._basic) else {}
+        if self._partitions:
+            self._points = []
+        self._first_numbers = self._numbers()
+
+    def schedule_of(self, schedulers: Sequence[KeepsSchedule]) -> UserSchedule:
+        return ZeroSchedule(schedulers, self)
+
+    def stepping(self) -> Sequence[torch.optim.Optimizer]:
+        if (wrapper := self._engine.optimizer) is self._basic:
+            return self.optimizers
+        if not isinstance(whole := getattr(wrapper.step, "__self__", None), _WholeStep):
+            whole = _WholeStep(wrapper)
+        whole.param_groups = self._basic.param_groups
+        return [whole]
+
+    def _trained(self) -> list[dict[str, Tensor]]:
+        named = self._named()
+        return [{n: named[n] for n in self._partitions}] if self._partitions else super()._trained()
+
+    def _holders(self) -> dict[str, Any]:
+        """Return the object that has each of the engine's changing numbers as an attribute."""
+        wrapper, holders = self._engine.optimizer, dict.fromkeys(_OF_ENGINE, self._engine)
+        scaler = getattr(wrapper, "loss_scaler", getattr(wrapper, "loss_scale_config", None))
+        is_dynamic = getattr(scaler, "last_overflow_iter", None) is not None
+        return holders | dict.fromkeys(_OF_SCALER if is_dynamic else (), scaler)
+
+    def _numbers(self) -> dict[str, float]:
+        return {key: getattr(holder, key) for key, holder in self._holders().items()}
+
+    def _values(self) -> Iterator[tuple[str, str, Any]]:
+        kind, states = type(self._basic).__name__, self._basic.state
+        for key, number in self._numbers().items():
+            yield kind, f"{OWN}.{_ENGINE}{key}", number
+        if not self._partitions:
+            yield from super()._values()
+            return
+        # DeepSpeed's optimizers count in an `int`, the fused ones only for a group's last tensor.
+        counts = (state.get("step") for state in states.values())
+        steps = max((count for count in counts if isinstance(count, int)), default=0)
+        for name, partition in self._partitions.items():
+            for key, value in states.get(partition.flat, {}).items():
+                if key in _COUNTERS:
+                    count = (
+                        value.clone() if isinstance(value, Tensor) else torch.tensor(1.0 * steps)
+                    )
+                    yield kind, f"{name}.{key}", count
+                elif value is not None:
+                    yield kind, f"{name}.{key}", partition.view(value)
+
+    def _receive(self, shares: Iterator[tuple[Form, Tensor]], *, copy: bool) -> dict[str, Tensor]:
+        """Write the moments to their partitions, and return the other tensors."""
+        if not self._partitions:
+            return super()._receive(shares, copy=copy)
+        # In place, as DeepSpeed keeps views. A donor has no state for parameters that it never used.
+        first = _COUNTERS | {"sum": self._basic.defaults.get("initial_accumulator_value", 0)}
+        for state in self._basic.state.values():
+            for key, value in state.items():
+                is_tensor = isinstance(value, Tensor)
+                state[key] = value.fill_(first.get(key, 0)) if is_tensor else value and 0
+        others = {}
+        for (name, shape, _), share in shares:
+            parameter, _, key = name.rpartition(".")
+            partition = self._partitions.get(parameter)
+            if partition is None or key in _COUNTERS or not key.isidentifier():
+                others[name] = self._site.hold(share, torch.Size(shape), None)
+                continue
+            if tuple(shape) != partition.shape:
+                raise ConfigError(
+                    f"the state that this worker copies has {key!r}, which "
+                    f"{type(self._basic).__name__} does not keep; use one optimizer on all workers"
+                )
+            state = self._basic.state[partition.flat]
+            if state.get(key) is None:  # before the first step
+                state[key] = torch.zeros_like(partition.flat.data)
+            self._site.write(partition.view(state[key]), share_of(self._site, shape), share)
+        return others
+
+    def _load(self, states: Sequence[Entries]) -> None:
+        (given,) = states
+        engine, saved = self._engine, given.get(OWN, {})
+        numbers = dict(self._first_numbers)
+        if steps := max((int(state.get("step", 0)) for state in given.values()), default=0):
+            numbers |= {"global_steps": steps, "global_samples": steps * engine.train_batch_size()}
+        for key, holder in self._holders().items():
+            setattr(holder, key, saved.get(_ENGINE + key, numbers[key]))
+        accumulate = engine.gradient_accumulation_steps()  # which may be another one by now
+        engine.micro_steps = engine.global_steps * accumulate + engine.micro_steps % accumulate
+        if not self._partitions:
+            super()._load(states)
+            return
+        each = [(name, given.get(weight, {})) for name, weight in self._trained()[0].items()]
+        # Of the parameters in a flat tensor, the one with the most steps counts.
+        for name, entries in sorted(each, key=lambda pair: float(pair[1].get("step", 0))):
+            flat = self._partitions[name].flat
+            for key in _COUNTERS.keys() & entries:
+                self._basic.state[flat][key] = self._counter(float(entries[key]), flat)
+
+    def _counter(self, count: float, flat: Tensor) -> Tensor | int:
+        if not is_pytorchs(self._basic):
+            return int(count)
+        is_on_device = any(g.get("fused") or g.get("capturable") for g in self._basic.param_groups)
+        return torch.tensor(
+            count, dtype=torch.float32, device=flat.device if is_on_device else "cpu"
+        )

@@ -1,0 +1,38 @@
+"""The state of DeepSpeed's own schedulers, in the form that PyTorch's have."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from gossamer.cluster.join.optimizer import KeepsSchedule, UserOptimizer, UserSchedule
+from gossamer.cluster.join.scheduler_kinds import LAST_BATCH, count_of, schedulers_in
+
+
+class _WholeState:
+    """Gives a scheduler's settings with its count, which a site without DeepSpeed can read too."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self.scheduler = scheduler
+        # The step factor needs the peaks, and the groups have the warm-up's first rates by now.
+        peaks = getattr(scheduler, "max_lrs", getattr(scheduler, "org_lrs", ()))
+        for group, peak in zip(scheduler.optimizer.param_groups, peaks, strict=False):
+            group["initial_lr"] = peak
+
+    def state_dict(self) -> dict[str, Any]:
+        return vars(self.scheduler) | {"last_epoch": count_of(self.scheduler)}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        state = dict(state_dict)
+        state[LAST_BATCH] = state.pop("last_epoch") - 1
+        vars(self.scheduler).update(state)
+
+
+class ZeroSchedule(UserSchedule):
+    """The schedulers of an engine's optimizer: DeepSpeed's, or any others."""
+
+    def __init__(self, schedulers: Sequence[KeepsSchedule], optimizer: UserOptimizer) -> None:
+        inner = schedulers_in(schedulers)
+        super().__init__(
+            [_WholeState(s) if hasattr(s, LAST_BATCH) else s for s in inner], optimizer
+        )
