@@ -16,6 +16,7 @@ from gossamer.utils.urls import COPIED_TO
 
 PREFIX = "GOSSAMER_"
 REAPER = "gossamer.launch.reaper"  # the module through which a launcher starts a program
+SITE_MARK = "PYTHON_GOSSAMER_SITE"  # over ssh, `deepspeed` passes on PYTHON* but not GOSSAMER_*
 _OF_ONE_RUN = ("COORDINATOR", "WORKER", "HOST", "FOLDER", "CERTIFICATES", "LISTEN", "OUTCOME")
 
 
@@ -84,12 +85,15 @@ def sign_of_launcher(environment: Mapping[str, str]) -> str | None:
     for name in _OF_ONE_RUN:
         if PREFIX + name in environment:
             return f"{PREFIX}{name} is set"
+    started = "`gossamer start` or `gossamer launch` has started it"
+    if SITE_MARK in environment:
+        return started
     pid = os.getppid()
     with suppress(OSError):  # other systems than Linux, or a hidden process
         while pid:
             process = Path("/proc", str(pid))
             if REAPER.encode() in (process / "cmdline").read_bytes().split(b"\0"):
-                return "`gossamer start` or `gossamer launch` has started it"
+                return started
             pid = int((process / "stat").read_bytes().rpartition(b")")[2].split()[1])
     return None
 

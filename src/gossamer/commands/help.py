@@ -76,7 +76,8 @@ class CommandWithProgram(CommandWithExamples):
 def _program_in(words: list[str]) -> str | None:
     """Return the first word that names a usual launcher of scripts, and is no option's value."""
     for before, word in pairwise(words):
-        if not before.startswith("-") and re.fullmatch(r"python[\d.]*|torchrun|accelerate", word):
+        is_launcher = re.fullmatch(r"python[\d.]*|torchrun|accelerate|deepspeed", word)
+        if is_launcher and not before.startswith("-"):
             return word
     return None
 

@@ -8,9 +8,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
-from gossamer.cluster.environment import REAPER, WorkerEnvironment
+from gossamer.cluster.environment import REAPER, SITE_MARK, WorkerEnvironment
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.outcome import OUTCOME_VARIABLE
+from gossamer.launch.rank_launchers import with_free_port
 from gossamer.utils.signals import GRACE_VARIABLE, UNLIMITED
 
 if TYPE_CHECKING:
@@ -82,13 +83,13 @@ class SiteProgram:
     attaches: bool = False
 
     def command(self, host: str | None) -> list[str]:
-        return [sys.executable, "-m", REAPER, str(self.directory), *self.words]
+        return [sys.executable, "-m", REAPER, str(self.directory), *with_free_port(self.words)]
 
     def variables(self, host: str | None) -> dict[str, str]:
         placed = self.environment if host is None else replace(self.environment, host=host)
         tools = str(Path(sys.executable).parent)  # with Gossamer's own `python` and `torchrun`
         search = os.pathsep.join([tools, *filter(None, [os.environ.get("PATH")])])
-        settings = placed.variables() | _visible(self.devices) | _grace(self)
+        settings = placed.variables() | _visible(self.devices) | _grace(self) | {SITE_MARK: "1"}
         settings |= {} if self.outcome is None else {OUTCOME_VARIABLE: str(self.outcome)}
         if self.attaches:
             folders = [str(Path(__file__).with_name("attached")), os.environ.get("PYTHONPATH")]

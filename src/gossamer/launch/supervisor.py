@@ -28,6 +28,7 @@ from gossamer.cluster.outcome import (
 from gossamer.errors import ConfigError
 from gossamer.events import Died, Started
 from gossamer.launch.programs import Program
+from gossamer.launch.rank_launchers import failed_rank
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.slurm import until_first_failure
 from gossamer.notices import notify
@@ -356,8 +357,11 @@ class Child:
                 file.seek(max(self._offset, file.seek(0, os.SEEK_END) - CHUNK_BYTES))
                 self._tail[:] = file.read()
         text = until_first_failure(self._tail.decode(errors="replace").strip())
+        if failure := failed_rank(text):
+            rank, code, error = failure
+            return f"{rank}: {error if error and code > 0 else describe_exit(code)}"
         lines = [line for line in text.splitlines() if not is_debug_line(line)]
-        return _torchrun_cause(text) or (lines or [""])[-1]
+        return (lines or [""])[-1]
 
 
 def _opened_log(path: Path) -> BinaryIO:
@@ -366,18 +370,6 @@ def _opened_log(path: Path) -> BinaryIO:
         path.parent.mkdir(parents=True, exist_ok=True)
         return path.open("ab")
     return Path(os.devnull).open("ab")
-
-
-def _torchrun_cause(output: str) -> str | None:
-    """Return the first failure, if the output ends with torchrun's report of failed ranks."""
-    before, _, report = output.rpartition("Root Cause (first observed failure):")
-    found = re.search(r"^ +rank +: (\d+).*\n +exitcode +: (-?\d+)", report, re.MULTILINE)
-    if found is None or not report.endswith("==="):
-        return None
-    rank, code = map(int, found.groups())
-    # PyTorch puts the rank in front of each line of an uncaught exception.
-    errors = re.findall(rf"^\[rank{rank}\]: (\S.*)", before, re.MULTILINE) if code > 0 else []
-    return f"rank {rank}: {errors[-1] if errors else describe_exit(code)}"
 
 
 async def _lines(stream: asyncio.StreamReader) -> AsyncIterator[bytes]:

@@ -102,7 +102,7 @@ def trains_alone(address: str | None, worker: int | None) -> bool:
         raise ConfigError(
             f"address: {sign}, but {PREFIX}COORDINATOR has no value, so this program cannot join, "
             f"and does not train alone; let its wrapper (sudo, env, srun, a container) pass on all "
-            f"{PREFIX}* variables"
+            f"{PREFIX}* variables, or start each node of `deepspeed` by itself, with --no_ssh"
         )
     return not worker
 
