@@ -255,7 +255,7 @@ def test_a_group_that_is_added_later_is_saved_with_a_warning() -> None:
     assert second.state[models[1][1].bias]["step"] == 1
 
 
-def test_deepspeed_and_what_is_no_optimizer_are_refused_by_name() -> None:
+def test_parts_of_deepspeed_and_what_is_no_optimizer_are_refused_by_name() -> None:
     def of_deepspeed(name: str, base: type, module: str = "runtime.zero") -> Any:
         return type(name, (base,), {"__module__": f"deepspeed.{module}"})
 
@@ -265,10 +265,10 @@ def test_deepspeed_and_what_is_no_optimizer_are_refused_by_name() -> None:
     model = layers(0)
     wrapper = optimizers.Wrapper(model.parameters(), 0.1)  # as Accelerate's
     wrapper.inner = of_deepspeed("ZeroOptimizer", torch.optim.Adam)(model.parameters())
-    with pytest.raises(ConfigError, match=r"^ZeroOptimizer: DeepSpeed is not supp.*fully_shard"):
+    with pytest.raises(ConfigError, match=r"^optimizer: ZeroOptimizer belongs.*`model=engine`"):
         join(optimizer=wrapper)
-    with pytest.raises(ConfigError, match=r"^DeepSpeedEngine: DeepSpeed is not supported"):
-        join(model=of_deepspeed("DeepSpeedEngine", nn.Linear)(1, 1))
+    with pytest.raises(ConfigError, match=r"a DeepSpeed engine must be the only model"):
+        join(model=[of_deepspeed("DeepSpeedEngine", nn.Linear)(1, 1)])
     with pytest.raises(ConfigError, match=r"^optimizer: Linear has no `param_groups`"):
         join(optimizer=model[0])
     join(optimizer=of_deepspeed("FusedAdam", torch.optim.Adam, "ops.adam")(model.parameters()))

@@ -31,6 +31,7 @@ from gossamer.cluster.join.options import NEEDS_ADDRESS, allowance_s
 from gossamer.cluster.join.parameters import unwrapped
 from gossamer.cluster.join.tensor_parallel import data_rank, ranks_per_batch
 from gossamer.cluster.join.user_state import Stateful
+from gossamer.cluster.join.zero.engines import optimizer_and_scheduler
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.logged import checked_values
 from gossamer.cluster.process.position import ENDLESS
@@ -94,6 +95,7 @@ class AloneRun(Loops):
     ) -> None:
         """See `Run.use`."""
         self._check_new()
+        optimizer, scheduler = optimizer_and_scheduler(model, optimizer, scheduler)
         if model is not None or scheduler is not None:
             self._schedules.use(scheduler)
         if model is not None:
@@ -333,7 +335,7 @@ class AloneRun(Loops):
         )
         if self._ends_early or self._started().is_over:
             self.over = True
-            outside = outside_parameters(self._model, self._optimizers)
+            outside = outside_parameters(self._given_model or self._model, self._optimizers)
             self._results.finish(with_outside(self._model, outside, None), self._tokenizer)
             if self._rates is not None:
                 self._rates.close()

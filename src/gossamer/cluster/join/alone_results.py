@@ -6,6 +6,7 @@ import math
 import time
 import uuid
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.job import save_user_model
 from gossamer.cluster.join.models import tensors_to_save
 from gossamer.cluster.join.site import named_parameters
+from gossamer.cluster.join.zero.outline import is_partitioned, partitioned_state
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.evaluation import report_held_out
 from gossamer.cluster.process.logged import LoggedValues
@@ -128,8 +130,13 @@ class AloneResults:
 
     def save(self, model: nn.Module, tokenizer: object) -> None:
         """Write the model and the summary of a finished run, if it has a folder."""
-        if self.home is not None and self.summary is not None:
-            state = self._gathered(model)
+        if self.home is None or self.summary is None:
+            return
+        with (
+            partitioned_state(model, self.ema.tensors())
+            if is_partitioned(model)
+            else nullcontext(self._gathered(model))
+        ) as state:
             if self._is_leader:
                 save_user_model(self.home.folder / "model", model, state, tokenizer)
                 write_summary(self.home.folder, self.summary)

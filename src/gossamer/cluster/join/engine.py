@@ -46,6 +46,11 @@ from gossamer.cluster.join.step_check import StepCheck
 from gossamer.cluster.join.step_cut import StepCut
 from gossamer.cluster.join.tensor_parallel import ranks_per_batch
 from gossamer.cluster.join.user_state import UserState
+from gossamer.cluster.join.zero.engines import is_engine
+from gossamer.cluster.join.zero.optimizer import ZeroOptimizer
+from gossamer.cluster.join.zero.parameters import ZeroParameters
+from gossamer.cluster.join.zero.partitions import partitions_of
+from gossamer.cluster.join.zero.support import check_engine
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.storage.user_state import RankStates, StateSource
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
@@ -125,6 +130,7 @@ class UserEngine:
         master_weights: MasterWeights | None = None,
         site: Site = ALONE,
         state_on: StateOn = "auto",
+        values: UserParameters | None = None,
     ) -> None:
         self.site = site
         self.user_state, self.ema = UserState(site), Ema()
@@ -133,7 +139,7 @@ class UserEngine:
         self.optimizer = optimizer
         self.rates = LoopRates(optimizer, schedule, site)
         self._tokens, self._samples = TokenCheck(), SampleCounts()
-        self.values = self._values_type(model, master_weights, site, state_on)
+        self.values = values or self._values_type(model, master_weights, site, state_on)
         self._has_copies = master_weights is not None  # the optimizer may have only these
         self.layout = self.values.layout
         self._turns = Handoff()
@@ -199,9 +205,19 @@ class UserEngine:
     ) -> UserEngine:
         """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
         optimizers, schedulers = _each(optimizer), _each(scheduler)
-        state = None
-        schedule = None
-        if optimizers:
+        state: UserOptimizer | None = None
+        schedule = values = None
+        if is_engine(model):
+            check_engine(model)
+            if master_weights is not None or cls._values_type is not UserParameters:
+                raise ConfigError(
+                    "DeepSpeed makes the steps and keeps the master weights: leave "
+                    "`master_weights=` out, and choose a method that takes no closure"
+                )
+            partitions = partitions_of(model, site)
+            values = ZeroParameters(model, partitions, site, state_on)
+            state = ZeroOptimizer(model, partitions, site=site)
+        elif optimizers:
             state = UserOptimizer(
                 *optimizers, model=unwrapped(model, site), site=site, master_weights=master_weights
             )
@@ -210,7 +226,7 @@ class UserEngine:
                 raise ConfigError(
                     "scheduler: it sets the rates of an optimizer; give `optimizer=` too"
                 )
-            schedule = UserSchedule(schedulers, state)
+            schedule = state.schedule_of(schedulers)
         return cls(
             model,
             state,
@@ -219,6 +235,7 @@ class UserEngine:
             master_weights=master_weights,
             site=site,
             state_on=state_on,
+            values=values,
         )
 
     # --------------------------------------------------------------------------- the network thread
@@ -356,7 +373,7 @@ class UserEngine:
         for warning in self._copies.frozen_warnings():
             notify_of_site(self.site, "frozen_copies", warning)
         self.replica.model = self.values.about(self.tokenizer)
-        weights = self.values.model.parameters()
+        weights = self.values.runnable.parameters()
         self.replica.model_device = next((p.device for p in weights if not p.is_cpu), None)
         device = self.replica.model_device or torch.device("cpu")
         self.user_state.generators = GlobalGenerators(device)
@@ -821,13 +838,13 @@ class UserEngine:
         assert function is not None
         with self.copying():
             self.values.give(self._all_slots - self._behind)
-        with evaluation_mode(self.values.model):
-            return function(unwrapped(self.values.model, None))
+        with evaluation_mode(self.values.runnable):
+            return function(unwrapped(self.values.runnable, None))
 
     def _measure(self, function: Callable[[nn.Module], T] | None) -> T:
         if function is None:
             raise ConfigError("give `evaluate=` and `predict=` on all ranks of a site, or on none")
-        with leaving_no_trace(self.values.model):
+        with leaving_no_trace(self.values.runnable):
             return self._call_on_model(function)
 
     def _evaluate(self, model: nn.Module) -> Sums:

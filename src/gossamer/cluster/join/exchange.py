@@ -73,7 +73,8 @@ class Exchange:
                     (own.copy_ if replaces else own.add_)(queue_copy(part, own.device))
             self._site.write_all(batch.sources, shapes, now)
             if batch.slots[0] in self._masters:
-                self._site.write_all([self._owns[slot] for slot in batch.slots], shapes, now)
+                self._values.follow_masters(batch.slots, now)
+        self._values.drop_stale_copies()
 
     def _write_rounded(
         self, flats: list[Tensor], now: Tensor, given: Tensor, *, replaces: bool

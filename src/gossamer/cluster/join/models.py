@@ -11,9 +11,10 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.export import without_base
-from gossamer.cluster.join.optimizer import check_not_deepspeed, parameters_by_optimizer
+from gossamer.cluster.join.optimizer import parameters_by_optimizer
 from gossamer.cluster.join.parameters import MasterWeights, WithOutside, sampled, unwrapped
 from gossamer.cluster.join.site import Site, local_part, named_parameters
+from gossamer.cluster.join.zero.engines import is_engine
 from gossamer.errors import ConfigError
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import exported_tensors, overlapping, unusual_kind
@@ -34,7 +35,6 @@ class _ModelList(nn.ModuleList):
 def as_module(given: Models, site: Site | None) -> nn.Module:
     """Return `model=` as one module. Raises `ConfigError`."""
     if isinstance(given, nn.Module):
-        check_not_deepspeed(given)
         return given
     is_list = isinstance(given, list | tuple)
     named: Any = given
@@ -49,6 +49,11 @@ def as_module(given: Models, site: Site | None) -> nn.Module:
             raise ConfigError(
                 f"model[{name!r}]: got {type(model).__name__}; pass an `nn.Module`. Other "
                 f"parameters need only be in `optimizer=`, and an EMA goes in `ema=`"
+            )
+        if is_engine(model):
+            raise ConfigError(
+                f"model[{name!r}]: a DeepSpeed engine must be the only model; give one module "
+                f"with all that is trained to `deepspeed.initialize`, and pass `model=engine`"
             )
         is_word = isinstance(name, str) and re.fullmatch(r"[\w-]+", name, re.ASCII)
         if not is_word or hasattr(several, name) or name in (OUTSIDE_MODEL, EMA_WEIGHTS):
@@ -103,6 +108,8 @@ def outside_parameters(
     Args:
         state: the objects of `state=`, whose parameters stay each rank's own.
     """
+    if is_engine(model):  # whose optimizer has only master weights
+        return []
     inside = dict.fromkeys(named_parameters(model).values())
     local = {p for held in state if isinstance(held, nn.Module) for p in held.parameters()}
     trained = dict.fromkeys(p for tensors in parameters_by_optimizer(optimizer) for p in tensors)

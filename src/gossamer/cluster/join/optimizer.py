@@ -285,20 +285,19 @@ def _written_to(own: Tensor | None, value: Tensor) -> Tensor:
 _ADD_EARLY = "Call `add_param_group` before `gm.join`, with a rate of 0 until the group is trained"
 
 
-def check_not_deepspeed(given: object) -> None:
-    """Raise `ConfigError` for DeepSpeed's engine, and for its wrappers of optimizers."""
+def _check_not_deepspeed(given: object) -> None:
+    """Raise `ConfigError` for DeepSpeed's wrapper of an optimizer, given without its engine."""
     if any(kind.__module__.startswith("deepspeed.runtime.") for kind in type(given).__mro__):
         raise ConfigError(
-            f"{type(given).__name__}: DeepSpeed is not supported, as it keeps the weights and the "
-            f"optimizer's state in flat partitions of its own; train without it, and to save "
-            f"memory use `torch.distributed.fsdp.fully_shard` (FSDP2) with `site=`"
+            f"optimizer: {type(given).__name__} belongs to a DeepSpeed engine; pass "
+            f"`model=engine`, the first result of `deepspeed.initialize`"
         )
 
 
 def _check_optimizer(optimizer: torch.optim.Optimizer, site: Site) -> None:
     """Raise `ConfigError` for what is no optimizer, or divides the parameters over the site."""
     name = type(optimizer).__name__
-    check_not_deepspeed(optimizer)
+    _check_not_deepspeed(optimizer)
     if not hasattr(optimizer, "param_groups"):
         raise ConfigError(
             f"optimizer: {name} has no `param_groups`; give a `torch.optim.Optimizer`, or a list "
@@ -306,7 +305,7 @@ def _check_optimizer(optimizer: torch.optim.Optimizer, site: Site) -> None:
         )
     layers = layers_of(optimizer)
     for layer in layers:
-        check_not_deepspeed(layer)
+        _check_not_deepspeed(layer)
     if site.size == 1:
         return
     for layer in reversed(layers):

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -23,6 +24,7 @@ from gossamer.cluster.join.site import (
     whole_of,
 )
 from gossamer.cluster.join.state_device import choose_state_device
+from gossamer.cluster.join.zero.engines import group_of
 from gossamer.errors import ConfigError
 from gossamer.membership.settings import StateOn
 from gossamer.runtime.identity.description import describe, frozen_checksum
@@ -85,12 +87,15 @@ class UserParameters:
     Each process of a site has one, and calls the same methods in the same order.
 
     Attributes:
+        model, runnable: the module to read, write and save, and the one to call; usually the same.
         flat: this process's shares of the parameters, one behind the other.
         pieces, sizes: its view for each slot, and the length of that.
         whole: the flat vector of the site; see `Site.combine`.
         device, device_note: where the flat vectors are, and why; see `choose_state_device`.
         withheld: slots that `give` leaves alone; see `CopyCheck`.
     """
+
+    _makes_views = True
 
     def __init__(
         self,
@@ -100,6 +105,7 @@ class UserParameters:
         state_on: StateOn = "auto",
     ) -> None:
         self.model = model if isinstance(model, WithOutside) else unwrapped(model, site)
+        self.runnable = self.model
         self._master_weights = master_weights
         self._site = site
         self.withheld: set[int] = set()
@@ -136,7 +142,7 @@ class UserParameters:
                 site.read(own, part)  # which refuses a sharding that does not fit the site
             is_plain = own.is_cpu and type(own.data) is Tensor and own.is_contiguous()
             is_alone = site.size == 1 and name not in sharing and isinstance(own, nn.Parameter)
-            if is_plain and is_alone and flat.is_cpu and own.dtype is flat.dtype:
+            if is_plain and is_alone and flat.is_cpu and own.dtype is dtype and self._makes_views:
                 flat.copy_(own.detach().view(-1))
                 # Libraries that save models take tensors with the same storage for tied.
                 array = self._views[name] = flat.numpy()
@@ -169,8 +175,8 @@ class UserParameters:
             and own.data_ptr() == flat.data_ptr() + self._offsets[index] * flat.itemsize
         )
 
-    def _parameters(self, slots: Slots = None, *, views: bool = True) -> Iterator[TensorRange]:
-        """Yield these parameters as the model has them now; views of the vector only if `views`.
+    def _parameters(self, slots: Slots = None) -> Iterator[TensorRange]:
+        """Yield these parameters as the model has them now.
 
         Raises `ConfigError` if their names, shapes or ties have changed since `gm.join`.
         """
@@ -179,8 +185,7 @@ class UserParameters:
         if not self._are_owns_current:
             self._look_up()
         for index in range(len(self.shapes)) if slots is None else sorted(slots):
-            if views or not self.is_view(self._owns[index], index):
-                yield self._locate(self._owns[index], index)
+            yield self._locate(self._owns[index], index)
 
     @contextmanager
     def in_use(self, *, by_user: bool) -> Iterator[None]:
@@ -219,11 +224,26 @@ class UserParameters:
                 raise _changed(name, "was frozen and is trained now")
         self._are_owns_current = not self._is_users
 
-    def _masters(self, slots: Slots = None) -> Iterator[TensorRange]:
-        """Yield each of the optimizer's own copies of these parameters."""
-        for index, copy in self.master_tensors().items() if slots is None or slots else ():
-            if slots is None or index in slots:
-                yield self._locate(copy, index)
+    def _sources(self, slots: Slots) -> Iterator[tuple[int, TensorRange, bool]]:
+        """Yield slot and stepped tensor of each parameter, and whether that is a master weight.
+
+        Views of the flat vector are left out.
+        """
+        chosen = range(len(self.shapes)) if slots is None else sorted(slots)
+        masters = self.master_tensors() if chosen else {}
+        if chosen and not self._are_owns_current:
+            self._look_up()
+        for slot in chosen:
+            if slot in masters or not self.is_view(self._owns[slot], slot):
+                yield slot, self._locate(masters.get(slot, self._owns[slot]), slot), slot in masters
+
+    def follow_masters(self, slots: Sequence[int], shares: Tensor) -> None:
+        """Give the model the joined shares that its master weights have just got."""
+        weights = [self._owns[slot] for slot in slots]
+        self._site.write_all(weights, [self.shapes[slot] for slot in slots], shares)
+
+    def drop_stale_copies(self) -> None:
+        """Make the next pass use the weights that have just been written."""
 
     def master_tensors(self) -> dict[int, Tensor]:
         """Return the optimizer's own copies of the parameters, by slot.
@@ -318,12 +338,13 @@ class UserParameters:
         """Write these parameters and all buffers to the model, rounded if it has fewer bits."""
         if self.withheld:
             slots = set(range(len(self.shapes)) if slots is None else slots) - self.withheld
-        for own, part, flat, shape in (
-            *self._parameters(slots, views=False),
-            *self._masters(slots),
-        ):
-            self._site.write(own, part, flat, shape)
+        for slot, source, is_master in self._sources(slots):
+            self._site.write(*source)
+            if is_master:
+                self.follow_masters([slot], source.flat)
             beat()
+        if slots is None or slots:
+            self.drop_stale_copies()
         self._buffers = self._buffers.moved_with(self.model)
         for vector in (self.floats, self.integers):
             self._site.copy_first(vector)
@@ -342,17 +363,24 @@ class UserParameters:
         owns = [own for own, *_ in self._parameters()]
         with ExitStack() as restore:
             restore.callback(torch.clear_autocast_cache)
+            restore.callback(self.drop_stale_copies)
             for index, own in enumerate(owns):
                 if self.is_view(own, index):
                     restore.callback(setattr, own, "data", own.data)
                     own.data = torch.empty_like(own.data)
                 else:
-                    restore.callback(_put_back, own, local_part(own).to("cpu", copy=True))
+                    restore.callback(self._restorer(index))
                 self._site.write(*self._locate(own, index, shares))
                 beat()
             restore.callback(named_parameters, self.model)  # `fully_shard` drops its whole copies
+            self.drop_stale_copies()
             torch.clear_autocast_cache()
             yield
+
+    def _restorer(self, slot: int) -> Callable[[], object]:
+        """Return a function that gives a parameter its present values again."""
+        weight = self._owns[slot]
+        return partial(_put_back, weight, local_part(weight).to("cpu", copy=True))
 
     def part_from_model(self) -> None:
         """Detach the flat vector from the model's memory, so that `give` can restore its values."""
@@ -390,18 +418,15 @@ class UserParameters:
         For weights with fewer bits than the flat vector, their change is added to it: it keeps the
         digits that they cannot hold, so that small outer updates add up.
         """
-        for own, part, flat, _ in self._parameters(slots, views=False):
+        for _, (source, part, flat, shape), is_master in self._sources(slots):
             beat()
-            now = self._site.read(own, part)
+            now = self._site.read(source, part, shape)
             if is_same_memory(now, flat):
                 continue
-            if now.dtype.itemsize < flat.dtype.itemsize:
+            if now.dtype.itemsize < flat.dtype.itemsize and not is_master:
                 add_change_(flat, now.to(flat.device))
             else:
                 flat.copy_(now)
-        for copy, part, flat, shape in self._masters(slots):
-            flat.copy_(self._site.read(copy, part, shape))
-            beat()
 
     def check_buffers(self) -> None:
         """Raise `ConfigError` where the model has resized a buffer in place."""
@@ -528,22 +553,22 @@ def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
 
 
 def unwrapped(model: nn.Module, site: Site | None) -> nn.Module:
-    """Return the user's module, without the wrappers of `torch.compile`, DDP or Fabric.
+    """Return the user's module, without the wrappers of `torch.compile`, DDP and the like.
 
     Raises `ConfigError` if more processes train it than the site has.
     """
     while True:
         held = {**model._modules, **vars(model)}  # some models look up other names in their parts
         inner = next((held[n] for n in (*WRAPPED, "_original_module") if n in held), None)
-        if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
+        is_ddp = isinstance(model, nn.parallel.DistributedDataParallel)
+        group = held["process_group"] if is_ddp else group_of(model)
+        if group is not None or isinstance(model, nn.DataParallel):
             inner = model.module
-        if isinstance(model, nn.parallel.DistributedDataParallel):
-            num_processes = model.process_group.size()
-            if site is not None and num_processes > site.size:
-                raise ConfigError(
-                    f"{num_processes} processes train this model together, and are one worker: "
-                    f"give `gm.join(..., site=GROUP)` on each, with their process group"
-                )
+        if group is not None and site is not None and group.size() > site.size:
+            raise ConfigError(
+                f"{group.size()} processes train this model together, and are one worker: "
+                f"give `gm.join(..., site=GROUP)` on each, with their process group"
+            )
         if not isinstance(inner, nn.Module):
             return model
         model = inner

@@ -333,10 +333,10 @@ class GroupSite(ReleasedSiteNames):
             dist.recv(data, rank, self._control)
         return data
 
-    def copy_first(self, vector: Tensor) -> None:
+    def copy_first(self, vector: Tensor, rank: int = 0) -> None:
         if vector.numel():
             with self._peers_alive():
-                dist.broadcast(vector.view(torch.uint8), self._ranks[0], self._group_for(vector))
+                dist.broadcast(vector.view(torch.uint8), self._ranks[rank], self._group_for(vector))
 
     def barrier(self) -> None:
         if self._shards is not None:

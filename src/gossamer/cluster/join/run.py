@@ -74,6 +74,7 @@ from gossamer.cluster.join.state_device import checked_state_on
 from gossamer.cluster.join.turns import TurnEngine
 from gossamer.cluster.join.user_state import Stateful, UserState
 from gossamer.cluster.join.watchdog import RankWatchdog
+from gossamer.cluster.join.zero.engines import group_of, optimizer_and_scheduler
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
@@ -176,6 +177,7 @@ def join(
             may be moved or cast later, but names and shapes of its parameters must not change.
             Until the run is entered it may be empty, on the meta device, or left to `Run.use`.
             Several go in a dict or list. What the optimizers train outside it is exchanged too.
+            A DeepSpeed engine brings its `optimizer`, `scheduler` and `site`.
         optimizer: one or several; a worker that joins later copies their state. The run warns if
             the sites' learning rates differ.
         scheduler: one or several learning-rate schedulers that count the run's steps. Give those
@@ -253,6 +255,7 @@ def join(
         evaluate=evaluate,
     )
     _leave_abandoned(options.address)
+    site = site or group_of(model)
     together = site_of(default_group(environment) if site is None and worker is None else site)
     if method is None:
         method, options = method_of_run(options, together)
@@ -447,6 +450,7 @@ class Run(Registration):
             model = self._given[0]
             optimizer = self._given[1] if optimizer is None else optimizer
             scheduler = self._given[2] if scheduler is None else scheduler
+        optimizer, scheduler = optimizer_and_scheduler(model, optimizer, scheduler)
         self._schedules.use(scheduler)
         unprepared = self._schedules.unprepared
         check_pace(unprepared, self._site.size, lambda: self._known_rounds and self.num_steps)

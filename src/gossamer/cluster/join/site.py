@@ -105,8 +105,8 @@ class Site(Protocol):
     def hand_out(self, each: Sequence[Tensor]) -> Tensor:
         """Return this process's bytes, of those that rank 0 passes."""
 
-    def copy_first(self, vector: Tensor) -> None:
-        """Overwrite a small vector with that of rank 0."""
+    def copy_first(self, vector: Tensor, rank: int = 0) -> None:
+        """Overwrite a vector with that of rank 0, or of another one."""
 
     def barrier(self) -> None:
         """Wait until all processes have called this."""
@@ -190,7 +190,7 @@ class LoneProcess(ReleasedSiteNames):
     def hand_out(self, each: Sequence[Tensor]) -> Tensor:
         return each[0]
 
-    def copy_first(self, vector: Tensor) -> None:
+    def copy_first(self, vector: Tensor, rank: int = 0) -> None:
         return
 
     def barrier(self) -> None:

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from gossamer.cluster.join.partitioned import Partitioned
 from gossamer.cluster.join.site import ALONE, Site
+from gossamer.errors import ConfigError
 from gossamer.training.layout import plain_name
 
 
@@ -41,9 +42,19 @@ class Partition(NamedTuple):
 def partitions_of(engine: Any, site: Site) -> dict[str, Partition]:
     """Return the partitions of the master weights, by the parameters' first plain names.
 
-    In stage 0 with fp32, each `flat` is the parameter itself.
+    In stage 0 with fp32, each `flat` is the parameter itself. Raises `ConfigError`.
     """
+    if (num_ranks := engine.seq_data_parallel_group.size()) != site.size:
+        raise ConfigError(
+            f"site: it has {site.size} processes, and DeepSpeed trains this model on {num_ranks}; "
+            f"give `gm.join(..., site=GROUP)` on each of those, with their process group"
+        )
     found = dict(_master_partitions(engine.optimizer, site))
+    if outside := found.keys() - set(engine.module.parameters()):
+        raise ConfigError(
+            f"DeepSpeed's optimizer trains {len(outside)} parameters that are not in its model; "
+            f"make them attributes of the model before `deepspeed.initialize`"
+        )
     named = engine.module.named_parameters()
     return {plain_name(name): found[weight] for name, weight in named if weight in found}
 

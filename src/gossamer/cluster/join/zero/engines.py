@@ -1,0 +1,36 @@
+"""The arguments of `gm.join` that a DeepSpeed engine brings along; other models pass unchanged."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch.distributed import ProcessGroup
+
+from gossamer.errors import ConfigError
+
+
+def is_engine(model: object) -> bool:
+    """Return whether a model is the result of `deepspeed.initialize`."""
+    return any(kind.__name__ == "DeepSpeedEngine" for kind in type(model).__mro__)
+
+
+def group_of(model: Any) -> ProcessGroup | None:
+    """Return the processes over which an engine divides its state."""
+    return model.seq_data_parallel_group if is_engine(model) else None
+
+
+def optimizer_and_scheduler(model: Any, optimizer: Any, scheduler: Any) -> tuple[Any, Any]:
+    """Return `optimizer=` and `scheduler=` for a model. Raises `ConfigError`."""
+    if not is_engine(model):
+        return optimizer, scheduler
+    for given in optimizer if isinstance(optimizer, Sequence) else [optimizer]:
+        inner = given
+        while inner is not model.basic_optimizer and hasattr(inner, "optimizer"):
+            inner = inner.optimizer
+        if inner is not None and inner is not model.basic_optimizer:
+            raise ConfigError(
+                f"optimizer: this {type(given).__name__} is not the one of the DeepSpeed engine; "
+                f"give it to `deepspeed.initialize`, and leave `optimizer=` out"
+            )
+    return model.basic_optimizer, model.lr_scheduler if scheduler is None else scheduler

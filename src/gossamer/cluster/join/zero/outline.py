@@ -1,0 +1,64 @@
+"""A model of stage 3 with its true shapes; its own parameters are empty between two passes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any
+
+from torch import Tensor, nn
+
+from gossamer.cluster.join.models import tensors_to_save
+from gossamer.cluster.join.process_group import site_of
+from gossamer.cluster.join.site import Site, whole_of
+from gossamer.cluster.join.zero.partitions import even_partition
+
+
+def is_partitioned(model: nn.Module) -> bool:
+    """Return whether stage 3 has taken the values out of a model's parameters."""
+    return any(hasattr(weight, "ds_tensor") for weight in model.parameters())
+
+
+class Outline:
+    """Shallow copies of a model's modules, whose parameters are views of this rank's parts.
+
+    They can be described, written and saved like those of `fully_shard`, but cannot compute.
+    """
+
+    def __init__(self, model: nn.Module, site: Site) -> None:
+        self._model, self._site = model, site
+        self._modules: dict[nn.Module, nn.Module] = {}
+        self._views: dict[Tensor, tuple[int, Tensor]] = {}  # with the address of the part
+
+    def updated(self) -> nn.Module:
+        """Return the copy, always the same object, with what the model has now."""
+        return self._copy_of(self._model) if is_partitioned(self._model) else self._model
+
+    def _copy_of(self, module: nn.Module) -> nn.Module:
+        if module not in self._modules:
+            self._modules[module] = object.__new__(type(module))
+        weights = {name: self._view_of(weight) for name, weight in module._parameters.items()}
+        parts = {n: m if m is None else self._copy_of(m) for n, m in module._modules.items()}
+        copy = self._modules[module]
+        vars(copy).update(vars(module) | {"_parameters": weights, "_modules": parts})
+        return copy
+
+    def _view_of(self, weight: Any) -> Any:
+        if not hasattr(weight, "ds_tensor"):
+            return weight
+        address, view = self._views.get(weight, (None, weight))
+        if address != weight.ds_tensor.data_ptr():
+            view = even_partition(weight, weight.ds_tensor, 0, self._site).view()
+            self._views[weight] = weight.ds_tensor.data_ptr(), view
+        return view.requires_grad_(weight.requires_grad)
+
+
+@contextmanager
+def partitioned_state(model: Any, more: dict[str, Tensor]) -> Iterator[dict[str, Tensor]]:
+    """Let rank 0 save a model that has trained alone, and `more`; the others serve their parts."""
+    with closing(site_of(next(model.parameters()).ds_process_group)) as site:
+        tensors = tensors_to_save(Outline(model, site).updated()) | more
+        state = {name: whole_of(site, tensor) for name, tensor in tensors.items()}
+        site.barrier()
+        yield {name: whole.cpu() for name, whole in state.items() if site.is_leader}
+        site.barrier()

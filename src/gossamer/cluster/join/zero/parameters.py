@@ -1,0 +1,101 @@
+"""Copies the master weights of a DeepSpeed engine from and to flat vectors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from gossamer.cluster.join.parameters import UserParameters, unwrapped
+from gossamer.cluster.join.partitioned import Partitioned
+from gossamer.cluster.join.site import Site, local_part
+from gossamer.cluster.join.zero.outline import Outline, is_partitioned
+from gossamer.cluster.join.zero.partitions import Partition
+from gossamer.membership.settings import StateOn
+from gossamer.training.layout import plain_name
+
+
+class ZeroParameters(UserParameters):
+    """The `UserParameters` of an engine, whose model always has its master weights, rounded."""
+
+    _makes_views = False  # the weights are views of DeepSpeed's vectors
+
+    def __init__(
+        self, engine: Any, partitions: Mapping[str, Partition], site: Site, state_on: StateOn
+    ) -> None:
+        module = unwrapped(engine, site)
+        self._wrapper, self._outline = engine.optimizer, Outline(module, site)
+        self._is_partitioned = is_partitioned(module)
+        super().__init__(self._outline.updated(), None, site, state_on)
+        self.runnable = module
+        named = {plain_name(name): weight for name, weight in module.named_parameters()}
+        self._partitions = {
+            slot: partitions[name]
+            for slot, name in enumerate(self.layout.names)
+            if name in partitions and not _holds(partitions[name].flat, named[name])
+        }
+        self._held = [*dict.fromkeys(partition.flat for partition in partitions.values())]
+        self._held += [named[name].ds_tensor for name in self.layout.names if self._is_partitioned]
+        self._addresses: list[int] = []
+        self._master_views: dict[int, Tensor] = {}
+
+    def _follow_moves(self) -> None:
+        """Renew the views if DeepSpeed has moved their memory, as `offload_states` does."""
+        addresses = [tensor.data_ptr() for tensor in self._held]
+        if addresses != self._addresses:
+            self._addresses = addresses
+            self._master_views = {slot: each.view() for slot, each in self._partitions.items()}
+            self._look_up()
+
+    def _look_up(self) -> None:
+        if self._is_partitioned:
+            self._outline.updated()
+        super()._look_up()
+
+    def tensors(self) -> Mapping[int, Tensor]:
+        self._follow_moves()
+        return super().tensors()
+
+    def master_tensors(self) -> dict[int, Tensor]:
+        self._follow_moves()
+        return self._master_views
+
+    def read(self) -> None:
+        super().read()
+        self.take_parameters(self._partitions)
+
+    def rounded(self) -> set[int]:
+        return super().rounded() - self._partitions.keys()
+
+    def follow_masters(self, slots: Sequence[int], shares: Tensor | None = None) -> None:
+        """Round each part where its master weights are; `shares` need not be sent again."""
+        for slot in slots:
+            master, weight = self._master_views[slot], local_part(self._owns[slot])
+            if self._is_partitioned or not isinstance(master, Partitioned):
+                weight.copy_(local_part(master))
+                continue
+            parts = [weight.view(-1)[part] for part in master.ranges]
+            parts[self._site.rank].copy_(master.local)
+            for rank, part in enumerate(parts):
+                self._site.copy_first(part, rank)
+
+    def _restorer(self, slot: int) -> Callable[[], object]:
+        if slot in self.master_tensors():
+            return partial(self.follow_masters, [slot])
+        return super()._restorer(slot)
+
+    def drop_stale_copies(self) -> None:
+        """Release the weights that stage 3 has gathered, and gather the persistent ones again."""
+        if self._is_partitioned:
+            with torch.inference_mode(False), torch.no_grad():  # training will use them
+                self._wrapper.checkpoint_event_prologue()
+                self._wrapper.checkpoint_event_epilogue()
+
+
+def _holds(flat: Tensor, weight: Tensor) -> bool:
+    """Return whether the optimizer steps the weight itself, as stages 0 and 3 do in fp32."""
+    values = getattr(weight, "ds_tensor", weight)
+    return flat.untyped_storage().data_ptr() == values.untyped_storage().data_ptr()
