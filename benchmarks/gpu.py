@@ -17,6 +17,7 @@ exit status is 1 where something does not hold.
 - systems: a Hugging Face Llama in such a loop trains on each example once; with each system it
   gives the simulator's parameters, or accounts for all tokens; a worker that is killed returns
 - site: the same for 2 or 4 GPUs with FSDP2 as one worker (with --device cpu, two processes)
+- deepspeed: the same with ZeRO 1 to 3 in fp32, and with the default method and a kill in bf16
 - copies: bytes between device and host in a round of the default and of the two papers' methods
   with fragments
 - pause: `pause.py` on the device; with --torchft against torchft too
@@ -357,16 +358,16 @@ def _has_reproduced(folder: Path) -> bool:
 
 
 @contextmanager
-def _coordinator(steps: int) -> Iterator[str]:
-    """A run of the default method for one worker, with its syncer."""
+def coordinator(method: str, steps: int, flags: str) -> Iterator[str]:
+    """Yield the address of a new run; the default method gets its syncer."""
     address = _free_address()
     lines = (
-        f"coordinator --listen {address} --method {RECOMMENDED}:inner_steps={steps} --workers 1",
+        f"coordinator --listen {address} --method {method}:inner_steps={steps} {flags}",
         f"syncer --join {address} --out run",
     )
     quiet: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     with tempfile.TemporaryDirectory(prefix="gossamer-") as folder, ExitStack() as stack:
-        for line in lines:
+        for line in lines if method == RECOMMENDED else lines[:1]:
             command = [sys.executable, "-m", "gossamer", *line.split()]
             stack.callback(stack.enter_context(subprocess.Popen(command, cwd=folder, **quiet)).kill)
         yield address
@@ -378,7 +379,7 @@ def _joined_steps(bench: Bench, *, inner_steps: int) -> Iterator[int]:
     task.prepare(num_workers=1, seed=0, num_steps=steps)
     model = task.build().to(bench.device)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3)
-    with _coordinator(inner_steps) as address:
+    with coordinator(RECOMMENDED, inner_steps, "--workers 1") as address:
         run = gm.join(address, model=model, optimizer=optimizer)
         loader = run.prepare(DataLoader(range(steps)))
         for _ in run.epochs(1):
@@ -514,17 +515,36 @@ def systems(bench: Bench) -> dict[str, Any]:
     return _all_of(results)
 
 
+def _site_ranks(bench: Bench) -> int:
+    gpus = torch.cuda.device_count() if bench.device.type == "cuda" else 2
+    return 4 if gpus >= 4 else min(gpus, 2)
+
+
 def site(bench: Bench) -> dict[str, Any]:
     """A site with FSDP2 beside a single process; killed, it returns with half as many ranks."""
     if bench.device.type not in ("cpu", "cuda"):
         raise NotRunError("tests/cluster/join/test_stream_order.py runs FSDP2 on this device")
-    gpus = torch.cuda.device_count() if bench.device.type == "cuda" else 2
-    if gpus < 2:
+    if (ranks := _site_ranks(bench)) < 2:
         raise NotRunError("a site needs two GPUs; this machine has one")
-    ranks = 4 if gpus >= 4 else 2
     methods = (RECOMMENDED, "diloco", *(() if bench.quick else (*SYSTEMS[:2], SYSTEMS[-1])))
     results = {method: _result_of(_trial(bench, method, ranks=ranks)) for method in methods}
     results[f"{RECOMMENDED}, killed"] = _return_of(_trial(bench, RECOMMENDED, ranks=ranks))
+    return {"ranks": ranks, **_all_of(results)}
+
+
+def deepspeed(bench: Bench) -> dict[str, Any]:
+    """A site with ZeRO beside a single process; killed, it returns with half as many ranks."""
+    if bench.device.type not in ("cpu", "cuda"):
+        raise NotRunError(f"DeepSpeed does not know the device {bench.device}")
+    if importlib.util.find_spec("deepspeed") is None:
+        raise NotRunError("it needs `pip install deepspeed`")
+    ranks, results = _site_ranks(bench), {}
+    for stage in (3,) if bench.quick else (1, 2, 3):
+        exact = _trial(bench, "diloco", ranks=ranks, stage=stage)
+        usual = _trial(bench, RECOMMENDED, ranks=ranks, stage=stage, bf16=True)
+        results[f"ZeRO-{stage}, diloco"] = _result_of(exact)
+        results[f"ZeRO-{stage}, {RECOMMENDED}"] = _result_of(usual)
+        results[f"ZeRO-{stage}, killed"] = _return_of(usual)
     return {"ranks": ranks, **_all_of(results)}
 
 
@@ -578,7 +598,7 @@ PARTS: dict[str, Callable[[Bench], dict[str, Any]]] = {
     part.__name__: part
     for part in (
         *(losses, speed, memory, replicas, commands, join, waiting),
-        *(systems, site, copies, pause, host_memory),
+        *(systems, site, deepspeed, copies, pause, host_memory),
     )
 }
 

@@ -1,6 +1,6 @@
 """A worker of `gpu.py`, which starts it by `gossamer launch`: a Hugging Face Llama in a loop.
 
-A worker of several ranks starts itself again under torchrun, and shards its model with FSDP2.
+A worker that shards its model, with FSDP2 or DeepSpeed, starts itself again under torchrun.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
+from zero_engine import zero_engine
 
 import gossamer as gm
 from gossamer.methods import RECOMMENDED, Method, build_method
@@ -43,6 +44,8 @@ class Trial:
 
     Args:
         ranks: of worker 1; after it was killed it has half as many. Worker 0 is one process.
+        stage: worker 1 has this stage of ZeRO in place of FSDP2.
+        bf16: its DeepSpeed engine trains in bf16.
         kills: worker 1 kills itself once.
         counts: worker 0 writes the bytes between device and host in a round to `crossed.json`.
     """
@@ -53,6 +56,8 @@ class Trial:
     width: int = 32
     rounds: int = 3
     ranks: int = 1
+    stage: int | None = None
+    bf16: bool = False
     kills: bool = False
     counts: bool = False
 
@@ -155,6 +160,14 @@ def prepared_batches(run: gm.Run, trial: Trial, ranks: int) -> Iterator[Tensor]:
             time.sleep(PACE_S)
 
 
+def shard_with_fsdp2(model: Any) -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = dist.init_device_mesh(model.device.type, (dist.get_world_size(),))
+    for module in (*model.model.layers, model):
+        fully_shard(module, mesh=mesh)
+
+
 def train(trial: Trial) -> None:
     """Be a worker, or one rank of it."""
     rank, ranks = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
@@ -164,19 +177,28 @@ def train(trial: Trial) -> None:
         torch.cuda.set_device(device)
     task, method = Llama(trial.width), trial.build_method()
     model: Any = task.build().to(device)
-    if ranks > 1:
-        from torch.distributed.fsdp import fully_shard
-
+    is_sharded = "RANK" in os.environ
+    has_engine = is_sharded and trial.stage is not None
+    if is_sharded:
         dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
-        mesh = dist.init_device_mesh(device.type, (ranks,))
-        for module in (*model.model.layers, model):
-            fully_shard(module, mesh=mesh)
+    if is_sharded and not has_engine:
+        shard_with_fsdp2(model)
     optimizer = torch.optim.SGD(model.parameters(), RATE)
+    if has_engine:
+        model = zero_engine(model, optimizer, stage=trial.stage, bf16=trial.bf16)
 
     def backward(batch: Tensor) -> Tensor:
         optimizer.zero_grad()
         loss = task.loss(model, batch)
         loss.backward()
+        return loss
+
+    def step(batch: Tensor) -> Tensor:
+        if not has_engine:
+            return optimizer.step(partial(backward, batch))
+        loss = task.loss(model, batch)
+        model.backward(loss)
+        model.step()
         return loss
 
     def simulated_batches() -> Iterator[Tensor]:
@@ -186,13 +208,14 @@ def train(trial: Trial) -> None:
 
     site = dist.group.WORLD if ranks > 1 else None
     saved = 0 if trial.counts else 1  # a checkpoint copies the whole state
-    run = gm.join(model=model, optimizer=optimizer, site=site, checkpoint_every=saved)
+    parts = {} if has_engine else {"optimizer": optimizer, "site": site}
+    run = gm.join(model=model, **parts, checkpoint_every=saved)
     counting, sizes = ExitStack(), None
     for batch in prepared_batches(run, trial, ranks) if trial.prepares else simulated_batches():
         if trial.kills:
             kill_or_wait(run, rank)
-        closure = partial(backward, batch.to(device))
-        loss = closure if method.makes_own_steps else optimizer.step(closure)
+        tokens = batch.to(device)
+        loss = partial(backward, tokens) if method.makes_own_steps else step(tokens)
         run.step(loss, num_samples=batch.numel())
         if trial.counts and run.worker == 0 and run.rounds_completed and sizes is None:
             sizes = counting.enter_context(crossings(device))
@@ -202,14 +225,15 @@ def train(trial: Trial) -> None:
         model_bytes = sum(parameter.nbytes for parameter in model.parameters())
         models = sum(sizes) / model_bytes / (trial.rounds - 2)
         Path("crossed.json").write_text(json.dumps(models), encoding="utf-8")
-    if ranks > 1:
+    if is_sharded:
         dist.destroy_process_group()
 
 
 def main() -> None:
     trial = Trial(**json.loads(sys.argv[1]))
-    ranks = trial.ranks // 2 if Path("killed").exists() else trial.ranks
-    if ranks > 1 and int(os.environ["GOSSAMER_WORKER"]) == KILLED and "RANK" not in os.environ:
+    ranks = max(trial.ranks // 2, 1) if Path("killed").exists() else trial.ranks
+    shards = ranks > 1 or trial.stage is not None
+    if shards and int(os.environ["GOSSAMER_WORKER"]) == KILLED and "RANK" not in os.environ:
         torchrun = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
         os.execv(sys.executable, [sys.executable, *torchrun, *sys.argv])
     if trial.device.startswith("toy"):

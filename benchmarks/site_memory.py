@@ -101,6 +101,15 @@ def peak() -> int:
     return highest
 
 
+def added_bytes(ranks: list[list[Row]], alone: list[list[Row]]) -> int:
+    """Return the largest excess of a rank's peak over that of the same phase alone."""
+    return max(
+        max(row.get(phase, 0) for row in rows) - max(row.get(phase, 0) for row in base)
+        for rows, base in zip(ranks, alone, strict=True)
+        for phase in ("within", "between")
+    )
+
+
 def be_rank(options: argparse.Namespace, job: Row, rank: int, pipe: Connection) -> None:
     """Train for the job's rounds; send the peaks in and between the steps, and the losses."""
     store = dist.FileStore(job["store"], job["ranks"])
@@ -186,12 +195,7 @@ def measure(options: argparse.Namespace, folder: Path) -> Row:
     alone = Site(options, folder, worker=0, address=None, rounds=2).rows()
 
     def added(ranks: list[list[Row]]) -> float:
-        excess = [
-            max(row.get(phase, 0) for row in rows) - max(row.get(phase, 0) for row in base)
-            for rows, base in zip(ranks, alone, strict=True)
-            for phase in ("within", "between")
-        ]
-        return round(max(excess) / num_bytes, 2)
+        return round(added_bytes(ranks, alone) / num_bytes, 2)
 
     stays, leaves, joins = together(options, folder, rejoins=True)
     result |= {

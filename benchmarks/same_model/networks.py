@@ -56,8 +56,9 @@ class Decoder(nn.Module):
         self.mask = torch.full((1, 1, length, length), -torch.inf).triu(1)
 
     def forward(self, hidden: Tensor) -> Tensor:
+        mask, *rotation = (table.to(hidden.dtype) for table in (self.mask, *self.rotation))
         for layer in self.layers:
-            output = layer(hidden, attention_mask=self.mask, position_embeddings=self.rotation)
+            output = layer(hidden, attention_mask=mask, position_embeddings=rotation)
             hidden = output[0] if isinstance(output, tuple) else output
         return functional.linear(self.norm(hidden), self.head)
 

@@ -134,3 +134,4 @@ HELD_APART = {
     "transformer_long": _characters(24, 32_000)(batch_size=4, learning_rate=3e-3),
 }
 TASKS = CHOOSING | HELD_APART
+TWO_MACHINES = _language("queries", 2, 1920)(batch_size=8, learning_rate=5e-5)
