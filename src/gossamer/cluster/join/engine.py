@@ -388,7 +388,8 @@ class UserEngine:
         self._cut = StepCut(
             *given, has_whole_data=self.has_whole_data, always=self.replica.always_scales
         )
-        self._steps = StepCheck(self.values.model)
+        sees_overflows = self.optimizer is not None and self.optimizer.steps_on_overflow
+        self._steps = StepCheck(self.values.model, sees_overflows=sees_overflows)
         if self.optimizer is not None:
             self.optimizer.mark_points()
         finish_queued(self.values.device)
@@ -426,7 +427,7 @@ class UserEngine:
                 "steps_miscounted",
                 "`run.step` is called several times for each step of the optimizer, so that rounds "
                 "are shorter than planned: with gradient accumulation, call it after "
-                "`optimizer.step()` only",
+                "`optimizer.step()` only (with an engine: after the last micro-batch)",
             )
         if self.steps_here or self.optimizer is None or self._has_copies:
             return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import Any, Protocol
 
@@ -30,6 +31,8 @@ from gossamer.utils.forks import inherited
 from gossamer.utils.stored_tensors import DTYPE_NAMES
 
 ALIKE = 1e-3  # relative difference that rounding explains, between the states of a site's processes
+# Ends of the names of a schedule's lists that have a value for each group.
+_BY_GROUP = ("groups", "_lrs", "_lr", "_lambdas", "_moms", "_momentums", "_values")
 
 
 class KeepsSchedule(Protocol):
@@ -55,6 +58,9 @@ class UserOptimizer:
 
     Raises `ConfigError` for optimizers that cannot take part.
     """
+
+    steps_on_overflow = False
+    """The hooks of `stepping` are called also for a step that is skipped."""
 
     def __init__(
         self,
@@ -426,6 +432,10 @@ class UserSchedule:
         Raises `ConfigError` if that worker has other schedulers or groups of parameters.
         """
         groups = self._groups()
+        peaks = {group.get("initial_lr", id(group)) for group in groups}
+        if len(given["groups"]) != len(groups) and len(peaks) == 1:
+            with suppress(ValueError):  # refused below
+                given = _regrouped(given, len(groups))
         states = given["schedulers"]
         if len(states) != len(self.schedulers) or len(given["groups"]) != len(groups):
             raise ConfigError(
@@ -441,6 +451,22 @@ class UserSchedule:
                     own.fill_(value)
                 else:
                     group[name] = _merged(own, value)
+
+
+def _regrouped(state: Any, count: int, key: str = "") -> Any:
+    """Return a schedule's state for another number of groups. Raises `ValueError` if they differ.
+
+    Libraries group one model differently: they drop empty groups, or make one for all parameters.
+    """
+    if isinstance(state, Mapping):
+        return {name: _regrouped(part, count, name) for name, part in state.items()}
+    if not isinstance(state, list):
+        return state
+    if key.endswith(_BY_GROUP):
+        if any(part != state[0] for part in state):
+            raise ValueError(f"the groups have different {key}")
+        return state[:1] * count
+    return [_regrouped(part, count) for part in state]
 
 
 def plain_part(value: Any) -> Any:

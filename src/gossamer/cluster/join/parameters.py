@@ -530,10 +530,14 @@ def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
 
     Raises `ConfigError` on all of them if it differs, or if the older FSDP hides the parameters.
     """
-    if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
+    # By the parameters, as a Trainer passes the model without its wrapper.
+    if any(hasattr(parameter, "_fsdp_flattened") for parameter in model.parameters()):
         raise ConfigError(
-            "FullyShardedDataParallel hides the model's parameters in flat ones; use "
-            "`torch.distributed.fsdp.fully_shard` (FSDP2), which keeps them"
+            "FullyShardedDataParallel (FSDP1) hides the model's parameters in flat ones; use "
+            "`torch.distributed.fsdp.fully_shard` (FSDP2). Hugging Face's Trainer: "
+            '`fsdp_config={"version": 2}`. Accelerate\'s file: `fsdp_version: 2`. Fabric: '
+            "`strategy=ModelParallelStrategy(lambda model, mesh: fully_shard(model, "
+            'mesh=mesh["data_parallel"]), data_parallel_size=RANKS, tensor_parallel_size=1)`'
         )
     layout = ParameterLayout(
         tuple(

@@ -21,11 +21,16 @@ class StepCheck:
 
     A call without an optimizer step is accumulation if the model holds gradients for a later one.
     After a step that a `GradScaler` has skipped they are not finite, or cleared.
+
+    Args:
+        sees_overflows: the optimizer is called for such a step too, so gradients need no look.
     """
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, *, sees_overflows: bool = False) -> None:
         self._model = model
-        self._is_sharded = any(hasattr(own, "to_local") for own in model.parameters())
+        is_sharded = any(hasattr(own, "to_local") for own in model.parameters())
+        self._looks = not (is_sharded or sees_overflows)
+        self._limit = _IN_A_ROW_IF_SHARDED if is_sharded and not sees_overflows else _IN_A_ROW
         self._thread = get_ident()
         self._accumulates: bool | None = None  # None: no call since the optimizer's last step
         self._num_in_a_row = 0
@@ -40,12 +45,12 @@ class StepCheck:
         """Count a call of `run.step`; return whether it is the first that shows the mistake."""
         if not self._has_stepped:
             if self._accumulates is None:  # one look only, as it waits for the device
-                self._accumulates = self._is_sharded or _holds_gradients(self._model)
+                self._accumulates = not self._looks or _holds_gradients(self._model)
             return False
         self._num_in_a_row = self._num_in_a_row + 1 if self._accumulates else 0
         self._accumulates = None
         self._has_stepped = False
-        is_wrong = self._num_in_a_row == (_IN_A_ROW_IF_SHARDED if self._is_sharded else _IN_A_ROW)
+        is_wrong = self._num_in_a_row == self._limit
         if is_wrong:
             self.end()
         return is_wrong

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampler, IterableDataset
 
+from gossamer.cluster.join.zero.loader import as_data_loader
 from gossamer.errors import ConfigError
 
 _SETTINGS = ("batch_size", "drop_last", "collate_fn", "num_workers", "pin_memory")
@@ -108,7 +109,7 @@ class UserLoader:
     """
 
     def __init__(self, given: Any) -> None:
-        self.given = inner = given
+        self.given = inner = as_data_loader(given)
         self._wrappers: list[Any] = []
         self.of_library: Any = None
         if is_of(inner, "webdataset", "DataPipeline"):

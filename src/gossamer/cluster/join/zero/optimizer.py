@@ -47,6 +47,9 @@ class ZeroOptimizer(UserOptimizer):
         self._partitions = partitions if is_elementwise(self._basic) else {}
         if self._partitions:
             self._points = []
+        self.steps_on_overflow = engine.optimizer is not self._basic
+        scaler = getattr(engine.optimizer, "torch_autocast_gradscaler", None)
+        self._autocast_scaler = scaler or engine.torch_autocast_z0_gradscaler
         self._first_numbers = self._numbers()
 
     def schedule_of(self, schedulers: Sequence[KeepsSchedule]) -> UserSchedule:
@@ -72,7 +75,8 @@ class ZeroOptimizer(UserOptimizer):
         return holders | dict.fromkeys(_OF_SCALER if is_dynamic else (), scaler)
 
     def _numbers(self) -> dict[str, float]:
-        return {key: getattr(holder, key) for key, holder in self._holders().items()}
+        numbers = {key: getattr(holder, key) for key, holder in self._holders().items()}
+        return numbers | (self._autocast_scaler.state_dict() if self._autocast_scaler else {})
 
     def _values(self) -> Iterator[tuple[str, str, Any]]:
         kind, states = type(self._basic).__name__, self._basic.state
@@ -98,7 +102,7 @@ class ZeroOptimizer(UserOptimizer):
         """Write the moments to their partitions, and return the other tensors."""
         if not self._partitions:
             return super()._receive(shares, copy=copy)
-        # In place, as DeepSpeed keeps views. A donor has no state for parameters that it never used.
+        # In place, as DeepSpeed keeps views. A donor has no state for unused parameters.
         first = _COUNTERS | {"sum": self._basic.defaults.get("initial_accumulator_value", 0)}
         for state in self._basic.state.values():
             for key, value in state.items():
@@ -128,8 +132,11 @@ class ZeroOptimizer(UserOptimizer):
         numbers = dict(self._first_numbers)
         if steps := max((int(state.get("step", 0)) for state in given.values()), default=0):
             numbers |= {"global_steps": steps, "global_samples": steps * engine.train_batch_size()}
+        numbers = {key: saved.get(_ENGINE + key, number) for key, number in numbers.items()}
         for key, holder in self._holders().items():
-            setattr(holder, key, saved.get(_ENGINE + key, numbers[key]))
+            setattr(holder, key, numbers[key])
+        if self._autocast_scaler:
+            self._autocast_scaler.load_state_dict(numbers)
         accumulate = engine.gradient_accumulation_steps()  # which may be another one by now
         engine.micro_steps = engine.global_steps * accumulate + engine.micro_steps % accumulate
         if not self._partitions:

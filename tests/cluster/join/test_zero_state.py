@@ -1,0 +1,196 @@
+"""DeepSpeed's optimizer, schedules and counters in a run, against sites without DeepSpeed."""
+
+from __future__ import annotations
+
+import importlib.util
+from collections import Counter
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import cache
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import gossamer as gm
+from gossamer.errors import ConfigError
+from harnesses.joining import coordinator
+from harnesses.zero_state import RATES, Setup, join_with_fsdp1, ranks, refusal, train
+
+pytestmark = [
+    pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
+]
+scheduled = pytest.mark.scheduled
+
+PATIENCE_S = 40
+METHOD = gm.DiLoCo(inner_steps=2)
+PLAIN, FSDP2 = Setup("plain"), Setup("fsdp2")
+OFFLOAD = {"offload_optimizer": {"device": "cpu", "pin_memory": False}}
+WARMUP = {"warmup_num_steps": 5, "warmup_max_lr": list(RATES)}
+SCHEDULES = {
+    "WarmupLR": WARMUP,
+    "WarmupDecayLR": WARMUP | {"total_num_steps": 24},
+    "WarmupCosineLR": {"warmup_num_steps": 5, "total_num_steps": 24},
+    "OneCycle": {
+        "cycle_min_lr": 0, "cycle_max_lr": list(RATES), "cycle_first_step_size": 12,
+        "cycle_momentum": False,
+    },
+}  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    """Give the ranks of a site by their number."""
+    with ExitStack() as stack:
+        yield cache(
+            lambda size, _=0: stack.enter_context(ranks(size, tmp_path_factory.mktemp("r")))
+        )
+
+
+def first(futures):
+    return next(iter([future.result(PATIENCE_S) for future in futures]))
+
+
+def serving(folder, workers=1, method=METHOD):
+    folder.mkdir(exist_ok=True)
+    return coordinator(folder, method, workers=workers, rounds=None, linger_s=0.05)
+
+
+def in_legs(site, folder, legs, steps, **options):
+    """Train one run, of which each setup does 4 steps before it fails, and the last the rest."""
+    seen = []
+    for number, (size, setup) in enumerate(legs, 1):
+        given = options | {"steps": steps, "fails_at": 4 * number + 1 if legs[number:] else None}
+        with serving(folder) as address:
+            seen.append(first(site(size)(train, setup, address, folder, **given)))
+    assert all(min(leg["rates"]) > 0 for leg in seen[1:])
+    return seen
+
+
+def assert_same_model(folder, expected):
+    one, other = (load_file(max(f.glob("**/model.safetensors"))) for f in (folder, expected))
+    torch.testing.assert_close(one, other, rtol=0, atol=5e-7)
+
+
+def check_legs(site, folder, legs, optimizer="AdamW"):
+    """The moments and rates of each leg show in the weights that a last, plain one saves."""
+    schedule = "WarmupCosineLR", {"warmup_num_steps": 3, "total_num_steps": 60}
+    legs = [*legs, (1, replace(PLAIN, optimizer=optimizer))]
+    legs = [(size, replace(setup, schedule=schedule)) for size, setup in legs]
+    (whole,) = in_legs(site, folder / "whole", legs[-1:], 4 * len(legs))
+    for leg in in_legs(site, folder / "legs", legs, 4 * len(legs)):
+        assert all(rates == pytest.approx(whole["rates"][n]) for n, rates in leg["rates"].items())
+        assert all(counters[0] == step for step, counters in leg["counters"].items())
+        assert not leg["problems"]
+    assert_same_model(folder / "legs", folder / "whole")
+
+
+def test_a_run_resumes_on_each_kind_of_site(site, tmp_path):
+    legs = [(1, PLAIN), (2, Setup(3, "bf16")), (2, FSDP2), (2, Setup(2, "bf16", accumulate=2))]
+    check_legs(site, tmp_path, legs)
+
+
+@scheduled
+@pytest.mark.parametrize("precision", ["fp32", "bf16", "fp16"])
+def test_a_run_resumes_with_another_stage_and_number_of_ranks(site, tmp_path, precision):
+    each = [(2, 0, {}), (3, 1, {}), (1, 2, {}), (3, 3, {"sub_group_size": 1})]
+    each += [(2, 2, OFFLOAD), (2, 3, OFFLOAD), (1, 3, {}), (3, 0, {})]
+    check_legs(site, tmp_path, [(n, Setup(stage, precision, zero=z)) for n, stage, z in each])
+
+
+@scheduled
+@pytest.mark.timeout(900)  # DeepSpeed builds them
+def test_deepspeeds_adams_continue_pytorchs(site, tmp_path):
+    fp32_gradients = {"data_types": {"grad_accum_dtype": "fp32"}}
+    setups = [
+        Setup(0, "fp32", "FusedAdam"),
+        Setup(1, "bf16", config=fp32_gradients),
+        Setup(0, "bf16", "FusedAdam"),
+        Setup(2, "bf16", "DeepSpeedCPUAdam", zero=OFFLOAD),
+        Setup(3, "bf16", "FusedAdam"),
+        Setup(3, "bf16", "DeepSpeedCPUAdam", zero=OFFLOAD),
+        Setup(0, "fp32", "FusedAdam"),
+    ]
+    check_legs(site, tmp_path, [(2, setup) for setup in setups])
+
+
+@scheduled
+@pytest.mark.parametrize(
+    "name", ["Adam", "Adamax", "NAdam", "RAdam", "Adagrad", "RMSprop", "SGD", "Adafactor"]
+)
+def test_other_optimizers_resume(site, tmp_path, name):
+    stages = (0, 0) if name == "Adafactor" else (3, 2)
+    check_legs(site, tmp_path, [(2, Setup(stage, optimizer=name)) for stage in stages], name)
+
+
+@scheduled
+@pytest.mark.parametrize("stage", [0, 2, 3])
+def test_the_loss_scale_and_counters_survive_overflows_and_a_restart(site, tmp_path, stage):
+    fp16 = {"enabled": True, "initial_scale_power": 6, "loss_scale_window": 3}
+    setup = Setup(stage, accumulate=2, schedule=("WarmupLR", WARMUP), config={"fp16": fp16})
+    leg, last = (2, setup), (1, replace(PLAIN, schedule=setup.schedule))
+    given = {"steps": 16, "overflows": (0, 1, 2, 6)}
+    (whole,) = in_legs(site, tmp_path / "whole", [leg], **given)
+    *legs, _ = in_legs(site, tmp_path / "legs", [leg, leg, leg, last], **given)
+    in_legs(site, tmp_path / "plain", [last], **given)
+    assert whole["counters"][4] == (4, 3, 8, 16) and not whole["problems"]
+    for seen in legs:
+        assert seen["counters"].items() <= whole["counters"].items()
+    assert_same_model(tmp_path / "legs", tmp_path / "plain")
+
+
+@scheduled
+@pytest.mark.parametrize(
+    ("name", "stage", "prepares"),
+    [*zip(SCHEDULES, (0, 1, 2, 3), [True] * 4, strict=True), ("WarmupDecayLR", 3, False)],
+)
+def test_two_sites_have_the_rates_and_factors_of_plain_ones(site, tmp_path, name, stage, prepares):
+    def two_sites(label, size, setup, method, prepares=True):
+        setup, folder = replace(setup, schedule=(name, SCHEDULES[name])), tmp_path / label
+        with serving(folder, 2, method) as address:
+            given = train, setup, address, folder
+            started = [site(size, w)(*given, worker=w, prepares=prepares) for w in range(2)]
+            return [rank.result(PATIENCE_S) for futures in started for rank in futures]
+
+    method = gm.DiLoCo(inner_steps=2, step_factor="auto")
+    seen = two_sites("zero", 2, Setup(stage, accumulate=2), method, prepares)
+    two_sites("plain", 1, PLAIN, method)
+    two_sites("unscaled", 1, PLAIN, gm.DiLoCo(inner_steps=2, step_factor="off"))
+    assert Counter(n for rank in seen for n in rank["examples"]) == dict.fromkeys(range(48), 2)
+    assert not [text for rank in seen for text in rank["problems"]]
+    assert_same_model(tmp_path / "zero", tmp_path / "plain")
+    with pytest.raises(AssertionError):
+        assert_same_model(tmp_path / "zero", tmp_path / "unscaled")
+
+
+@scheduled
+@pytest.mark.parametrize(("size", "stage"), [(1, 2), (2, 0), (2, 3)])
+def test_a_call_for_each_micro_batch_is_noticed(site, tmp_path, size, stage):
+    setup = Setup(stage, "bf16", accumulate=2)
+    (seen,) = in_legs(site, tmp_path, [(size, setup)], 8, miscounts=True)
+    assert "steps_miscounted" in seen["codes"]
+
+
+@pytest.mark.parametrize(
+    ("setup", "match"),
+    [
+        (Setup(2, optimizer="Adafactor"), "Adafactor does not work in a site; use .* AdamW"),
+        (Setup(2, zero={"zero_quantized_gradients": True}), "zero_quantized_gradients to false"),
+        (Setup(2, zero={"offload_param": {"device": "nvme"}}), 'NVMe .*param.device to "cpu"'),
+    ],
+)
+def test_what_does_not_work_is_refused_with_advice(site, tmp_path, setup, match):
+    with serving(tmp_path) as address:
+        for rank in site(2)(refusal, setup, address):
+            with pytest.raises(ConfigError, match=match):
+                rank.result(PATIENCE_S)
+
+
+@pytest.mark.parametrize(("keeps", "inner"), [(True, True), (False, True), (False, False)])
+def test_fsdp1_is_refused_also_if_a_trainer_passes_the_inner_model(site, tmp_path, keeps, inner):
+    with serving(tmp_path) as address:
+        for rank in site(2)(join_with_fsdp1, address, keeps_parameters=keeps, passes_inner=inner):
+            with pytest.raises(ConfigError, match=r'"version": 2.*ModelParallelStrategy'):
+                rank.result(PATIENCE_S)
