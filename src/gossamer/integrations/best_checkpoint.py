@@ -8,15 +8,15 @@ from typing import Any
 
 import torch
 
+from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
-from gossamer.integrations.trainer_run import TrainerRun
 
 
 def _save_as_evaluated(part: TrainerRun, saver: object) -> None:
     """Let checkpoints hold the shared model, where that is the one with their score."""
 
     def _save(call: Callable[..., None], *given: Any, **named: Any) -> None:
-        with part.run._using_shared_model():
+        with part.shared_model():
             call(*given, **named)
 
     part.hooks.enter_context(wrapped(saver, "_save_checkpoint", _save))
@@ -44,9 +44,9 @@ def share_hugging_face_best(part: TrainerRun, trainer: Any) -> None:
 
     def _on_train_end(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
         metric = "eval_" + (args.metric_for_best_model or "loss").removeprefix("eval_")
-        part.share_best(load, save, (metric, sign), keeps=args.load_best_model_at_end)
+        has_result = part.share_best(load, save, (metric, sign), keeps=args.load_best_model_at_end)
         result = call(*given, **named)
-        if args.load_best_model_at_end and not part.has_result:  # it has left the run
+        if args.load_best_model_at_end and not has_result:  # it has left the run
             load()
         return result
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from gossamer.cluster.join.run import Run
+from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.measure.pooled import workers_named
 from gossamer.metrics import NAMES_MAX, is_name
 from gossamer.notices import notify
@@ -35,30 +35,30 @@ def _run_name(key: str, metrics: Mapping[str, Any]) -> str:
 
 
 def report_metrics(
-    run: Run, metrics: Mapping[str, Any], count: float, monitors: Iterable[str]
+    part: TrainerRun, metrics: Mapping[str, Any], count: float, monitors: Iterable[str]
 ) -> None:
     """Report the held-out and the monitored means of `count` examples; called on all ranks."""
     keys = [key for key in metrics if key.startswith(_HELD_OUT) and not key.endswith(_TIMINGS)]
-    sums = {}
+    means = {}
     for key in (*monitors, *sorted(keys, key=lambda key: "loss" not in key)):
         value, name = metrics.get(key), _run_name(key, metrics)
         is_number = isinstance(value, Real) or (isinstance(value, Tensor) and value.numel() == 1)
         if is_number and is_name(name):
-            sums[name] = float(metrics[key]) * count, count
-    run._note_held_out(dict(islice(sums.items(), NAMES_MAX)))
+            means[name] = float(metrics[key])
+    part.report(dict(islice(means.items(), NAMES_MAX)), count)
 
 
 class PooledMonitor:
     """Hands out each pooled value of a monitored metric once, from the present round on."""
 
-    def __init__(self, run: Run, key: str) -> None:
-        self._run, self._key = run, key
-        self._next_round = run.rounds_completed
+    def __init__(self, part: TrainerRun, key: str) -> None:
+        self._part, self._key = part, key
+        self._next_round = part.run.rounds_completed
         self._told: set[str] = set()
 
     def take(self, metrics: Mapping[str, Any]) -> list[float] | None:
         """Return the new values that have all sites; None if this site has to judge by its own."""
-        run, name = self._run, _run_name(self._key, metrics)
+        run, name = self._part.run, _run_name(self._key, metrics)
         if run.num_workers == 1 or self._key not in metrics:
             return None
         if run.held_out and run.held_out[-1].value(name) is None:
@@ -72,11 +72,11 @@ class PooledMonitor:
                     self._tell(f"skips evaluations that lack {workers_named(result.missing)}")
                 elif (value := result.value(name)) is not None:
                     values.append(value)
-                    if result.replica and (run._has_data_weights or run._implies_size):
+                    if result.replica and self._part.data.is_per_site:
                         self._tell(_OF_REPLICAS)
         return values
 
     def _tell(self, text: str) -> None:
-        if text not in self._told and self._run._site.is_leader:
+        if text not in self._told and self._part.is_leader:
             self._told.add(text)
             notify("early_stopping", f"early stopping by {self._key} {text}")

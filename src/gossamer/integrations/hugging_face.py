@@ -7,7 +7,6 @@ import inspect
 import math
 import sys
 from collections.abc import Callable, Mapping, Sized
-from contextlib import ExitStack
 from functools import partial
 from importlib import import_module
 from typing import Any
@@ -15,14 +14,14 @@ from typing import Any
 from torch import nn
 from torch.utils.data import IterableDataset
 
-from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.hyperparameters import values_in, warn_of_restored
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.run_length import LENGTHS_APART
+from gossamer.cluster.join.trainer_data import shuffle_anew
+from gossamer.cluster.join.trainer_run import MARK, TrainerRun
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.integrations.best_checkpoint import share_hugging_face_best
-from gossamer.integrations.data import shuffle_anew
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import (
     StepFigures,
@@ -31,10 +30,9 @@ from gossamer.integrations.hooks import (
 )
 from gossamer.integrations.hugging_face_steps import StepFollower
 from gossamer.integrations.output_folder import read_state
-from gossamer.integrations.trainer_run import MARK, TrainerRun
 from gossamer.integrations.trainer_schedules import AnyEpochs, scheduler_hook
-from gossamer.integrations.versions import check_versions
 from gossamer.utils.shell import needs_extra
+from gossamer.utils.versions import check_versions
 
 try:
     TrainerCallback: Any = import_module("transformers.trainer_callback").TrainerCallback
@@ -80,8 +78,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
 
     def _train(self, trainer: Any, train: Callable[..., Any], *given: Any, **named: Any) -> Any:
         part, args = self._part, trainer.args
-        self._run._check_new()
-        self._check_ranks(args)
+        self._part.check_new(args.world_size, "make the TrainingArguments first")
         checkpoint = given[0] if given else named.get("resume_from_checkpoint")
         if checkpoint is True:
             utils = import_module("transformers.trainer_utils")
@@ -104,13 +101,6 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         loss = getattr(result, "metrics", {}).get("train_loss")  # as `StepFollower` has corrected
         return result if loss is None else result._replace(training_loss=loss)
 
-    def _check_ranks(self, args: Any) -> None:
-        if not self._run.is_alone and args.world_size > self._run._site.size:
-            raise ConfigError(
-                f"{args.world_size} processes train this model together, and are one worker: make "
-                f"the TrainingArguments first, and give `gm.join(..., site=dist.group.WORLD)`"
-            )
-
     def _loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
         part, args, streams = self._part, trainer.args, {}
         if part.has_started:
@@ -128,7 +118,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         shares_batches = getattr(ranks, "non_data_parallel_size", 1) > 1
         obstacle = "several ranks read the same batch" if shares_batches else None
         plain = streams.get(id(loader), loader)
-        if (prepared := part.prepare(plain, args.gradient_accumulation_steps, obstacle)) is None:
+        prepared = part.data.prepare(plain, args.gradient_accumulation_steps, obstacle)
+        if prepared is None:
             return loader
         part.hooks.callback(setattr, args, "ignore_data_skip", args.ignore_data_skip)
         args.ignore_data_skip = True  # the loader begins at the run's position
@@ -146,7 +137,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         is_by_epochs = is_sized and (args.max_steps <= 0 or args.max_steps == self._default_steps)
         values = planned(-1 if is_by_epochs else args.max_steps)
         self._wanted = values[-1], args.num_train_epochs if is_by_epochs else None
-        steps = self._part.schedule_steps(values[-1], is_by_epochs=is_by_epochs)
+        steps = self._part.schedule.steps(values[-1], is_by_epochs=is_by_epochs)
         _, _, *totals, _, _ = values if steps == values[-1] else planned(steps)
         if not is_sized:  # a stream would begin again after `max_steps`
             values = planned(steps * LENGTHS_APART * self._run.num_workers)
@@ -193,20 +184,19 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             own = self._own_values or {"optimizer.lr": args.learning_rate}
             warn_of_restored("resume_from_checkpoint", own, values_in([optimizer], lr_scheduler))
         run.use(model, optimizer=optimizer, scheduler=lr_scheduler)
-        run._tokenizer = _tokenizer_of(trainer)
-        if not run.is_alone:
-            run._own.tokenizer = trainer.processing_class
-        part.start(*self._wanted or (state.max_steps, None))
+        compares, collator = trainer.processing_class is not None, trainer.data_collator
+        tokenizer = trainer.processing_class if compares else getattr(collator, "tokenizer", None)
+        part.start(*self._wanted or (state.max_steps, None), tokenizer=tokenizer, compares=compares)
         self._figures.listen(model, trainer, part.hooks)
         if run.is_alone:
             return
         is_constant = args.lr_scheduler_type.startswith("constant")
-        part.check_schedule(state.max_steps, is_constant=is_constant)
-        if not part.is_ordered:
+        part.schedule.check(state.max_steps, is_constant=is_constant)
+        if not part.data.is_ordered:
             is_in_place = part.step == state.global_step
             shuffle_anew(run, train_dataloader, 0 if is_in_place else run.steps_completed)
         StepFollower(part, trainer, self._figures)
-        _share_decisions(run, trainer, part.hooks)
+        _share_decisions(part, trainer)
         share_hugging_face_best(part, trainer)
         if args.eval_on_start:
             part.announce("evaluation")
@@ -218,9 +208,10 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
                 "the Trainer has planned its steps without this run: give the GossamerCallback to "
                 "`Trainer(..., callbacks=[...])` instead of adding it later"
             )
-        self._check_ranks(args)
-        self._part.resume(state.global_step, state.stateful_callbacks.get(MARK))
-        self._part.warn_of_own_order("the callback was not given to `Trainer(callbacks=[...])`")
+        part = self._part
+        part.check_new(args.world_size, "make the TrainingArguments first")
+        part.resume(state.global_step, state.stateful_callbacks.get(MARK))
+        part.data.warn_of_own_order("the callback was not given to `Trainer(callbacks=[...])`")
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """End the announced evaluation or checkpoint."""
@@ -252,13 +243,13 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         the rest of the run. After the error `gossamer launch` starts the program again.
         """
         run = self._run
-        if isinstance(run, AloneRun) and run.over and args.load_best_model_at_end:
-            run._results.save(run._model, run._tokenizer)
+        if run.is_alone and args.load_best_model_at_end:  # which the Trainer has loaded by now
+            self._part.share_best(lambda: None, lambda _: None, (_monitored(args), 1), keeps=True)
         if run.over or run.is_alone or control.should_training_stop:
             self._part.leave()
             return
         error = RunFailed(
-            f"the Trainer has run out of epochs after {run._position()}. Start this program "
+            f"the Trainer has run out of epochs after {self._part.position}. Start this program "
             f"again, and give the GossamerCallback to `Trainer(..., callbacks=[...])`"
         )
         self._part.leave(error)
@@ -280,17 +271,11 @@ def _calling_trainer() -> Any:
     raise ConfigError("GossamerCallback: only a `transformers.Trainer` can call it")
 
 
-def _tokenizer_of(trainer: Any) -> object:
-    """Return the tokenizer or processor that the Trainer would save with its model."""
-    own = trainer.processing_class
-    return getattr(trainer.data_collator, "tokenizer", None) if own is None else own
-
-
 def _monitored(args: Any) -> str:
     return f"eval_{(args.metric_for_best_model or 'loss').removeprefix('eval_')}"
 
 
-def _report_evaluation(run: Run, trainer: Any, metrics: Mapping[str, Any]) -> None:
+def _report_evaluation(part: TrainerRun, trainer: Any, metrics: Mapping[str, Any]) -> None:
     """Report the held-out metrics, which each rank has as means over the whole site."""
     key = _monitored(trainer.args)
     has_several = isinstance(trainer.eval_dataset, dict) and trainer.args.metric_for_best_model
@@ -298,14 +283,13 @@ def _report_evaluation(run: Run, trainer: Any, metrics: Mapping[str, Any]) -> No
         return
     data = getattr(trainer.callback_handler.eval_dataloader, "dataset", None)
     is_sized = isinstance(data, Sized) and not isinstance(data, IterableDataset)
-    share = run._own.ranks_per_batch / run._site.size
-    report_metrics(run, metrics, share * (len(data or ()) if is_sized else 1), [key])
+    report_metrics(part, metrics, part.rank_share * (len(data or ()) if is_sized else 1), [key])
 
 
-def _by_pooled(run: Run, args: Any) -> Callable[..., Any]:
+def _by_pooled(part: TrainerRun, args: Any) -> Callable[..., Any]:
     """Return the hook by which an `EarlyStoppingCallback` sees pooled values, and their best."""
     key, choose = _monitored(args), max if args.greater_is_better else min
-    monitor, seen = PooledMonitor(run, key), list[float]()
+    monitor, seen = PooledMonitor(part, key), list[float]()
 
     def on_evaluate(
         check: Callable[..., Any], args: Any, state: Any, control: Any, metrics: Any, **others: Any
@@ -322,17 +306,18 @@ def _by_pooled(run: Run, args: Any) -> Callable[..., Any]:
     return on_evaluate
 
 
-def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
+def _share_decisions(part: TrainerRun, trainer: Any) -> None:
     """Let early stopping of a Hugging Face Trainer end the run.
 
     A stop at another time than after an evaluation, as before a pre-emption, concerns one site.
     """
+    run, hooks = part.run, part.hooks
 
     def _on_evaluate(
         call: Callable[..., Any], args: Any, state: Any, control: Any, *given: Any, **named: Any
     ) -> Any:
         was_stopping = control.should_training_stop
-        _report_evaluation(run, trainer, given[0] if given else named["metrics"])
+        _report_evaluation(part, trainer, given[0] if given else named["metrics"])
         control = call(args, state, control, *given, **named)
         if control.should_training_stop and not was_stopping and not run.over:
             run.end_early(f"early stopping by {args.metric_for_best_model or 'an evaluation'}")
@@ -342,7 +327,7 @@ def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
     def evaluation_loop(loop: Callable[..., Any], *given: Any, **named: Any) -> Any:
         if callable(to_eval := getattr(trainer.optimizer, "eval", None)):
             to_eval()  # as the loop does: a schedule-free optimizer must move the site's weights
-        with run._using_shared_model():
+        with part.shared_model():
             return loop(*given, **named)
 
     hooks.enter_context(wrapped(trainer, "evaluation_loop", evaluation_loop))
@@ -350,4 +335,4 @@ def _share_decisions(run: Run, trainer: Any, hooks: ExitStack) -> None:
     kind = import_module("transformers.trainer_callback").EarlyStoppingCallback
     for stopping in trainer.callback_handler.callbacks:
         if isinstance(stopping, kind):
-            hooks.enter_context(wrapped(stopping, "on_evaluate", _by_pooled(run, trainer.args)))
+            hooks.enter_context(wrapped(stopping, "on_evaluate", _by_pooled(part, trainer.args)))

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
+from gossamer.cluster.join.trainer_run import MARK, TrainerRun
 from gossamer.errors import ConfigError
 from gossamer.integrations.hooks import StepFigures, wrapped
 from gossamer.integrations.output_folder import OutputFolder
-from gossamer.integrations.trainer_run import MARK, TrainerRun
 
 
 class StepFollower:
@@ -31,7 +31,7 @@ class StepFollower:
             raise ConfigError("this Trainer has no DefaultFlowCallback; keep it, or subclass it")
         part.hooks.enter_context(wrapped(flow, "on_step_end", self._end_step))
         part.hooks.enter_context(wrapped(trainer, "log", self._log))
-        if part.is_ordered:
+        if part.data.is_ordered:
             part.hooks.enter_context(wrapped(handler, "on_epoch_begin", self._begin_pass))
             part.hooks.enter_context(wrapped(handler, "on_epoch_end", self._end_pass))
         if part.step and not trainer.state.global_step:
@@ -58,10 +58,10 @@ class StepFollower:
     def _show(self) -> None:
         part, state = self._part, self._trainer.state
         state.global_step, state.max_steps = part.step, part.last_step
-        if part.epoch_steps:
-            steps = part.first_step + part.steps_in_epoch
-            state.epoch = (part.epoch or 0) + steps / part.epoch_steps
-        elif part.is_ordered:
+        if part.data.epoch_steps:
+            steps = part.first_step + part.data.steps_in_epoch
+            state.epoch = (part.data.epoch or 0) + steps / part.data.epoch_steps
+        elif part.data.is_ordered:
             state.epoch = part.step / max(1, part.last_step)
 
     def _end_step(
@@ -69,7 +69,7 @@ class StepFollower:
     ) -> None:
         part, before = self._part, self._part.step
         num_samples = self._figures.take_tokens()
-        if num_samples is None and not part.is_ordered:
+        if num_samples is None and not part.data.is_ordered:
             num_samples = args.train_batch_size * args.gradient_accumulation_steps
         due = part.count_step(self._figures.take_loss(), num_samples)
         self._num_steps += 1
@@ -80,18 +80,18 @@ class StepFollower:
         for step in due:
             state.global_step = step
             decide(args, state, control, **others)
-        control.should_epoch_stop |= part.has_epoch_ended
+        control.should_epoch_stop |= part.data.has_epoch_ended
 
     def _begin_pass(self, call: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
         control.should_epoch_stop = False
-        if not self._part.has_epoch_ended:
+        if not self._part.data.has_epoch_ended:
             return control
-        self._part.begin_epoch()
+        self._part.data.begin_epoch()
         self._show()
         return call(args, state, control)
 
     def _end_pass(self, call: Callable[..., Any], args: Any, state: Any, control: Any) -> Any:
-        has_ended = self._part.has_epoch_ended or control.should_training_stop
+        has_ended = self._part.data.has_epoch_ended or control.should_training_stop
         return call(args, state, control) if has_ended else control
 
     def _log(

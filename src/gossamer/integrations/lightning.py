@@ -18,16 +18,16 @@ from torch.utils.data import IterableDataset
 from gossamer.cluster.join.hyperparameters import values_in, warn_of_restored
 from gossamer.cluster.join.loaders.streams import nodes_of
 from gossamer.cluster.join.run import Run
+from gossamer.cluster.join.trainer_data import shuffle_anew
+from gossamer.cluster.join.trainer_run import MARK, TrainerRun
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
 from gossamer.integrations.best_checkpoint import share_lightning_best
-from gossamer.integrations.data import shuffle_anew
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import tokens_of, wrapped
 from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
-from gossamer.integrations.trainer_run import MARK, TrainerRun
 from gossamer.integrations.trainer_schedules import setup_optimizers
-from gossamer.integrations.versions import check_versions
+from gossamer.utils.versions import check_versions
 
 _LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 
@@ -78,30 +78,27 @@ class LightningCallback:
 
         Raises `ConfigError` where it trains with more processes than the run's site has.
         """
-        run = self._run
+        run, part = self._run, self._part
         if stage != "fit":
             return
         self._counts_batches = not pl_module.automatic_optimization and trainer.max_steps < 0
         if run.is_alone:
             return
-        if trainer.world_size > run._site.size:
-            raise ConfigError(
-                f"{trainer.world_size} processes train this model together, and are one worker: "
-                f"start them with torchrun, call `dist.init_process_group`, and give "
-                f"`gm.join(..., site=dist.group.WORLD)`"
-            )
+        if not part.has_started:
+            advice = "start them with torchrun, call `dist.init_process_group`"
+            part.check_new(trainer.world_size, advice)
 
         def prepared(make: Callable[[], Any]) -> Any:
             loader = make()
-            if self._part.has_started:
+            if part.has_started:
                 return loader
             obstacle = _obstacle(trainer, loader)
-            return self._part.prepare(loader, trainer.accumulate_grad_batches, obstacle) or loader
+            return part.data.prepare(loader, trainer.accumulate_grad_batches, obstacle) or loader
 
         source = trainer.fit_loop._data_source
-        self._part.hooks.enter_context(wrapped(source, "dataloader", prepared))
-        as_alone = partial(setup_optimizers, self._part)
-        self._part.hooks.enter_context(wrapped(trainer.strategy, "setup_optimizers", as_alone))
+        part.hooks.enter_context(wrapped(source, "dataloader", prepared))
+        as_alone = partial(setup_optimizers, part)
+        part.hooks.enter_context(wrapped(trainer.strategy, "setup_optimizers", as_alone))
 
     def on_load_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
         """Keep the optimizers of a checkpoint from before the run; the run has any later ones."""
@@ -131,15 +128,14 @@ class LightningCallback:
             loaded = values_in(trainer.optimizers, schedulers)
             warn_of_restored("ckpt_path", self._own_values, loaded)
         run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
-        run._tokenizer = getattr(pl_module, "tokenizer", None)
         last_step, epochs = self._length(trainer)
-        part.start(last_step, epochs)
+        part.start(last_step, epochs, tokenizer=getattr(pl_module, "tokenizer", None))
         if not run.is_alone:
-            part.check_schedule(last_step, is_constant=not schedulers or trainer.max_steps < 0)
-            _share_decisions(run, trainer, part.hooks, partial(self._report, trainer))
+            part.schedule.check(last_step, is_constant=not schedulers or trainer.max_steps < 0)
+            _share_decisions(part, trainer, partial(self._report, trainer))
             share_lightning_best(part, trainer)
-            _validate_shared_model(run, trainer.fit_loop.epoch_loop.val_loop, part.hooks)
-            if part.is_ordered:
+            _validate_shared_model(part, trainer.fit_loop.epoch_loop.val_loop)
+            if part.data.is_ordered:
                 self._follower = LoopFollower(part, trainer)
             elif not trainer.global_step and (run.steps_completed or run.worker):
                 for loader in trainer.fit_loop._combined_loader.flattened:
@@ -240,7 +236,7 @@ class LightningCallback:
 
     def _report(self, trainer: Any) -> None:
         monitors = [stopping.monitor for stopping in trainer.early_stopping_callbacks]
-        report_metrics(self._run, trainer.callback_metrics, self._num_validated or 1, monitors)
+        report_metrics(self._part, trainer.callback_metrics, self._num_validated or 1, monitors)
 
     def on_save_checkpoint(self, trainer: Any, pl_module: nn.Module, checkpoint: Any) -> None:
         """Announce the Trainer's checkpoint, so that the others wait."""
@@ -289,23 +285,23 @@ def _obstacle(trainer: Any, loader: object) -> str | None:
     return next((text for text, applies in found.items() if applies), None)
 
 
-def _validate_shared_model(run: Run, loop: Any, hooks: ExitStack) -> None:
+def _validate_shared_model(part: TrainerRun, loop: Any) -> None:
     """Let the validation steps see the shared model; the hooks around them may swap weights too."""
-    swapped = hooks.enter_context(ExitStack())
+    swapped = part.hooks.enter_context(ExitStack())
 
     def start(call: Callable[[], None]) -> None:
         call()
-        swapped.enter_context(run._using_shared_model())
+        swapped.enter_context(part.shared_model())
 
     def end(call: Callable[[], Any]) -> Any:
         swapped.close()
         return call()
 
-    hooks.enter_context(wrapped(loop, "on_run_start", start))
-    hooks.enter_context(wrapped(loop, "on_run_end", end))
+    part.hooks.enter_context(wrapped(loop, "on_run_start", start))
+    part.hooks.enter_context(wrapped(loop, "on_run_end", end))
 
 
-def _share_decisions(run: Run, trainer: Any, hooks: ExitStack, report: Callable[[], None]) -> None:
+def _share_decisions(part: TrainerRun, trainer: Any, report: Callable[[], None]) -> None:
     """Let Lightning's `EarlyStopping` end the run."""
 
     def judge(value: float, criteria: Callable[[Tensor], Any], own: Tensor) -> Any:
@@ -322,16 +318,16 @@ def _share_decisions(run: Run, trainer: Any, hooks: ExitStack, report: Callable[
             for value in values:
                 with wrapped(stopping, "_evaluate_stopping_criteria", partial(judge, value)):
                     hook(trainer)
-        is_new = trainer.should_stop and not was_stopping and not run.over
+        is_new = trainer.should_stop and not was_stopping and not part.run.over
         # A stop for NaN is no success: that worker leaves.
         if is_new and not is_broken:
             trainer.should_stop = False
             if trainer.fit_loop._can_stop_early:  # by `min_steps` and `min_epochs`
-                run.end_early(f"early stopping by {stopping.monitor}")
+                part.run.end_early(f"early stopping by {stopping.monitor}")
 
     for stopping in trainer.early_stopping_callbacks:
-        around = partial(check, stopping, PooledMonitor(run, stopping.monitor))
-        hooks.enter_context(wrapped(stopping, "_run_early_stopping_check", around))
+        around = partial(check, stopping, PooledMonitor(part, stopping.monitor))
+        part.hooks.enter_context(wrapped(stopping, "_run_early_stopping_check", around))
 
 
 def _batch_size(batch: Any) -> int:

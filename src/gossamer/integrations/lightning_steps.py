@@ -10,8 +10,8 @@ from typing import Any
 
 from torch import Tensor
 
+from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
-from gossamer.integrations.trainer_run import TrainerRun
 
 
 class LoopFollower:
@@ -40,14 +40,9 @@ class LoopFollower:
 
     def begin_batch(self) -> None:
         """Tell the module whether this batch is the last of its epoch."""
-        self._due, queue = range(0), self._part.run._queue()
-        if queue is not None and self._loop._accumulated_batches_reached():
-            queue.top_up(0)
-            after = queue.peek(1)
-            epoch_steps = self._part.epoch_steps
-            is_last = self._part.steps_in_epoch + 1 == epoch_steps
-            is_last = is_last if after is None else after.epoch != self._part.epoch
-            self._loop.batch_progress.is_last_batch = is_last
+        self._due = range(0)
+        if not self._part.run.over and self._loop._accumulated_batches_reached():
+            self._loop.batch_progress.is_last_batch = self._part.data.is_last_step()
 
     def count_step(self, loss: Tensor | None, num_samples: Tensor | int, *batch: Any) -> None:
         """Count a step; `batch` has the arguments of `on_train_batch_end` after the Trainer."""
@@ -59,7 +54,7 @@ class LoopFollower:
                 saving.on_train_batch_end(self._trainer, *batch)
         self._show(part.step)
         if not part.run.over:
-            progress.is_last_batch = part.has_epoch_ended
+            progress.is_last_batch = part.data.has_epoch_ended
         if progress.is_last_batch:
             self._loop._update_learning_rates("epoch", update_plateau_schedulers=False)
 
@@ -68,17 +63,18 @@ class LoopFollower:
         part, loop = self._part, self._loop
         set_global_step(self._trainer, step)
         loop._batches_that_stepped = step - is_in_batch
-        in_epoch = part.steps_in_epoch - (part.step - step)
+        in_epoch = part.data.steps_in_epoch - (part.step - step)
         progress = loop.batch_progress
         for counts, steps in ((progress.total, step), (progress.current, max(0, in_epoch))):
             _set(counts, steps * self._trainer.accumulate_grad_batches)
             counts.completed -= is_in_batch
 
     def _begin_epoch(self, begin: Callable[[], None]) -> None:
-        self._part.begin_epoch()
-        progress = self._trainer.fit_loop.epoch_progress
+        data, progress = self._part.data, self._trainer.fit_loop.epoch_progress
+        data.begin_epoch()
+        first_epoch = self._part.first_step // data.epoch_steps if data.epoch_steps else 0
         for counts in (progress.total, progress.current):
-            _set(counts, self._part.first_epoch + (self._part.epoch or 0))
+            _set(counts, first_epoch + (data.epoch or 0))
         begin()
 
     def _begin_batches(self, begin: Callable[[Any], None], fetcher: Any) -> None:
@@ -103,7 +99,7 @@ class LoopFollower:
         numbers = set(range(max(0, current - count) + 1, current + 1))
         numbers.discard(trainer.num_training_batches)
         if progress.is_last_batch or trainer.should_stop:
-            is_whole = progress.is_last_batch and self._part.epoch_steps
+            is_whole = progress.is_last_batch and self._part.data.epoch_steps
             numbers.add(trainer.num_training_batches if is_whole else current)
         is_due = False
         for number in sorted(numbers):

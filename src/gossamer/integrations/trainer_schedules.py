@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any, Self
 
 from gossamer.cluster.join.schedules import evaluate_within
+from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
-from gossamer.integrations.trainer_run import TrainerRun
 
 
 class AnyEpochs(int):
@@ -31,34 +31,18 @@ class AnyEpochs(int):
         return format(self.planned, form)
 
 
-def _may_count_alone(part: TrainerRun) -> bool:
-    """Return whether neither a setting nor earlier training has fixed the schedule's steps."""
-    is_fixed = part.first_step or part.given_steps or part.run.tokens
-    return not (is_fixed or part.run._keeps_former_schedule())
-
-
-def _batches_alone(part: TrainerRun) -> int | None:
-    """Return the batches of an epoch alone; None unless the sites divide one dataset."""
-    loader = part.run._loader
-    if loader is None or not part.epoch_steps or not loader._is_shared:
-        return None
-    batches, rest = divmod(loader.batching().examples, loader.site_batch)
-    batches = part.run._schedules.batches = batches + (rest > 0 and not loader._drops_last)
-    return batches
-
-
 def scheduler_hook(part: TrainerRun, trainer: Any) -> Callable[..., Any]:
     """Return the hook for `create_scheduler` of a Hugging Face Trainer."""
-    args = trainer.args
+    args, schedule = trainer.args, part.schedule
 
     def _create(
         create: Callable[..., Any], num_training_steps: int, *more: Any, **named: Any
     ) -> Any:
-        if args.max_steps > 0 or not _may_count_alone(part) or not (count := _batches_alone(part)):
+        if args.max_steps > 0 or schedule.is_fixed() or not (count := schedule.batches_alone()):
             return create(num_training_steps, *more, **named)
         steps = math.ceil(args.num_train_epochs * -(-count // args.gradient_accumulation_steps))
         made = create(steps, *more, **named)
-        part.run._schedules.count_alone(trainer.lr_scheduler)
+        schedule.count_alone(trainer.lr_scheduler)
         return made
 
     return _create
@@ -68,7 +52,7 @@ def setup_optimizers(part: TrainerRun, setup: Callable[[Any], None], trainer: An
     """Stand for `setup_optimizers` of Lightning's strategy, which calls `configure_optimizers`."""
     loop = trainer.fit_loop
     # A module that has asked for the Trainer's steps already, in its `setup`, has got the run's.
-    if part.is_ordered or trainer.max_steps >= 0 or not _may_count_alone(part):
+    if part.data.is_ordered or trainer.max_steps >= 0 or part.schedule.is_fixed():
         setup(trainer)
         return
     with ExitStack() as lengths:
@@ -80,26 +64,24 @@ def setup_optimizers(part: TrainerRun, setup: Callable[[Any], None], trainer: An
         with wrapped(loop, "setup_data", setup_data):
             setup(trainer)
     if schedulers := [config.scheduler for config in trainer.lr_scheduler_configs]:
-        part.hooks.enter_context(wrapped(part, "start", partial(_start, part, loop, schedulers)))
-    elif part.is_ordered:  # it sets its rates by `global_step`, and so needs the run's steps
+
+        def _start(start: Callable[..., None], *length: Any, **named: Any) -> None:
+            if part.schedule.batches_alone():
+                part.schedule.count_alone(schedulers)
+                evaluate_within(schedulers, partial(_lengths_alone, part, loop))
+            start(*length, **named)
+
+        part.hooks.enter_context(wrapped(part, "start", _start))
+    elif part.data.is_ordered:  # it sets its rates by `global_step`, and so needs the run's steps
         setup(trainer)
-
-
-def _start(
-    part: TrainerRun, loop: Any, schedulers: list[Any], start: Callable[..., None], *length: Any
-) -> None:
-    if _batches_alone(part):
-        part.run._schedules.count_alone(schedulers)
-        evaluate_within(schedulers, partial(_lengths_alone, part, loop))
-    start(*length)
 
 
 @contextmanager
 def _lengths_alone(part: TrainerRun, loop: Any) -> Iterator[None]:
     """Give Lightning's counts of batches, and so `estimated_stepping_batches`, as alone."""
     with ExitStack() as changes:
-        if batches := _batches_alone(part):
-            changes.enter_context(part.run._schedules.length_alone())
+        if batches := part.schedule.batches_alone():
+            changes.enter_context(part.schedule.length_alone())
             changes.callback(setattr, loop, "max_batches", loop.max_batches)
             loop.max_batches = batches
         yield

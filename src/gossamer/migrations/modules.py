@@ -74,6 +74,8 @@ MOVED = {
     "config": "recipe.loading",
     "files": "utils.files",
     "fingerprint": "utils.fingerprint",
+    "integrations.data": "cluster.join.trainer_data",
+    "integrations.trainer_run": "cluster.join.trainer_run",
     "measure.blocks": "training.blocks",
     "measure.probes": "training.probes",
     "membership.history_fields": "membership.sent_events",

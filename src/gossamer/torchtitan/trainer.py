@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+import sys
+from contextlib import nullcontext
 from functools import partial, reduce
 from importlib import import_module
 from typing import Any
@@ -12,13 +13,13 @@ from torch import Tensor
 
 from gossamer.cluster.join.run import Run, join
 from gossamer.cluster.join.site import local_part
+from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 from gossamer.torchtitan.data import SiteData
 from gossamer.torchtitan.releases import Release02
 from gossamer.torchtitan.wrapping import Around, wrapped
 
-PAUSE_AT_MOST = "1h"  # for compilation, a validation or a checkpoint
 _NO_TRAINING = "that trains nothing; run it with `-m torchtitan.train`"
 # A setting of any release, the only value that a site allows, and why.
 _FIXED = {
@@ -51,6 +52,7 @@ class SiteTrainer:
     """
 
     _run: Run
+    _part: TrainerRun
     _data: SiteData
 
     def __init__(self, job: Release02, *, has_own_data: bool) -> None:
@@ -76,9 +78,8 @@ class SiteTrainer:
                 f"{run.method.name} makes its own steps, in place of torchtitan's optimizer; "
                 f"choose another method, or call `gm.join` in a loop of your own"
             )
-        if not run._has_given_rounds:
-            run._wanted = training.steps, None
-        elif training.steps != run.num_steps:
+        self._part = TrainerRun(run)
+        if self._part.given_steps not in (None, training.steps):
             self._note(f"training.steps is the run's {run.num_steps}, in place of {training.steps}")
             training.steps = run.num_steps
         return result
@@ -102,19 +103,23 @@ class SiteTrainer:
             scheduler=parts.optim.lr_schedulers,
             state={name: own for name, own in state.items() if own is not None},
         )
-        with run, ExitStack() as hooks:
+        self._part.start(self._job.config.training.steps)
+        try:
             if parts.ema is not None and not self._data.has_checkpoint:
                 parts.ema.load_state_dict({})  # begins at the run's weights, and not this site's
             for owner, name, around in self._hooks():
                 if owner is not None:
-                    hooks.enter_context(wrapped(owner, name, around))
+                    self._part.hooks.enter_context(wrapped(owner, name, around))
             if self._follow_run():
+                self._part.announce("its first step")  # it may compile
                 self._trainer.train()
             if not run.over:
                 raise ConfigError(
-                    f"this site's data has ended after {run._position()}; let the loader repeat "
-                    f"it, or give the site more"
+                    f"this site's data has ended after {self._part.position}; let the loader "
+                    f"repeat it, or give the site more"
                 )
+        finally:
+            self._part.leave(sys.exception())
 
     def close(self) -> None:
         """Close torchtitan's Trainer."""
@@ -160,15 +165,14 @@ class SiteTrainer:
         return not self._run.over
 
     def _step(self, train_step: partial[Any]) -> None:
-        run = self._run
-        self._loss = 0.0
-        with self._busy("its first step", is_needed=not run._own.steps_here):  # it may compile
-            train_step()
+        part, self._loss = self._part, 0.0
+        train_step()
+        part.end_pause()
         # torchtitan's loss is a sum over the ranks with different tokens; the run takes a mean.
-        num_terms = run._site.size // self._job.config.parallelism.tensor_parallel_degree
+        num_terms = dist.get_world_size() // self._job.config.parallelism.tensor_parallel_degree
         num_microbatches = self._trainer.gradient_accumulation_steps * self._data.num_ranks
         num_tokens = num_microbatches * self._parts.microbatch_tokens
-        run.step(self._loss * num_terms, num_samples=round(num_tokens * self._share_of_site()))
+        part.count_step(self._loss * num_terms, round(num_tokens * part.rank_share))
 
     def _add_loss(self, forward_backward: partial[Any]) -> Any:
         result = forward_backward()
@@ -178,29 +182,18 @@ class SiteTrainer:
 
     def _save(self, save: partial[Any]) -> Any:
         """Save torchtitan's checkpoint if one is due; its last one is at the run's end."""
-        with self._busy(
-            "saving a checkpoint", is_needed=self._checkpointer._should_save(*save.args)
-        ):
+        is_due = self._checkpointer._should_save(*save.args)
+        with self._part.announce("saving a checkpoint") if is_due else nullcontext():
             return save(last_step=self._run.over)
 
     def _validate(self, validate: partial[Any]) -> None:
-        with self._busy("validation"):
+        with self._part.announce("validation"):
             validate()
 
     def _report_validation(self, log: partial[Any]) -> None:
         log()
-        share = self._share_of_site()
-        self._run._note_held_out({"loss": (log.keywords["loss"] * share, share)})
-
-    def _share_of_site(self) -> float:
-        """Return the part of a site's count that each rank reports, for the run to add up."""
-        return self._run._own.ranks_per_batch / self._run._site.size
-
-    def _busy(self, work: str, *, is_needed: bool = True) -> AbstractContextManager[None]:
-        if is_needed and not self._run.over:
-            return self._run.busy(work, at_most=PAUSE_AT_MOST)
-        return nullcontext()
+        self._part.report({"loss": log.keywords["loss"]}, self._part.rank_share)
 
     def _note(self, line: str) -> None:
-        if self._run._site.is_leader:
+        if self._part.is_leader:
             notify("torchtitan_setting", line, severity="info")

@@ -9,7 +9,7 @@ import pytest
 
 from gossamer.errors import ConfigError
 from gossamer.integrations import GossamerCallback, LightningCallback
-from gossamer.integrations.versions import RELEASES, check_versions
+from gossamer.utils.versions import RELEASES, check_versions
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ thread touches the model: the network thread asks it for steps, optimizer state 
 `hyperparameters` finds and applies the edits of a program that is resumed.
 `loop` has the loops of `Run` over its `loaders`, and `registration` its index and length.
 `alone` is the run of a program without a launcher, and `alone_results` has its curves and model.
+`trainer_run` and `trainer_data` are the interface for adapters of other frameworks.
 `step_check` finds a loop that counts accumulated batches as steps.
 
 This is the top layer of `cluster`: it may import the rest of `cluster` and the layers below that.

@@ -830,10 +830,6 @@ class Run(Registration):
         if self._process is not None:
             self._in_network_thread(self._process.ending.ask, str(reason))
 
-    def _using_shared_model(self) -> contextlib.AbstractContextManager[None]:
-        """Return the context for a Trainer's own evaluation; called on all ranks."""
-        return self._own.using_shared_model(is_at_boundary=self._is_at_boundary)
-
     def _note_held_out(self, own: Sums) -> None:
         """Record a Trainer's own evaluation, the first in each round; called on all ranks."""
         if self._phase is not _Phase.INSIDE or self._options.evaluate is not None:

@@ -5,98 +5,59 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any
 
 from torch import Tensor
 
-from gossamer.cluster.join.loaders.streams import length_of
-from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.site import notify_of_site
+from gossamer.cluster.join.trainer_data import TrainerData
 from gossamer.errors import ConfigError
-from gossamer.integrations.data import is_shared, samplers_of
 
 MARK = "gossamer"  # the key of `TrainerRun.mark` in a Trainer's checkpoints
 
 
 class TrainerRun:
-    """The part that the callbacks have in common.
+    """The interface by which an adapter makes a framework's Trainer a worker, or trains alone.
 
     Args:
+        pause_at_most: how long announced work may last; see `Run.busy`.
+        shard: whether all sites have the same dataset; None: they compare some examples.
         resume_option: the Trainer's name for a checkpoint to continue from.
 
     Attributes:
         first_step: the Trainer's step at the run's beginning: 0, or that of an earlier checkpoint.
-        epoch_steps: steps in an epoch of the run's order; None without one, or without a length.
-        epoch: the run's epoch that the Trainer is in.
         hooks: changes to the Trainer, which are undone when the run is left.
     """
 
     def __init__(
-        self, run: Run, pause_at_most: float | str, shard: bool | None, resume_option: str
+        self,
+        run: Run,
+        pause_at_most: float | str = "1h",
+        shard: bool | None = None,
+        resume_option: str = "resume",
     ) -> None:
         self.run = run
-        self.first_step = 0
-        self.epoch_steps: int | None = None
-        self.epoch: int | None = None
+        self.data = TrainerData(run, shard)
+        self.schedule = TrainerSchedule(self)
+        self.first_step = self._resumed_step = 0
         self.has_started = False
         self.hooks = ExitStack()
-        self._pause_at_most, self._shard, self._resume_option = pause_at_most, shard, resume_option
+        self._pause_at_most, self._resume_option = pause_at_most, resume_option
         self._pause = ExitStack()  # the announced work, until the next step
         self._training = ExitStack()
-        self._resumed_step = 0
 
     # ----------------------------------------------------------------------------- before the start
 
-    def prepare(self, loader: Any, accumulate: int, obstacle: str | None = None) -> Any:
-        """Return a loader in the run's data order; None if the Trainer has to keep its own.
-
-        Args:
-            obstacle: a setting of the Trainer that the run's order does not allow.
-        """
-        run = self.run
-        if run._loader is None:  # otherwise the program has prepared it
-            if run.is_alone:
-                return None
-            if run._state.has_position_of(loader):
-                obstacle = "`state=` has the data's position"
-            elif any(hasattr(own, "repeat_count") for own in samplers_of(loader)):
-                obstacle = "the sampler repeats its batches"  # TRL's, for groups of generations
-            try:
-                is_other = (user := UserLoader(loader)).is_plain  # perhaps a list of loaders
-            except ConfigError:
-                is_other = True
-            if is_other:
-                obstacle = obstacle or f"a {type(loader).__name__} is no single, plain DataLoader"
-            if obstacle:
-                run._unprepared, run._implies_size = loader, self._shard is False
-                self.warn_of_own_order(obstacle)
-                return None
-            is_declared = self._shard is not None or run._has_data_weights
-            run.prepare(loader, shard=self._shard if is_declared else is_shared(run, user))
-            run._implies_size &= is_declared  # data that merely differ may be one dataset's shards
-        prepared = run._loader
-        assert prepared is not None
-        prepared.accumulate = accumulate
-        steps = prepared.batching().epoch_steps
-        self.epoch_steps = None if length_of(prepared) is None else steps
-        return prepared
-
-    def warn_of_own_order(self, obstacle: str) -> None:
-        """Tell the user that the run does not divide the Trainer's data."""
-        if self.run.num_workers > 1:
-            notify_of_site(
-                self.run._site,
-                "order_not_guaranteed",
-                f"{obstacle}, so the run does not divide the data: each site reads all that it is "
-                f"given, and examples may be skipped and repeated when a site is lost",
+    def check_new(self, ranks: int, advice: str = "make the process group first") -> None:
+        """Raise `ConfigError` if the run has started, or its site lacks some of these `ranks`."""
+        self.run._check_new()
+        if not self.run.is_alone and ranks > self.run._site.size:
+            raise ConfigError(
+                f"{ranks} processes train this model together, and are one worker: {advice}, and "
+                f"give `gm.join(..., site=dist.group.WORLD)`"
             )
-
-    @property
-    def is_ordered(self) -> bool:
-        """Return whether the Trainer reads the run's data order."""
-        return self.run._loader is not None
 
     @property
     def given_steps(self) -> int | None:
@@ -105,6 +66,8 @@ class TrainerRun:
 
     def mark(self) -> dict[str, Any]:
         """Return what tells this run's checkpoints of the Trainer from earlier ones."""
+        if self.run.is_alone:
+            return {}
         options = self.run._options
         return {
             "folder": str(options.folder or options.address),
@@ -115,7 +78,7 @@ class TrainerRun:
 
     def is_own(self, mark: Mapping[str, Any] | None) -> bool:
         """Return whether a checkpoint is of this run, whose identity is unknown until it starts."""
-        if not mark or self.run.is_alone:
+        if not mark:
             return False
         same = {name for name, value in self.mark().items() if mark.get(name) == value}
         return "folder" in same or ("coordinator" in same and "worker" not in same)
@@ -127,11 +90,24 @@ class TrainerRun:
         else:
             self.first_step = self._resumed_step = step
 
-    def start(self, last_step: int, epochs: float | None) -> None:
-        """Start the run with the Trainer's length. Raises `ConfigError` if nothing is left."""
+    def start(
+        self,
+        last_step: int,
+        epochs: float | None = None,
+        *,
+        tokenizer: object = None,
+        compares: bool = False,
+    ) -> None:
+        """Start the run with the Trainer's length. Raises `ConfigError` if nothing is left.
+
+        The `tokenizer` is saved with the model; with `compares`, all sites must have the same.
+        """
         run, given = self.run, self.given_steps
+        run._tokenizer = tokenizer
+        if compares and not run.is_alone:
+            run._own.tokenizer = tokenizer
         steps = last_step - self.first_step
-        epochs = epochs if self.epoch_steps and not self.first_step else None
+        epochs = epochs if self.data.epoch_steps and not self.first_step else None
         run._yields_to_rounds = run._concludes = True
         if given is not None and (steps < 1 or (given in (steps, last_step) and not epochs)):
             run.start()
@@ -143,22 +119,6 @@ class TrainerRun:
         else:
             self._training.enter_context(run._training(max(1, steps), epochs))
         self.has_started = True
-
-    def check_schedule(self, last_step: int, *, is_constant: bool) -> None:
-        """Raise `ConfigError` if a resumed schedule ends before the given rounds of a new run."""
-        run, step = self.run, self._resumed_step
-        if not step or run.is_alone or step + run.num_steps <= last_step:
-            return
-        if run.steps_completed:  # the checkpoint is this run's after all, from before 0.5.0
-            self.first_step = max(0, last_step - run.num_steps)
-        elif not is_constant:
-            raise ConfigError(
-                f"{self._resume_option}: the Trainer continues at step {step} of {last_step}, and "
-                f"the run begins with all of its {run.num_steps} steps, so the learning-rate "
-                f"schedule would end before it. To continue the schedule, give "
-                f"`max_steps={step + run.num_steps}` or leave --rounds out; to begin a new one, "
-                f"load the weights alone. A run continues by itself from `folder=`"
-            )
 
     # ------------------------------------------------------------------------------- while training
 
@@ -175,30 +135,26 @@ class TrainerRun:
         return max(self.first_step + self.run.num_steps, self.step + 1)
 
     @property
-    def has_epoch_ended(self) -> bool:
-        """Return whether the next step is in another epoch of the run's order."""
-        return self.is_ordered and self.run._epoch() != self.epoch
+    def position(self) -> str:
+        """How far the run is, for messages."""
+        return f"{self.step} steps" if self.run.is_alone else self.run._position()
 
     @property
-    def first_epoch(self) -> int:
-        """The Trainer's epoch at the run's beginning."""
-        return self.first_step // self.epoch_steps if self.epoch_steps else 0
+    def is_leader(self) -> bool:
+        """Return whether this process is its site's rank 0."""
+        return not self.run._rank if isinstance(self.run, AloneRun) else self.run._site.is_leader
 
     @property
-    def steps_in_epoch(self) -> int:
-        """The run's steps that are done in `epoch`."""
-        if self.epoch_steps is None or self.epoch is None:
-            return self.run.steps_completed
-        return max(0, self.epoch_steps - max(0, self._epoch_end - self.run.steps_completed))
+    def rank_share(self) -> float:
+        """The part of a whole site's count that each rank gives to `count_step` or `report`."""
+        run = self.run
+        return (
+            1 / run._data_rank()[1] if run.is_alone else run._own.ranks_per_batch / run._site.size
+        )
 
-    def begin_epoch(self) -> None:
-        """Enter the epoch of the run's next step."""
-        self.epoch = self.run._epoch()
-        if self.epoch is not None and (queue := self.run._queue()) is not None:
-            self._epoch_end = queue.settings.division.end_of(self.epoch)
-            self.run._begin_pass(self.epoch)
-
-    def count_step(self, loss: Tensor | None, num_samples: Tensor | int | None) -> range:
+    def count_step(
+        self, loss: Tensor | float | None, num_samples: Tensor | int | None = None
+    ) -> range:
         """Count an optimizer step, and return the Trainer's steps that it has completed.
 
         There are none for some steps while this site does another's work, and several after a skip.
@@ -207,20 +163,27 @@ class TrainerRun:
         self.run.step(loss, num_samples=num_samples)
         return range(min(before + 1, self.step) if self.run.over else before + 1, self.step + 1)
 
-    def announce(self, work: str) -> None:
-        """Announce to the others work that lasts until `end_pause`."""
+    def announce(self, work: str) -> AbstractContextManager[object]:
+        """Announce to the others work that lasts until `end_pause`, or the end of a `with`."""
         self.end_pause()
         if self.has_started and not self.run.over:
             self._pause.enter_context(self.run.busy(work, at_most=self._pause_at_most))
+        return self._pause
 
     def end_pause(self) -> None:
         """End the announced work."""
         self._pause.close()
 
-    @property
-    def has_result(self) -> bool:
-        """Return whether the run has ended with this site."""
-        return (outcome := self.run._own.outcome) is not None and outcome.summary is not None
+    def shared_model(self) -> AbstractContextManager[None]:
+        """Return a context in which the model has the run's weights, to evaluate or save them."""
+        if self.run.is_alone:
+            return nullcontext()
+        return self.run._own.using_shared_model(is_at_boundary=self.run._is_at_boundary)
+
+    def report(self, means: Mapping[str, float], count: float) -> None:
+        """Pool this rank's held-out "loss" and other means of `count` examples with the sites'."""
+        if not self.run.is_alone:
+            self.run._note_held_out({name: (mean * count, count) for name, mean in means.items()})
 
     def share_best(
         self,
@@ -229,8 +192,8 @@ class TrainerRun:
         metric: tuple[str, int],
         *,
         keeps: bool,
-    ) -> None:
-        """Make the best of the sites' checkpoints the run's model.
+    ) -> bool:
+        """Make the best of the sites' checkpoints the run's model; False if this site has left.
 
         Args:
             load: loads this site's best checkpoint, if any, and returns its score; lower is better.
@@ -240,10 +203,16 @@ class TrainerRun:
         """
         run = self.run
         self.end_pause()
+        if isinstance(run, AloneRun):
+            if keeps:
+                load()
+            if keeps and run.over:  # otherwise `leave` saves it
+                run._results.save(run._model, run._tokenizer)
+            return True
         if not (run.over or run._has_given_rounds):
             run._complete_round()
-        if not self.has_result:
-            return
+        if run._own.outcome is None or run._own.outcome.summary is None:
+            return False
         if run._process is not None:
             run._process.best_metric = metric
         values = run._own.values
@@ -255,6 +224,7 @@ class TrainerRun:
             values.restore(last)
         if best is None and score is not None and run.summary.get("came_late"):
             save(score)
+        return True
 
     def leave(self, error: BaseException | None = None, *, is_interrupted: bool = False) -> None:
         """Undo the hooks and leave the run. A Trainer that has stopped is like a loop's `break`.
@@ -279,12 +249,57 @@ class TrainerRun:
                 stacklevel=3,
             )
 
-    def schedule_steps(self, wanted: int, *, is_by_epochs: bool) -> int:
+
+class TrainerSchedule:
+    """A Trainer's learning-rate schedule, which by epochs is the one that it has alone."""
+
+    def __init__(self, part: TrainerRun) -> None:
+        self._part = part
+
+    def steps(self, wanted: int, *, is_by_epochs: bool) -> int:
         """Return the length for a Trainer's schedule, which must last for any given --rounds."""
-        run, given = self.run, self.given_steps
+        run, given = self._part.run, self._part.given_steps
         if given is None:
             return wanted
-        rounds = math.ceil((wanted - self.first_step) / run.method.inner_steps)
+        rounds = math.ceil((wanted - self._part.first_step) / run.method.inner_steps)
         if rounds == run.num_rounds and run.tokens is None:
             return wanted
         return given if is_by_epochs else max(wanted, given)
+
+    def check(self, last_step: int, *, is_constant: bool) -> None:
+        """Raise `ConfigError` if a resumed schedule ends before the given rounds of a new run."""
+        run, step = self._part.run, self._part._resumed_step
+        if not step or run.is_alone or step + run.num_steps <= last_step:
+            return
+        if run.steps_completed:  # the checkpoint is this run's after all, from before 0.5.0
+            self._part.first_step = max(0, last_step - run.num_steps)
+        elif not is_constant:
+            raise ConfigError(
+                f"{self._part._resume_option}: the Trainer continues at step {step} of "
+                f"{last_step}, and the run begins with all of its {run.num_steps} steps, so the "
+                f"learning-rate schedule would end before it. To continue the schedule, give "
+                f"`max_steps={step + run.num_steps}` or leave --rounds out; to begin a new one, "
+                f"load the weights alone. A run continues by itself from `folder=`"
+            )
+
+    def is_fixed(self) -> bool:
+        """Return whether a setting or earlier training has fixed the schedule's steps."""
+        is_set = self._part.first_step or self._part.given_steps or self._part.run.tokens
+        return bool(is_set or self._part.run.is_alone or self._part.run._keeps_former_schedule())
+
+    def batches_alone(self) -> int | None:
+        """Return the batches of an epoch alone; None unless the sites divide one dataset."""
+        loader, schedules = self._part.run._loader, self._part.run._schedules
+        if loader is None or not self._part.data.epoch_steps or not loader._is_shared:
+            return None
+        batches, rest = divmod(loader.batching().examples, loader.site_batch)
+        schedules.batches = batches + (rest > 0 and not loader._drops_last)
+        return schedules.batches
+
+    def length_alone(self) -> AbstractContextManager[None]:
+        """Return a context in which the prepared loader's length is `batches_alone`."""
+        return self._part.run._schedules.length_alone()
+
+    def count_alone(self, schedulers: object) -> None:
+        """Let the run move schedulers that were made for `batches_alone`, by its examples."""
+        self._part.run._schedules.count_alone(schedulers)
