@@ -1,16 +1,18 @@
 """Blocked time and host memory of a rank of a ZeRO-2 or ZeRO-3 site, beside those of an FSDP2 site.
 
-    python benchmarks/zero_costs.py --millions 100
+    THP_MEM_ALLOC_ENABLE=1 python benchmarks/zero_costs.py
 
 Two equal sites train the Llama of `site_memory.py` with AdamW, in bf16 with fp32 master weights,
 without checkpoints. Each figure is that of the rank where it is highest:
 
     blocked_s     the time in `run.step` in a round; the mean of the rounds after the first
+    cpu_s         the rank's CPU time meanwhile
     total_in_p    the peak of resident memory, in multiples P of the model's fp32 bytes
     added_in_p    the excess over the site alone, within steps or between them
 
 All ranks enter `run.step` together and begin the next step together. As they share the cores,
-one site's training would otherwise count as the other's blocked time.
+one site's training would otherwise count as the other's blocked time. The variable gives
+PyTorch huge pages, without which page faults take half of the time.
 """
 
 from __future__ import annotations
@@ -88,12 +90,12 @@ def be_rank(
         loss = step(torch.randint(1000, (1,)))
         within = peak()
         job["barrier"].wait()
-        began_s = time.monotonic()
+        began_s, cpu_s = time.monotonic(), time.process_time()
         if run is not None:
             run.step(loss, num_samples=1)
-        pause_s = time.monotonic() - began_s
+        times = {"blocked_s": time.monotonic() - began_s, "cpu_s": time.process_time() - cpu_s}
         job["barrier"].wait()
-        rows.append({"within": within, "between": peak(), "pause_s": pause_s})
+        rows.append({"within": within, "between": peak(), **times})
     pipe.send(rows)
     job["barrier"].wait()
     os._exit(0)
@@ -117,10 +119,13 @@ def costs(options: argparse.Namespace, stage: int | None, method: str, alone: li
     steps = INNER_STEPS[method]
     with coordinator(method, steps, f"--workers 2 --rounds {10**6}") as address:
         ranks = rows_of(options, 2, stage=stage, address=address, steps=options.rounds * steps)
-    blocked_s = max(sum(row["pause_s"] for row in rows[1 + steps :]) for rows in ranks)
+    times = {
+        name: max(sum(row[name] for row in rows[1 + steps :]) for rows in ranks)
+        for name in ("blocked_s", "cpu_s")
+    }
     total = max(max(row.get("within", 0), row["between"]) for rows in ranks for row in rows)
     return {
-        "blocked_s": blocked_s / (options.rounds - 1),
+        **{name: seconds / (options.rounds - 1) for name, seconds in times.items()},
         "total_in_p": total / num_bytes,
         "added_in_p": added_bytes(ranks, 2 * alone) / num_bytes,
     }
