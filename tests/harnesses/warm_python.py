@@ -181,6 +181,7 @@ def run_program(folder: Path, arguments: list[str]) -> None:
     import torch
 
     torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
+    arguments = arguments[arguments[0] == "-u" :]  # as launchers of ranks give it
     sys.executable, first = str(folder / "python"), arguments[0]
     own = str(Path(__file__).parent)
     given = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]

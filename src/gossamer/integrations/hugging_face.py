@@ -28,6 +28,7 @@ from gossamer.integrations.hooks import (
     wrap,
     wrapped,
 )
+from gossamer.integrations.hugging_face_engine import hook_engine
 from gossamer.integrations.hugging_face_steps import StepFollower
 from gossamer.integrations.output_folder import read_state
 from gossamer.integrations.trainer_schedules import AnyEpochs, scheduler_hook
@@ -93,6 +94,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         }
         for name, hook in () if self._run.is_alone else hooks.items():
             part.hooks.enter_context(wrapped(trainer, name, hook))
+        if trainer.is_deepspeed_enabled and not self._run.is_alone:
+            hook_engine(part, trainer)
         try:
             result = train(*given, **named)
         except BaseException as error:  # an interrupt too: a notebook's process lives on
@@ -183,7 +186,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         if part.first_step and not run.is_alone:  # a late callback knows only the arguments
             own = self._own_values or {"optimizer.lr": args.learning_rate}
             warn_of_restored("resume_from_checkpoint", own, values_in([optimizer], lr_scheduler))
-        run.use(model, optimizer=optimizer, scheduler=lr_scheduler)
+        run.use(trainer.deepspeed or model, optimizer=optimizer, scheduler=lr_scheduler)
         compares, collator = trainer.processing_class is not None, trainer.data_collator
         tokenizer = trainer.processing_class if compares else getattr(collator, "tokenizer", None)
         part.start(*self._wanted or (state.max_steps, None), tokenizer=tokenizer, compares=compares)

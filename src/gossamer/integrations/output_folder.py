@@ -7,6 +7,7 @@ after training alone, whichever site is lost.
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -68,12 +69,18 @@ class OutputFolder:
         self._earlier = self._checkpoints()
 
     def _save_checkpoint(self, save: Callable[..., None], *given: Any, **named: Any) -> None:
-        def is_missing() -> bool:
+        def make_room() -> bool:
             due = self._trainer.state.global_step
-            return all(step < due for step, _ in self._checkpoints() - self._earlier)
+            is_missing = all(step < due for step, _ in self._checkpoints() - self._earlier)
+            if not (is_missing or self._run.over or self._keeps_best):
+                return False
+            # DeepSpeed would load the files of a larger site's further ranks with this site's.
+            for partitions in self._path.glob(f"checkpoint-{due}/global_step*/"):
+                shutil.rmtree(partitions)
+            return True
 
         with self._turn():
-            if self._on_leader(is_missing) or self._run.over or self._keeps_best:
+            if self._on_leader(make_room):
                 save(*given, **named)
                 self._trainer.accelerator.wait_for_everyone()
 

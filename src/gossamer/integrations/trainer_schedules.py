@@ -31,18 +31,24 @@ class AnyEpochs(int):
         return format(self.planned, form)
 
 
+def steps_alone(part: TrainerRun, args: Any) -> int | None:
+    """Return the steps of a Hugging Face Trainer alone; None if its schedule counts the run's."""
+    schedule = part.schedule
+    if args.max_steps > 0 or schedule.is_fixed() or not (count := schedule.batches_alone()):
+        return None
+    return math.ceil(float(args.num_train_epochs * -(-count // args.gradient_accumulation_steps)))
+
+
 def scheduler_hook(part: TrainerRun, trainer: Any) -> Callable[..., Any]:
     """Return the hook for `create_scheduler` of a Hugging Face Trainer."""
-    args, schedule = trainer.args, part.schedule
 
     def _create(
         create: Callable[..., Any], num_training_steps: int, *more: Any, **named: Any
     ) -> Any:
-        if args.max_steps > 0 or schedule.is_fixed() or not (count := schedule.batches_alone()):
+        if not (steps := steps_alone(part, trainer.args)):
             return create(num_training_steps, *more, **named)
-        steps = math.ceil(args.num_train_epochs * -(-count // args.gradient_accumulation_steps))
         made = create(steps, *more, **named)
-        schedule.count_alone(trainer.lr_scheduler)
+        part.schedule.count_alone(trainer.lr_scheduler)
         return made
 
     return _create
