@@ -1,0 +1,46 @@
+"""Adapters use `cluster` by its public names only."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+import gossamer
+
+PACKAGE = Path(gossamer.__file__).parent
+_DEFINITION = re.compile(r"(?:\bdef |\bclass |\bself\.|^ *|= )(_[A-Za-z]\w*)", re.MULTILINE)
+
+
+def private_uses(source: str) -> set[str]:
+    """Return the private names that a source takes from modules and objects other than `self`."""
+    names = set()
+    for node in ast.walk(ast.parse(source)):
+        match node:
+            case ast.Attribute(value=ast.Name(id="self")):
+                pass
+            case ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=str(name)):
+                names.add(name)
+    return {name for name in names if name.startswith("_")}
+
+
+def test_no_adapter_uses_a_private_name_of_cluster() -> None:
+    sources = (path.read_text() for path in (PACKAGE / "cluster").rglob("*.py"))
+    private = {name for source in sources for name in _DEFINITION.findall(source)}
+    assert {"_own", "_site", "_wanted", "_has_completed_round"} <= private
+    found = [
+        f"{folder}/{path.name}: {name}"
+        for folder in ("integrations", "torchtitan")
+        for path in (PACKAGE / folder).rglob("*.py")
+        for name in private_uses(path.read_text()) & private
+    ]
+    assert found == []
+
+
+@pytest.mark.parametrize(
+    "source", ["self._run._site.size", "getattr(run, '_site')", "from a import _site as site"]
+)
+def test_a_private_use_is_seen(source: str) -> None:
+    assert private_uses(source) == {"_site"}
