@@ -181,6 +181,9 @@ def python_page() -> Iterator[str]:
             yield "Each has the keys of a section of the [recipe](recipe.md).\n"
         options = "\n    options:\n      members: false" if title in {"Settings", "Errors"} else ""
         yield from (f"::: {name}{options}\n" for name in names)
+    yield "## Adapters\n\nSee [write an adapter](../how-to/write-an-adapter.md).\n"
+    for name in ("run.TrainerRun", "data.TrainerData", "run.TrainerSchedule"):
+        yield f"::: gossamer.cluster.join.trainer_{name}\n"
     yield "## Methods\n"
     yield from table(("class", "settings and explanation"), methods)
 

@@ -120,6 +120,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 def pytest_collection_finish() -> None:
     """Leave torch's objects out of garbage collections, which take a fifth of a second else."""
+    warm.spare_deepspeed_import()
     gc.freeze()
     gc.set_threshold(YOUNG_MAX)  # by which `light_collector` knows that there is nothing to do
     gc.enable()

@@ -12,14 +12,16 @@ import gossamer
 
 PACKAGE = Path(gossamer.__file__).parent
 _DEFINITION = re.compile(r"(?:\bdef |\bclass |\bself\.|^ *|= )(_[A-Za-z]\w*)", re.MULTILINE)
+# Objects of an adapter or its framework, whose private names may also occur in `cluster`.
+_NOT_OF_CLUSTER = re.compile(r"self|(self\._?)?(trainer|callback|config|result)")
 
 
 def private_uses(source: str) -> set[str]:
-    """Return the private names that a source takes from modules and objects other than `self`."""
+    """Return the private names that a source takes from what may belong to `cluster`."""
     names = set()
     for node in ast.walk(ast.parse(source)):
         match node:
-            case ast.Attribute(value=ast.Name(id="self")):
+            case ast.Attribute(value=owner) if _NOT_OF_CLUSTER.fullmatch(ast.unparse(owner)):
                 pass
             case ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=str(name)):
                 names.add(name)

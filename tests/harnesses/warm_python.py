@@ -89,6 +89,16 @@ def _reap() -> None:
             pass
 
 
+def spare_deepspeed_import() -> None:
+    """Keep Accelerate from importing DeepSpeed, for seconds, to see whether a model is its engine.
+
+    No model is one in a process that has not imported it.
+    """
+    from accelerate.utils import other
+
+    other.is_deepspeed_available = lambda: "deepspeed" in sys.modules
+
+
 def _import_all() -> None:
     """Import what the program's processes do, and what torch does when it is first used."""
     if "gossamer.cli" in sys.modules:
@@ -110,6 +120,7 @@ def _import_all() -> None:
     for module in pkgutil.walk_packages(gossamer.__path__, "gossamer."):
         if module.name not in ("gossamer.__main__", "gossamer.integrations"):
             importlib.import_module(module.name)
+    spare_deepspeed_import()
     torch.set_num_threads(1)
     engine = Job(DiLoCo(), TinyMLP(), Training(workers=1, rounds=1)).build_engine()
     engine.train(engine.new_replicas(1)[1][0], 1)

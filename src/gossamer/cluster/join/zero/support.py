@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.utils.versions import check_versions
 
 # The wrappers whose partitions `partitions_of` knows. Their subclasses step in other ways.
 _WRAPPERS = (
@@ -62,6 +63,7 @@ def is_elementwise(optimizer: object) -> bool:
 
 def check_engine(engine: Any) -> None:
     """Raise `ConfigError` for an engine whose weights or state a site cannot read and write."""
+    check_versions("deepspeed")
     for feature, advice in _unsupported(engine):
         raise ConfigError(f"DeepSpeed's {feature} does not work in a site; {advice}")
 
