@@ -31,6 +31,7 @@ from gossamer.integrations.hooks import (
 from gossamer.integrations.hugging_face_engine import hook_engine
 from gossamer.integrations.hugging_face_steps import StepFollower
 from gossamer.integrations.output_folder import read_state
+from gossamer.integrations.rollouts import follow_rollouts, has_rollouts, prepare_rollouts
 from gossamer.integrations.trainer_schedules import AnyEpochs, scheduler_hook
 from gossamer.utils.shell import needs_extra
 from gossamer.utils.versions import check_versions
@@ -52,7 +53,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
 
     Args:
         run: result of `gm.join`, not entered yet.
-        pause_at_most: how long an evaluation or a checkpoint may last; see `Run.busy`.
+        pause_at_most: how long an evaluation, a checkpoint or a rollout may last; see `Run.busy`.
         shard: whether all sites have the same dataset; None: they compare some examples.
     """
 
@@ -105,23 +106,29 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         return result if loss is None else result._replace(training_loss=loss)
 
     def _loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
-        part, args, streams = self._part, trainer.args, {}
+        part, args, plains = self._part, trainer.args, {}
         if part.has_started:
             return make()
 
-        def note_stream(prepare: Callable[..., Any], plain: Any, *given: Any, **named: Any) -> Any:
+        def note_plain(prepare: Callable[..., Any], plain: Any, *given: Any, **named: Any) -> Any:
             made = prepare(plain, *given, **named)
-            if isinstance(plain.dataset, IterableDataset):  # the run divides it over ranks itself
-                streams[id(made)] = plain
+            plains[id(made)] = plain
             return made
 
-        with wrapped(trainer.accelerator, "prepare_data_loader", note_stream):
+        with wrapped(trainer.accelerator, "prepare_data_loader", note_plain):
             loader = make()
         ranks = getattr(trainer.accelerator, "parallelism_config", None)
         shares_batches = getattr(ranks, "non_data_parallel_size", 1) > 1
         obstacle = "several ranks read the same batch" if shares_batches else None
-        plain = streams.get(id(loader), loader)
-        prepared = part.data.prepare(plain, args.gradient_accumulation_steps, obstacle)
+        plain = plains.get(id(loader), loader)
+        if has_rollouts(trainer) and not (
+            obstacle or part.data.is_ordered or part.began_before_0_6
+        ):
+            prepared = prepare_rollouts(part, trainer, plain)
+        else:  # the run divides a stream over the ranks itself
+            is_stream = isinstance(getattr(plain, "dataset", None), IterableDataset)
+            given = plain if is_stream else loader
+            prepared = part.data.prepare(given, args.gradient_accumulation_steps, obstacle)
         if prepared is None:
             return loader
         part.hooks.callback(setattr, args, "ignore_data_skip", args.ignore_data_skip)
@@ -201,6 +208,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         StepFollower(part, trainer, self._figures)
         _share_decisions(part, trainer)
         share_hugging_face_best(part, trainer)
+        if has_rollouts(trainer):
+            follow_rollouts(part, trainer)
         if args.eval_on_start:
             part.announce("evaluation")
 

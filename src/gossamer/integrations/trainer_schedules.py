@@ -34,9 +34,9 @@ class AnyEpochs(int):
 def steps_alone(part: TrainerRun, args: Any) -> int | None:
     """Return the steps of a Hugging Face Trainer alone; None if its schedule counts the run's."""
     schedule = part.schedule
-    if args.max_steps > 0 or schedule.is_fixed() or not (count := schedule.batches_alone()):
+    if args.max_steps > 0 or schedule.is_fixed() or not (count := schedule.steps_alone()):
         return None
-    return math.ceil(float(args.num_train_epochs * -(-count // args.gradient_accumulation_steps)))
+    return math.ceil(float(args.num_train_epochs * count))
 
 
 def scheduler_hook(part: TrainerRun, trainer: Any) -> Callable[..., Any]:

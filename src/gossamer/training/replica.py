@@ -69,6 +69,7 @@ class Replica:
         ema_shapes: of the tensors of a program's `ema=`, which are in `kept` after a step.
         skipped_steps: a task's batches that rollbacks have left out.
         first_loss: the loss of the run's first step, if a user's loop has done it here; else 0.
+        sparse_steps: Adam's steps in each inner step, if whole rounds may lack a gradient; else 0.
         model_device: where a user's model computes; its vectors may be elsewhere.
         early_losses: the losses of this process's first `EARLY_STEPS` steps; they reveal equal
             batches.
@@ -95,6 +96,7 @@ class Replica:
     ema_shapes: dict[str, tuple[int, ...]] = field(default_factory=dict)
     skipped_steps: int = 0
     first_loss: float = 0.0
+    sparse_steps: int = field(default=0, kw_only=True)
     update_history: dict[str, Any] = field(default_factory=dict)
     model_device: torch.device | None = None
     early_losses: list[Tensor | float] = field(default_factory=list)

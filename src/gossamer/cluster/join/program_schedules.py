@@ -70,13 +70,14 @@ class ProgramSchedules:
             evaluate_within(self._prepared, self.length_alone)
         if not (epochs and self.batches):
             return None, None
+        calls = max(calls_by_wrapper(each, num_processes) for each in schedulers)
         plan = EpochPlan(
             batching=loader.batching(),
             epochs=epochs,
             batches=self.batches,
             accumulate=loader.accumulate,
             size=loader.site_batch * loader.accumulate,
-            calls=max(calls_by_wrapper(each, num_processes) for each in schedulers),
+            calls=calls * loader.optimizer_steps,
             knows_share=self.knows_share,
         )
         is_kept = began_before_0_6 and not self._prepared

@@ -199,6 +199,8 @@ class PacedSchedule:
 
     def before_step(self) -> None:
         """Settle the rates that the optimizer is about to use."""
+        if self._is_in_step:  # one step of the run may have several of the optimizer
+            return
         calls = self._note_late_calls()
         self._before_first = {} if self._num_steps else dict(enumerate(calls))
         self._in_advance = [0] * len(self.schedulers)

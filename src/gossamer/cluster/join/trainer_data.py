@@ -32,7 +32,8 @@ class TrainerData:
     """A Trainer's loader and epochs in the run's data order.
 
     Attributes:
-        epoch_steps: steps in an epoch of the run's order; None without one, or without a length.
+        epoch_steps: the Trainer's in an epoch of the run's order; None without one, or a length.
+        optimizer_steps, uncounted: the Trainer's steps in one of the run's, and since the last.
         epoch: the run's epoch that the Trainer is in.
     """
 
@@ -40,12 +41,20 @@ class TrainerData:
         self._run, self._shard = run, shard
         self.epoch_steps: int | None = None
         self.epoch: int | None = None
+        self.optimizer_steps, self.uncounted = 1, 0
 
-    def prepare(self, loader: Any, accumulate: int = 1, obstacle: str | None = None) -> Any:
+    def prepare(
+        self,
+        loader: Any,
+        accumulate: int = 1,
+        obstacle: str | None = None,
+        optimizer_steps: int = 1,
+    ) -> Any:
         """Return a loader in the run's data order; None if the Trainer has to keep its own.
 
         Args:
             obstacle: a setting of the Trainer that the run's order does not allow.
+            optimizer_steps: that reuse `accumulate` batches, and are one step of the run.
         """
         run = self._run
         if run._loader is None:  # otherwise the program has prepared it
@@ -54,7 +63,7 @@ class TrainerData:
             if run._state.has_position_of(loader):
                 obstacle = "`state=` has the data's position"
             elif any(hasattr(own, "repeat_count") for own in samplers_of(loader)):
-                obstacle = "the sampler repeats its batches"  # TRL's, for groups of generations
+                obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
             try:
                 is_other = (user := UserLoader(loader)).is_plain  # perhaps a list of loaders
             except ConfigError:
@@ -71,7 +80,8 @@ class TrainerData:
         prepared = run._loader
         assert prepared is not None
         prepared.accumulate = accumulate
-        steps = prepared.batching().epoch_steps
+        self.optimizer_steps = prepared.optimizer_steps = optimizer_steps
+        steps = prepared.batching().epoch_steps * optimizer_steps
         self.epoch_steps = None if length_of(prepared) is None else steps
         return prepared
 
@@ -102,10 +112,11 @@ class TrainerData:
 
     @property
     def steps_in_epoch(self) -> int:
-        """The run's steps that are done in `epoch`."""
+        """The Trainer's steps that are done in `epoch`."""
         if self.epoch_steps is None or self.epoch is None:
             return self._run.steps_completed
-        return max(0, self.epoch_steps - max(0, self._epoch_end - self._run.steps_completed))
+        left = max(0, self._epoch_end - self._run.steps_completed) * self.optimizer_steps
+        return max(0, self.epoch_steps - left)
 
     def begin_epoch(self) -> None:
         """Enter the epoch of the run's next step."""

@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.cluster.join.alone import AloneRun
+from gossamer.cluster.join.options import allowance_s
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.trainer_data import TrainerData
 from gossamer.errors import ConfigError
@@ -42,6 +43,8 @@ class TrainerRun:
         self.data = TrainerData(run, shard)
         self.schedule = TrainerSchedule(self)
         self.first_step = self._resumed_step = 0
+        self._within = 0  # the most `data.uncounted` at this step of the run, which may repeat
+        self._num_samples: Tensor | int = 0  # of the uncounted steps
         self.has_started = False
         self.hooks = ExitStack()
         self._pause_at_most, self._resume_option = pause_at_most, resume_option
@@ -63,6 +66,11 @@ class TrainerRun:
     def given_steps(self) -> int | None:
         """The run's steps, if --rounds decides them."""
         return self.run.num_steps if not self.run.is_alone and self.run._has_given_rounds else None
+
+    @property
+    def began_before_0_6(self) -> bool:
+        """Return whether the run keeps the schedule and data order of an earlier release."""
+        return not self.run.is_alone and self.run._keeps_former_schedule()
 
     def mark(self) -> dict[str, Any]:
         """Return what tells this run's checkpoints of the Trainer from earlier ones."""
@@ -106,7 +114,7 @@ class TrainerRun:
         run._tokenizer = tokenizer
         if compares and not run.is_alone:
             run._own.tokenizer = tokenizer
-        steps = last_step - self.first_step
+        steps = math.ceil((last_step - self.first_step) / self.data.optimizer_steps)
         epochs = epochs if self.data.epoch_steps and not self.first_step else None
         run._yields_to_rounds = run._concludes = True
         if given is not None and (steps < 1 or (given in (steps, last_step) and not epochs)):
@@ -125,14 +133,14 @@ class TrainerRun:
     @property
     def step(self) -> int:
         """The Trainer's `global_step`."""
-        return self.first_step + self.run.steps_completed
+        return self.first_step + self.run.steps_completed * self.data.optimizer_steps + self._within
 
     @property
     def last_step(self) -> int:
         """The Trainer's step at the end; always ahead while tokens keep the run going."""
         if self.run.over:
             return self.step
-        return max(self.first_step + self.run.num_steps, self.step + 1)
+        return max(self.first_step + self.run.num_steps * self.data.optimizer_steps, self.step + 1)
 
     @property
     def position(self) -> str:
@@ -159,8 +167,16 @@ class TrainerRun:
 
         There are none for some steps while this site does another's work, and several after a skip.
         """
-        before = self.step
-        self.run.step(loss, num_samples=num_samples)
+        run, data, before, completed = self.run, self.data, self.step, self.run.steps_completed
+        if num_samples is not None:
+            num_samples = num_samples + self._num_samples if data.uncounted else num_samples
+            self._num_samples = num_samples
+        data.uncounted = (data.uncounted + 1) % data.optimizer_steps
+        if data.uncounted:
+            run._is_at_boundary = False
+        else:
+            run.step(loss, num_samples=num_samples)
+        self._within = max(self._within, data.uncounted) if run.steps_completed == completed else 0
         return range(min(before + 1, self.step) if self.run.over else before + 1, self.step + 1)
 
     def announce(self, work: str) -> AbstractContextManager[object]:
@@ -169,6 +185,17 @@ class TrainerRun:
         if self.has_started and not self.run.over:
             self._pause.enter_context(self.run.busy(work, at_most=self._pause_at_most))
         return self._pause
+
+    def long_step(self, work: str) -> AbstractContextManager[None]:
+        """Return a context for announced work that counts as training time."""
+        if self.run.is_alone or (process := self.run._process) is None:
+            return nullcontext()
+        return process.progress.busy(work, allowance_s(self._pause_at_most), is_step=True)
+
+    def expect_sparse_rewards(self) -> None:
+        """Tell the update guard that rounds may lack a gradient, so that norms may jump."""
+        if not self.run.is_alone:
+            self.run._own.replica.sparse_steps = self.data.optimizer_steps
 
     def end_pause(self) -> None:
         """End the announced work."""
@@ -285,7 +312,7 @@ class TrainerSchedule:
     def is_fixed(self) -> bool:
         """Return whether a setting or earlier training has fixed the schedule's steps."""
         is_set = self._part.first_step or self._part.given_steps or self._part.run.tokens
-        return bool(is_set or self._part.run.is_alone or self._part.run._keeps_former_schedule())
+        return bool(is_set or self._part.run.is_alone or self._part.began_before_0_6)
 
     def batches_alone(self) -> int | None:
         """Return the batches of an epoch alone; None unless the sites divide one dataset."""
@@ -295,6 +322,12 @@ class TrainerSchedule:
         batches, rest = divmod(loader.batching().examples, loader.site_batch)
         schedules.batches = batches + (rest > 0 and not loader._drops_last)
         return schedules.batches
+
+    def steps_alone(self) -> int | None:
+        """Return the optimizer's steps for `batches_alone`."""
+        if (loader := self._part.run._loader) is None or not (batches := self.batches_alone()):
+            return None
+        return math.ceil(batches / loader.accumulate) * loader.optimizer_steps
 
     def length_alone(self) -> AbstractContextManager[None]:
         """Return a context in which the prepared loader's length is `batches_alone`."""

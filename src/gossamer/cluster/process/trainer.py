@@ -110,11 +110,11 @@ class ProcessProgress(Progress):
         return {name: Age(seconds=time.monotonic() - at_s, count=n) for name, (at_s, n) in marks}
 
     @contextmanager
-    def busy(self, reason: str, at_most_s: float) -> Iterator[None]:
-        """Do the user's work between two steps: the others are told to wait for it."""
+    def busy(self, reason: str, at_most_s: float, *, is_step: bool = False) -> Iterator[None]:
+        """Do the user's work between steps, or a long step: the others are told to wait for it."""
         work = Busy(number=next(self._numbers), reason=reason, at_most_s=at_most_s)
         began_s = time.monotonic()
-        counts_as_training = self.trainings > 0 and not self.busy_works
+        counts_as_training = self.trainings > 0 and not (self.busy_works or is_step)
         self.busy_works[work] = began_s + at_most_s
         if counts_as_training:
             self._aside_since_s = began_s

@@ -177,7 +177,7 @@ class Judge:
         if round_.trial_norm_max is None and (history.open_trial or self._has_loss_risen):
             steps = self._method.inner_steps if self._checks_gradients else 1
             round_.trial_norm_max = _TRIAL_SHARE_MAX * await weights_norm() / math.sqrt(steps)
-        if norm <= 2 * round_.level:
+        if norm <= max(2 * round_.level, self._after_no_gradient()):
             return False
         warms_up = round_.index == 1 and self._replica.used_rate > 5 * history.learning_rate
         if history.usual and not warms_up:
@@ -246,6 +246,12 @@ class Judge:
             return 2 * self.history.largest
         is_noisy = self._checks_gradients or self._method.inner_steps < STEADY_STEPS
         return self.history.peak * (2 if is_noisy else 0.5)
+
+    def _after_no_gradient(self) -> float:
+        """Return a norm that a round of Adam explains, if the usual one may be mere decay."""
+        replica, rate = self._replica, max(self._rate, self.history.learning_rate)
+        steps = replica.sparse_steps * self._method.inner_steps
+        return steps and steps * rate * math.sqrt(replica.layout.numel)
 
     def _beyond_steps(self) -> float:
         """Return `RATIO` times the most that Adam could have moved the weights in this round."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 
 from torch.utils.data import IterableDataset
 
@@ -24,11 +25,11 @@ from gossamer.cluster.join.loaders.shard_loader import ShardLoader
 from gossamer.cluster.join.loaders.shards import shards_in
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
 from gossamer.cluster.join.loaders.streams import length_of, nodes_of
-from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.join.loaders.user_loader import SiteLoader, UserLoader
 from gossamer.errors import ConfigError
 from gossamer.notices import notify
 
-__all__ = ["LoaderRun", "PreparedLoader", "prepared_loader"]
+__all__ = ["LoaderRun", "PreparedLoader", "SiteLoader", "prepared_loader"]
 
 
 def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> PreparedLoader:
@@ -36,6 +37,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     if not isinstance(shard, bool):
         raise ConfigError(f"run.prepare: `shard` is True or False; got {shard!r:.60}")
     user = UserLoader(loader)
+    run = replace(run, rank=0, ranks=1) if isinstance(loader, SiteLoader) else run
     # A loader that divides its data over more than the site's ranks has the data of all sites.
     shard = shard or max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks
     if (shards := shards_in(user)) is not None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.join.loaders.user_loader import SiteLoader, UserLoader
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import DataSample, SiteData
@@ -58,7 +58,7 @@ class PreparedLoader(DataLoader[Any], ABC):
     nothing. Other attributes are those of the user's loader.
 
     Attributes:
-        accumulate: batches in one step.
+        accumulate, optimizer_steps: the batches, and the optimizer's steps, in one step.
         has_ended: the newest iteration has come to the end of its epoch.
         has_told_length: the program has asked for `len`.
         shown_length: what `len` gives for now, in place of the site's share.
@@ -66,7 +66,7 @@ class PreparedLoader(DataLoader[Any], ABC):
         former_cursor, dealt_shards, counts_batches: see `Course`.
     """
 
-    accumulate = site_batch = 1
+    accumulate = optimizer_steps = site_batch = 1
     has_ended = counts_batches = has_told_length = False
     shown_length: int | None = None
     cursor: Cursor | None = None
@@ -140,7 +140,8 @@ class PreparedLoader(DataLoader[Any], ABC):
 
     def check_rank(self, rank: int, ranks: int) -> None:
         """Raise `ConfigError` if the site's data-parallel ranks have changed since `prepare`."""
-        if ranks != self._run.ranks or rank != self._run.rank:
+        is_divided = not isinstance(self._user.given, SiteLoader)
+        if is_divided and (rank, ranks) != (self._run.rank, self._run.ranks):
             raise ConfigError(
                 f"run.prepare: the data was divided over {self._run.ranks} ranks, and the model "
                 f"has {ranks} that are data-parallel; give the run its tensor-parallel model first"

@@ -97,6 +97,10 @@ def _check_iterable(given: object) -> None:
         )
 
 
+class SiteLoader(DataLoader[Any]):
+    """A loader of the whole site's batches, so that all of its ranks read the same."""
+
+
 class UserLoader:
     """The parts of a loader, without Accelerate's division over ranks. Raises `ConfigError`.
 
