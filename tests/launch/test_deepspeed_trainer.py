@@ -67,7 +67,7 @@ def launcher() -> Iterator[Path]:
     ids=["its_scheduler", "its_optimizer", "lora"],
 )
 def test_sites_divide_the_epoch_and_save_one_best_model(
-    launcher, tmp_path, monkeypatch, stage, config, saved
+    launcher, tmp_path, monkeypatch, *, stage, config, saved
 ):
     from transformers import LlamaConfig, LlamaForCausalLM
 
