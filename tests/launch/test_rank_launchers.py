@@ -26,6 +26,12 @@ def test_deepspeed_on_one_node_gets_a_free_port_before_the_users_options():
         assert with_free_port(words) == words
 
 
+def test_accelerate_gets_a_port_only_where_it_cannot_have_several_nodes(tmp_path):
+    given = ("accelerate", "launch", "train.py"), tmp_path, WorkerEnvironment(), tmp_path
+    assert SiteProgram(*given).command(None)[-2].startswith("--main_process_port=")
+    assert SiteProgram(*given, outcome=tmp_path).command(None)[-2] == "launch"
+
+
 @pytest.mark.parametrize(
     "output",
     [

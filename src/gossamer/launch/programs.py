@@ -83,7 +83,8 @@ class SiteProgram:
     attaches: bool = False
 
     def command(self, host: str | None) -> list[str]:
-        return [sys.executable, "-m", REAPER, str(self.directory), *with_free_port(self.words)]
+        words = with_free_port(self.words, is_one_node=self.outcome is None)  # as under `launch`
+        return [sys.executable, "-m", REAPER, str(self.directory), *words]
 
     def variables(self, host: str | None) -> dict[str, str]:
         placed = self.environment if host is None else replace(self.environment, host=host)

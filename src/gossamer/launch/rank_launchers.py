@@ -1,4 +1,4 @@
-"""The tools that start a site's ranks, torchrun and `deepspeed`: their ports and their reports."""
+"""The tools that start a site's ranks, such as torchrun: their ports and their reports."""
 
 from __future__ import annotations
 
@@ -15,16 +15,24 @@ _EXCEPTION = re.compile(
 )
 
 
-def with_free_port(words: Sequence[str]) -> list[str]:
-    """Return a command line with a free port for `deepspeed`, whose jobs all take the same one.
+def with_free_port(words: Sequence[str], *, is_one_node: bool = False) -> list[str]:
+    """Return a command line with a free port for a launcher whose jobs all take the same one.
 
-    The user's `--master_port` comes later, and so wins. Nodes (`--no_ssh`) must agree on theirs.
+    The user's own option comes later, and so wins. Several nodes must agree on theirs. Accelerate
+    may have those in a file; it avoids a port in use, but not that of a job that starts with it.
     """
-    if Path(words[0]).name != "deepspeed" or "--no_ssh" in words:
-        return list(words)
+    match Path(words[0]).name, *words[1:]:
+        case "deepspeed", *rest if "--no_ssh" not in rest:
+            return [words[0], f"--master_port={_free_port()}", *rest]
+        case "accelerate", "launch", *rest if is_one_node:
+            return [*words[:2], f"--main_process_port={_free_port()}", *rest]
+    return list(words)
+
+
+def _free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
-        return [words[0], f"--master_port={probe.getsockname()[1]}", *words[1:]]
+        return int(probe.getsockname()[1])
 
 
 def failed_rank(output: str) -> tuple[str, int, str] | None:

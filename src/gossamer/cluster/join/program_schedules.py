@@ -11,7 +11,7 @@ from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loop_rates import LoopRates
 from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.join.schedule_clock import ScheduleClock
-from gossamer.cluster.join.scheduler_kinds import calls_by_wrapper
+from gossamer.cluster.join.scheduler_kinds import calls_by_wrapper, schedulers_in
 from gossamer.cluster.join.schedules import EpochPlan, MadeFor, evaluate_within
 from gossamer.cluster.join.site import ALONE
 
@@ -49,7 +49,10 @@ class ProgramSchedules:
         """Add the schedulers of `Run.prepare`, and return all."""
         added = _listed(given)
         self._prepared = [*self._prepared, *added]
-        self.use([*self._schedulers, *(each for each in added if each not in self._schedulers)])
+        # A wrapper takes the place of its scheduler, which would otherwise be moved twice.
+        wrappers = {id(inner): each for each in added for inner in schedulers_in(each)}
+        known = [wrappers.get(id(each), each) for each in self._schedulers]
+        self.use(list({id(each): each for each in (*known, *added)}.values()))
         self.made_for = "alone unless stated" if self.knows_share else "alone"
         return list(self._schedulers)
 
