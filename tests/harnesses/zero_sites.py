@@ -5,8 +5,10 @@ Each rank is forked from a server that has imported DeepSpeed, which takes secon
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
+import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -20,9 +22,15 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.cluster.join.exchange import Exchange
+from gossamer.cluster.join.process_group import site_of
+from gossamer.cluster.join.zero.parameters import ZeroParameters
+from gossamer.cluster.join.zero.partitions import partitions_of
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
+# Stage 0 takes a step without gradients as it begins, in which weights would decay.
+ADAMW = {"lr": 0.02, "eps": 0.01, "weight_decay": 0.0}
 TOKENS, BATCH = 37, 12
 
 
@@ -74,7 +82,7 @@ def optimizer_of(model: nn.Module) -> torch.optim.Optimizer:
     """Return AdamW with two groups, and an `eps` under which rounding errors stay small."""
     trained = [(n, weight) for n, weight in model.named_parameters() if weight.requires_grad]
     groups = [[w for n, w in trained if n.endswith("weight") is kind] for kind in (True, False)]
-    return torch.optim.AdamW([{"params": group} for group in groups if group], 0.02, eps=0.01)
+    return torch.optim.AdamW([{"params": group} for group in groups if group], **ADAMW)
 
 
 def engine_of(model: nn.Module, plan: Plan) -> Any:
@@ -139,6 +147,8 @@ def _be_rank(
 
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(plan.ranks))
     torch.set_num_threads(1)
+    gc.freeze()  # DeepSpeed collects often
+    warnings.filterwarnings("ignore", "`torch.distributed", FutureWarning)  # of DeepSpeed's calls
     dist.init_process_group("gloo", f"file://{out}/store", rank=rank, world_size=plan.ranks)
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # which it would compile
     deepspeed.get_accelerator().is_fp16_supported = lambda: True  # it asks for fast kernels
@@ -177,3 +187,53 @@ def run_sites(
                 process.join()
     each = zip(plans, outs, strict=True)
     return [[torch.load(out / f"{rank}.pt") for rank in range(plan.ranks)] for plan, out in each]
+
+
+def fine_tune(plan: Plan, out: Path, *, lora: bool, **joining: Any) -> Tensor:
+    """Train the run's `base`, which stage 3 loads under `zero.Init`; return its last logits."""
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM
+    from transformers.integrations import HfDeepSpeedConfig
+
+    _while_alive = HfDeepSpeedConfig(configuration(plan))
+    model = AutoModelForCausalLM.from_pretrained(joining["folder"] / "base")
+    assert (model.lm_head.weight.numel() == 0) is (plan.stage == 3)
+    engine = engine_of(get_peft_model(model, LoraConfig(r=3)) if lora else model, plan)
+    run = gm.join(model=engine, **joining)
+    for _ in run.steps(8):
+        tokens = batch_of(run)[None]
+        engine.backward(loss := engine(input_ids=tokens, labels=tokens).loss)
+        engine.step()
+        run.step(loss, num_samples=1)
+    with torch.no_grad():
+        return engine(input_ids=torch.arange(TOKENS)[None]).logits
+
+
+def write_weights(plan: Plan, out: Path, folder: Path) -> None:
+    """Assert that an engine computes as a plain model does after each kind of write."""
+    torch.manual_seed(0)
+    engine, site = engine_of(Tied(), plan), site_of(dist.group.WORLD)
+    torch.manual_seed(0)
+    plain = Tied().to(DTYPES[plan.precision])
+    values = ZeroParameters(engine, partitions_of(engine, site), site, "auto")
+    values.read()
+    slots, named = range(len(values.shapes)), dict(plain.named_parameters())
+    first = [named[name].detach().float().clone() for name in values.layout.names]
+
+    def check(factor: float) -> None:
+        for name, weight in zip(values.layout.names, first, strict=True):
+            named[name].data.copy_(factor * weight)
+        assert abs(held_out_loss(engine) - held_out_loss(plain)) < 1e-5
+
+    check(1)
+    exchange = Exchange(values, site, slots, torch.device("cpu"))
+    exchange.write(slots, values.flat / 2, replaces=True)
+    check(0.5)
+    exchange.write(slots, values.flat, replaces=False)
+    check(1.5)
+    site.barrier()
+    with values.replaced_by(values.whole):
+        check(1)
+    check(1.5)
+    assert torch.equal(exchange.read(slots), 1.5 * values.flat)
+    site.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -11,7 +12,17 @@ import torch
 from safetensors.torch import load_file
 
 from gossamer.methods import build_method
-from harnesses.zero_sites import DTYPES, Plan, Tied, held_out_loss, run_sites
+from harnesses.zero_sites import (
+    ADAMW,
+    DTYPES,
+    TOKENS,
+    Plan,
+    Tied,
+    fine_tune,
+    held_out_loss,
+    run_sites,
+    write_weights,
+)
 
 pytestmark = [
     pytest.mark.processes,
@@ -22,9 +33,8 @@ DILOCO = build_method("diloco", {"inner_steps": 4})
 PLAIN = Plan(ranks=1)
 ROUNDING = {"fp32": 1e-5, "fp16": 2e-3, "bf16": 2e-2}  # training moves weights by up to 0.5
 ON_HOST = {"device": "cpu", "pin_memory": False}
-ADAMW = {"type": "AdamW", "params": {"lr": 0.02, "eps": 0.01, "weight_decay": 0.01}}
 PLANS = {f"{s}-{p}": Plan(s, precision=p) for s in range(4) for p in DTYPES} | {
-    "0-fused": Plan(0, precision="bf16", config={"optimizer": ADAMW}),
+    "0-fused": Plan(0, precision="bf16", config={"optimizer": {"type": "AdamW", "params": ADAMW}}),
     "1-fp32-gradients": Plan(1, 2, "bf16", config={"data_types": {"grad_accum_dtype": "fp32"}}),
     "2-reordered": Plan(2, 3, zero={"round_robin_gradients": True, "parameter_alignment": True}),
     "2-offload": Plan(2, accumulate=2, zero={"offload_optimizer": ON_HOST}),
@@ -66,7 +76,60 @@ def test_two_sites_end_at_the_weights_of_plain_ones(name: str, plain: Any, tmp_p
     plan = PLANS[name]
     sites = run_sites(tmp_path, DILOCO, [plan] * 2)
     first, second = (ranks[0].get("masters", ranks[0]["weights"]) for ranks in sites)
+    print("DIST", name, distance(plain["weights"], first))
     assert distance(first, second) == 0
     assert distance(plain["weights"], first) < ROUNDING[plan.precision]
     assert sites[0][0]["held_out"] == pytest.approx(plain["held_out"], abs=ROUNDING[plan.precision])
     check_saves(tmp_path, [plan] * 2, sites)
+
+
+@pytest.mark.scheduled
+@pytest.mark.parametrize("name", ["diloco", "factored_gossip", "gasloc"])
+def test_deepspeed_fsdp_and_a_single_process_share_a_run(name: str, tmp_path: Path) -> None:
+    method, plans = build_method(name, {"inner_steps": 4}), [Plan(3), Plan(2), Plan(), PLAIN]
+    expected = run_sites(tmp_path / "plain", method, [PLAIN] * 4)
+    sites = run_sites(tmp_path, method, plans)
+    for ranks, (single,) in zip(sites, expected, strict=True):
+        assert distance(ranks[0]["weights"], single["weights"]) < ROUNDING["fp32"]
+    check_saves(tmp_path, plans, sites)
+
+
+@pytest.mark.scheduled
+@pytest.mark.parametrize("precision", ["fp32", "bf16"])
+def test_learners_end_with_one_model(precision: str, plain: Any, tmp_path: Path) -> None:
+    plans = [Plan(stage, precision=precision) for stage in (3, 2, 0)]
+    sites = run_sites(tmp_path, build_method("decoupled_diloco", {"inner_steps": 6}), plans)
+    assert distance(sites[0][0]["masters"], sites[1][0]["masters"]) == 0
+    assert distance(sites[0][0]["weights"], sites[2][0]["weights"]) == 0
+    torch.manual_seed(0)
+    assert sites[0][0]["loss"] < (held_out_loss(Tied()) + plain["loss"]) / 2
+    check_saves(tmp_path, plans, sites)
+
+
+@pytest.mark.scheduled
+@pytest.mark.parametrize("name", ["2-bf16", "3-bf16", "3-one-rank"])
+def test_an_engine_trains_alone(name: str, tmp_path: Path) -> None:
+    check_saves(tmp_path, [PLANS[name]], run_sites(tmp_path, None, [PLANS[name]]))
+
+
+@pytest.mark.scheduled
+@pytest.mark.parametrize("lora", [False, True])
+def test_from_pretrained_loads_the_saved_model(lora: bool, tmp_path: Path) -> None:
+    from transformers import AutoModelForCausalLM, LlamaConfig
+
+    sizes = {"hidden_size": 64, "intermediate_size": 1101, "num_hidden_layers": 1}
+    config = LlamaConfig(vocab_size=1101, num_attention_heads=2, tie_word_embeddings=True, **sizes)
+    (base := AutoModelForCausalLM.from_config(config)).save_pretrained(tmp_path / "base")
+    sites = run_sites(tmp_path, DILOCO, [Plan(3), Plan(2, ranks=1)], partial(fine_tune, lora=lora))
+    tokens = torch.arange(TOKENS)[None]
+    assert (base(tokens).logits - sites[1][0]).abs().max() > 0.01
+    for worker, ranks in enumerate(sites):
+        loaded = AutoModelForCausalLM.from_pretrained(tmp_path / f"worker-{worker:03d}/model")
+        for logits in (*ranks, loaded(tokens).logits):
+            torch.testing.assert_close(logits, sites[1][0])
+
+
+@pytest.mark.scheduled
+@pytest.mark.parametrize("name", ["0-bf16", "2-reordered", "3-fp32", "3-bf16"])
+def test_the_next_pass_uses_written_weights(name: str, tmp_path: Path) -> None:
+    run_sites(tmp_path, None, [PLANS[name]], write_weights)

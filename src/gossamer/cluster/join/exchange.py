@@ -63,17 +63,13 @@ class Exchange:
             if not batch.sources:
                 pieces = given.to(self._values.device).split_with_sizes(self._sizes(batch.slots))
                 (torch._foreach_copy_ if replaces else torch._foreach_add_)(batch.flats, pieces)
-                continue
-            shapes = [self._values.shapes[slot] for slot in batch.slots]
-            now = self._site.read_all(batch.sources, shapes)
-            if batch.is_rounded:
+            elif batch.is_rounded:
+                shapes = [self._values.shapes[slot] for slot in batch.slots]
+                now = self._site.read_all(batch.sources, shapes)
                 self._write_rounded(batch.flats, now, given, replaces=replaces)
+                self._site.write_all(batch.sources, shapes, now)
             else:
-                for own, part in blocks_of(now, given):
-                    (own.copy_ if replaces else own.add_)(queue_copy(part, own.device))
-            self._site.write_all(batch.sources, shapes, now)
-            if batch.slots[0] in self._masters:
-                self._values.follow_masters(batch.slots, now)
+                self._values.update(batch.slots, batch.sources, given, replaces=replaces)
         self._values.drop_stale_copies()
 
     def _write_rounded(

@@ -123,9 +123,8 @@ class UserParameters:
         self.sizes = [share.stop - share.start for share in self._shares]
         self._offsets = list(itertools.accumulate(self.sizes, initial=0))
         numel, dtype = self._offsets[-1], self.layout.dtype
-        trained = [own for own in self.model.parameters() if own.requires_grad]
         self.device, self.device_note = choose_state_device(
-            state_on, trained, numel * dtype.itemsize, site
+            state_on, self._stepped(), numel * dtype.itemsize, site
         )
         self.flat = new_like(torch.empty((), dtype=dtype, device=self.device).expand(numel))
         inherited(self.flat)  # the model may become a view of it
@@ -147,6 +146,10 @@ class UserParameters:
                 # Libraries that save models take tensors with the same storage for tied.
                 array = self._views[name] = flat.numpy()
                 own.data = torch.from_numpy(array).view(own.shape)
+
+    def _stepped(self) -> list[Tensor]:
+        """Return the tensors beside which the flat vector is best kept."""
+        return [weight for weight in self.model.parameters() if weight.requires_grad]
 
     def read(self) -> None:
         """Copy the model's values to the flat vectors, as before the first step."""
@@ -237,7 +240,19 @@ class UserParameters:
             if slot in masters or not self.is_view(self._owns[slot], slot):
                 yield slot, self._locate(masters.get(slot, self._owns[slot]), slot), slot in masters
 
-    def follow_masters(self, slots: Sequence[int], shares: Tensor) -> None:
+    def update(
+        self, slots: Sequence[int], sources: Sequence[Tensor], shares: Tensor, *, replaces: bool
+    ) -> None:
+        """Add joined shares to these parameters or their master weights, or replace those."""
+        shapes = [self.shapes[slot] for slot in slots]
+        now = self._site.read_all(sources, shapes)
+        for block, part in blocks_of(now, shares):
+            (block.copy_ if replaces else block.add_)(queue_copy(part, block.device))
+        self._site.write_all(sources, shapes, now)
+        if sources[0] is not self._owns[slots[0]]:
+            self._follow_masters(slots, now)
+
+    def _follow_masters(self, slots: Sequence[int], shares: Tensor) -> None:
         """Give the model the joined shares that its master weights have just got."""
         weights = [self._owns[slot] for slot in slots]
         self._site.write_all(weights, [self.shapes[slot] for slot in slots], shares)
@@ -341,7 +356,7 @@ class UserParameters:
         for slot, source, is_master in self._sources(slots):
             self._site.write(*source)
             if is_master:
-                self.follow_masters([slot], source.flat)
+                self._follow_masters([slot], source.flat)
             beat()
         if slots is None or slots:
             self.drop_stale_copies()

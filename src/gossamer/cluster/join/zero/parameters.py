@@ -16,6 +16,7 @@ from gossamer.cluster.join.zero.outline import Outline, is_partitioned
 from gossamer.cluster.join.zero.partitions import Partition
 from gossamer.membership.settings import StateOn
 from gossamer.training.layout import plain_name
+from gossamer.utils.streams import queue_copy
 
 
 class ZeroParameters(UserParameters):
@@ -29,6 +30,7 @@ class ZeroParameters(UserParameters):
         module = unwrapped(engine, site)
         self._wrapper, self._outline = engine.optimizer, Outline(module, site)
         self._is_partitioned = is_partitioned(module)
+        self._flats = [*dict.fromkeys(partition.flat for partition in partitions.values())]
         super().__init__(self._outline.updated(), None, site, state_on)
         self.runnable = module
         named = {plain_name(name): weight for name, weight in module.named_parameters()}
@@ -37,14 +39,16 @@ class ZeroParameters(UserParameters):
             for slot, name in enumerate(self.layout.names)
             if name in partitions and not _holds(partitions[name].flat, named[name])
         }
-        self._held = [*dict.fromkeys(partition.flat for partition in partitions.values())]
-        self._held += [named[name].ds_tensor for name in self.layout.names if self._is_partitioned]
+        self._parts = [named[name].ds_tensor for name in self.layout.names if self._is_partitioned]
         self._addresses: list[int] = []
         self._master_views: dict[int, Tensor] = {}
 
+    def _stepped(self) -> list[Tensor]:
+        return self._flats  # on the host, with offload
+
     def _follow_moves(self) -> None:
         """Renew the views if DeepSpeed has moved their memory, as `offload_states` does."""
-        addresses = [tensor.data_ptr() for tensor in self._held]
+        addresses = [tensor.data_ptr() for tensor in (*self._flats, *self._parts)]
         if addresses != self._addresses:
             self._addresses = addresses
             self._master_views = {slot: each.view() for slot, each in self._partitions.items()}
@@ -70,7 +74,23 @@ class ZeroParameters(UserParameters):
     def rounded(self) -> set[int]:
         return super().rounded() - self._partitions.keys()
 
-    def follow_masters(self, slots: Sequence[int], shares: Tensor | None = None) -> None:
+    def update(
+        self, slots: Sequence[int], sources: Sequence[Any], shares: Tensor, *, replaces: bool
+    ) -> None:
+        """Send the shares to the ranks that hold them; reading first would send twice as much."""
+        if self._is_partitioned or not isinstance(sources[0], Partitioned):  # mostly cut by rows
+            super().update(slots, sources, shares, replaces=replaces)
+            return
+        targets = sources
+        if not replaces:
+            targets = [Partitioned(torch.empty_like(s.local), s.shape, s.ranges) for s in sources]
+        shapes = [self.shapes[slot] for slot in slots]
+        self._site.write_all(targets, shapes, queue_copy(shares, sources[0].device))
+        if not replaces:
+            torch._foreach_add_([s.local for s in sources], [t.local for t in targets])
+        self._follow_masters(slots)
+
+    def _follow_masters(self, slots: Sequence[int], shares: Tensor | None = None) -> None:
         """Round each part where its master weights are; `shares` need not be sent again."""
         for slot in slots:
             master, weight = self._master_views[slot], local_part(self._owns[slot])
@@ -84,7 +104,7 @@ class ZeroParameters(UserParameters):
 
     def _restorer(self, slot: int) -> Callable[[], object]:
         if slot in self.master_tensors():
-            return partial(self.follow_masters, [slot])
+            return partial(self._follow_masters, [slot])
         return super()._restorer(slot)
 
     def drop_stale_copies(self) -> None:
