@@ -114,6 +114,8 @@ def train(plan: Plan, out: Path, **joining: Any) -> dict[str, Any]:
     model: Any = Tied()
     if plan.stage is not None:
         model = engine_of(model, plan)
+        if plan.stage == 0:
+            model.basic_optimizer.state.clear()  # which has counted a step without gradients
     else:
         model = fully_shard(model) if plan.ranks > 1 else model
         joining |= {"optimizer": (optimizer := optimizer_of(model)), "site": dist.group.WORLD}
@@ -147,6 +149,10 @@ def _be_rank(
 
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(plan.ranks))
     torch.set_num_threads(1)
+    if hasattr(
+        os, "SCHED_BATCH"
+    ):  # on a busy machine gloo's threads spin for a preempted one's lock
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     gc.freeze()  # DeepSpeed collects often
     warnings.filterwarnings("ignore", "`torch.distributed", FutureWarning)  # of DeepSpeed's calls
     dist.init_process_group("gloo", f"file://{out}/store", rank=rank, world_size=plan.ranks)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -24,16 +23,15 @@ from harnesses.zero_sites import (
     write_weights,
 )
 
-pytestmark = [
-    pytest.mark.processes,
-    pytest.mark.skipif(find_spec("deepspeed") is None, reason="needs DeepSpeed"),
-]
+pytestmark = pytest.mark.processes
 
 DILOCO = build_method("diloco", {"inner_steps": 4})
 PLAIN = Plan(ranks=1)
 ROUNDING = {"fp32": 1e-5, "fp16": 2e-3, "bf16": 2e-2}  # training moves weights by up to 0.5
 ON_HOST = {"device": "cpu", "pin_memory": False}
 PLANS = {f"{s}-{p}": Plan(s, precision=p) for s in range(4) for p in DTYPES} | {
+    # DeepSpeed's stage 0 divides by the scale, though its `backward` has not applied it.
+    "0-fp16": Plan(0, precision="fp16", config={"fp16": {"enabled": True, "loss_scale": 1}}),
     "0-fused": Plan(0, precision="bf16", config={"optimizer": {"type": "AdamW", "params": ADAMW}}),
     "1-fp32-gradients": Plan(1, 2, "bf16", config={"data_types": {"grad_accum_dtype": "fp32"}}),
     "2-reordered": Plan(2, 3, zero={"round_robin_gradients": True, "parameter_alignment": True}),
@@ -76,7 +74,6 @@ def test_two_sites_end_at_the_weights_of_plain_ones(name: str, plain: Any, tmp_p
     plan = PLANS[name]
     sites = run_sites(tmp_path, DILOCO, [plan] * 2)
     first, second = (ranks[0].get("masters", ranks[0]["weights"]) for ranks in sites)
-    print("DIST", name, distance(plain["weights"], first))
     assert distance(first, second) == 0
     assert distance(plain["weights"], first) < ROUNDING[plan.precision]
     assert sites[0][0]["held_out"] == pytest.approx(plain["held_out"], abs=ROUNDING[plan.precision])

@@ -133,7 +133,7 @@ class AloneResults:
         if self.home is None or self.summary is None:
             return
         with (
-            partitioned_state(model, self.ema.tensors())
+            partitioned_state(model, self._to_save)
             if is_partitioned(model)
             else nullcontext(self._gathered(model))
         ) as state:
@@ -168,10 +168,13 @@ class AloneResults:
             records={},
         )
 
+    def _to_save(self, model: nn.Module) -> dict[str, Tensor]:
+        return tensors_to_save(model) | self.ema.tensors()
+
     def _gathered(self, model: nn.Module) -> dict[str, Tensor]:
         named_parameters(model)  # which reshards
         state = {}
-        for name, own in (tensors_to_save(model) | self.ema.tensors()).items():
+        for name, own in self._to_save(model).items():
             whole = own.full_tensor() if hasattr(own, "full_tensor") else own
             if self._is_leader:
                 state[name] = whole.detach().cpu()

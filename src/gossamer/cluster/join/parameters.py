@@ -24,7 +24,6 @@ from gossamer.cluster.join.site import (
     whole_of,
 )
 from gossamer.cluster.join.state_device import choose_state_device
-from gossamer.cluster.join.zero.engines import group_of
 from gossamer.errors import ConfigError
 from gossamer.membership.settings import StateOn
 from gossamer.runtime.identity.description import describe, frozen_checksum
@@ -572,7 +571,7 @@ def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
 
 
 def unwrapped(model: nn.Module, site: Site | None) -> nn.Module:
-    """Return the user's module, without the wrappers of `torch.compile`, DDP and the like.
+    """Return the user's module, without the wrappers of `torch.compile`, DDP, Fabric or ZeRO.
 
     Raises `ConfigError` if more processes train it than the site has.
     """
@@ -580,7 +579,7 @@ def unwrapped(model: nn.Module, site: Site | None) -> nn.Module:
         held = {**model._modules, **vars(model)}  # some models look up other names in their parts
         inner = next((held[n] for n in (*WRAPPED, "_original_module") if n in held), None)
         is_ddp = isinstance(model, nn.parallel.DistributedDataParallel)
-        group = held["process_group"] if is_ddp else group_of(model)
+        group = held.get("process_group" if is_ddp else "seq_data_parallel_group")
         if group is not None or isinstance(model, nn.DataParallel):
             inner = model.module
         if group is not None and site is not None and group.size() > site.size:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
 
 from torch import Tensor, nn
 
-from gossamer.cluster.join.models import tensors_to_save
 from gossamer.cluster.join.process_group import site_of
 from gossamer.cluster.join.site import Site, whole_of
 from gossamer.cluster.join.zero.partitions import even_partition
@@ -54,10 +53,12 @@ class Outline:
 
 
 @contextmanager
-def partitioned_state(model: Any, more: dict[str, Tensor]) -> Iterator[dict[str, Tensor]]:
-    """Let rank 0 save a model that has trained alone, and `more`; the others serve their parts."""
+def partitioned_state(
+    model: Any, to_save: Callable[[nn.Module], dict[str, Tensor]]
+) -> Iterator[dict[str, Tensor]]:
+    """Let rank 0 save a model that has trained alone; the others serve their parts."""
     with closing(site_of(next(model.parameters()).ds_process_group)) as site:
-        tensors = tensors_to_save(Outline(model, site).updated()) | more
+        tensors = to_save(Outline(model, site).updated())
         state = {name: whole_of(site, tensor) for name, tensor in tensors.items()}
         site.barrier()
         yield {name: whole.cpu() for name, whole in state.items() if site.is_leader}
