@@ -132,6 +132,7 @@ def train(
 ) -> dict[str, Any]:  # fmt: skip
     """Train for so many steps, or else two epochs; return what the rank has seen."""
     model, optimizer, loader, scheduler = build(setup)
+    loader.num_local_io_workers = 0  # spares DeepSpeed's two processes for each rank and epoch
     is_engine = isinstance(setup.stage, int)
     seen: dict[str, Any] = {"rates": {}, "examples": [], "counters": {}}
 
@@ -140,7 +141,7 @@ def train(
         if step == fails_at:
             raise MemoryError
         seen["rates"][step] = [group["lr"] for group in optimizer.param_groups]
-        loss = model(step)
+        loss = model(step + worker)
         if is_engine:
             counters = model.global_steps, model.skipped_steps, model.micro_steps
             seen["counters"].setdefault(step, (*counters, _loss_scale(model)))
@@ -185,6 +186,18 @@ def _loss_scale(engine: Any) -> float | None:
 
 def refusal(setup: Setup, address: str) -> None:
     gm.join(address, model=build(setup)[0])
+
+
+def join_with_parts(kind: str, address: str) -> None:
+    import deepspeed
+
+    deepspeed.init_distributed("gloo")
+    if kind == "moe":
+        model = deepspeed.moe.layer.MoE(3, nn.Linear(3, 3), num_experts=2, ep_size=2)
+    else:
+        model = deepspeed.PipelineModule([nn.Linear(3, 3), nn.Linear(3, 3)], num_stages=1)
+    given = {"optimizer": torch.optim.AdamW(model.parameters()), "config": {"train_batch_size": 2}}
+    gm.join(address, model=deepspeed.initialize(model=model, **given)[0])
 
 
 def join_with_fsdp1(address: str, *, keeps_parameters: bool, passes_inner: bool) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import importlib.util
 from collections import Counter
+from concurrent.futures import as_completed
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache
@@ -13,18 +13,26 @@ import torch
 from safetensors.torch import load_file
 
 import gossamer as gm
+from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
 from gossamer.errors import ConfigError
 from harnesses.joining import coordinator
-from harnesses.zero_state import RATES, Setup, join_with_fsdp1, ranks, refusal, train
+from harnesses.zero_state import (
+    RATES,
+    Setup,
+    join_with_fsdp1,
+    join_with_parts,
+    ranks,
+    refusal,
+    train,
+)
 
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.slow,
-    pytest.mark.skipif(not importlib.util.find_spec("deepspeed"), reason="no DeepSpeed"),
 ]
 scheduled = pytest.mark.scheduled
 
-PATIENCE_S = 40
+PATIENCE_S = 600  # DeepSpeed may have to build an optimizer
 METHOD = gm.DiLoCo(inner_steps=2)
 PLAIN, FSDP2 = Setup("plain"), Setup("fsdp2")
 OFFLOAD = {"offload_optimizer": {"device": "cpu", "pin_memory": False}}
@@ -49,8 +57,10 @@ def site(tmp_path_factory):
         )
 
 
-def first(futures):
-    return next(iter([future.result(PATIENCE_S) for future in futures]))
+def results(futures):
+    for future in as_completed(futures, PATIENCE_S):
+        future.result()
+    return [future.result() for future in futures]
 
 
 def serving(folder, workers=1, method=METHOD):
@@ -58,13 +68,13 @@ def serving(folder, workers=1, method=METHOD):
     return coordinator(folder, method, workers=workers, rounds=None, linger_s=0.05)
 
 
-def in_legs(site, folder, legs, steps, **options):
-    """Train one run, of which each setup does 4 steps before it fails, and the last the rest."""
+def in_legs(site, folder, legs, steps, each=4, **options):
+    """Train one run, in which a setup does `each` steps before it fails, and the last the rest."""
     seen = []
     for number, (size, setup) in enumerate(legs, 1):
-        given = options | {"steps": steps, "fails_at": 4 * number + 1 if legs[number:] else None}
+        given = options | {"steps": steps, "fails_at": each * number + 1 if legs[number:] else None}
         with serving(folder) as address:
-            seen.append(first(site(size)(train, setup, address, folder, **given)))
+            seen.append(results(site(size)(train, setup, address, folder, **given))[0])
     assert all(min(leg["rates"]) > 0 for leg in seen[1:])
     return seen
 
@@ -95,7 +105,8 @@ def test_a_run_resumes_on_each_kind_of_site(site, tmp_path):
 @scheduled
 @pytest.mark.parametrize("precision", ["fp32", "bf16", "fp16"])
 def test_a_run_resumes_with_another_stage_and_number_of_ranks(site, tmp_path, precision):
-    each = [(2, 0, {}), (3, 1, {}), (1, 2, {}), (3, 3, {"sub_group_size": 1})]
+    # Not stage 0 first: in 16 bits DeepSpeed begins that with a step of its own.
+    each = [(3, 1, {}), (2, 0, {}), (1, 2, {}), (3, 3, {"sub_group_size": 1})]
     each += [(2, 2, OFFLOAD), (2, 3, OFFLOAD), (1, 3, {}), (3, 0, {})]
     check_legs(site, tmp_path, [(n, Setup(stage, precision, zero=z)) for n, stage, z in each])
 
@@ -131,14 +142,14 @@ def test_the_loss_scale_and_counters_survive_overflows_and_a_restart(site, tmp_p
     fp16 = {"enabled": True, "initial_scale_power": 6, "loss_scale_window": 3}
     setup = Setup(stage, accumulate=2, schedule=("WarmupLR", WARMUP), config={"fp16": fp16})
     leg, last = (2, setup), (1, replace(PLAIN, schedule=setup.schedule))
-    given = {"steps": 16, "overflows": (0, 1, 2, 6)}
-    (whole,) = in_legs(site, tmp_path / "whole", [leg], **given)
-    *legs, _ = in_legs(site, tmp_path / "legs", [leg, leg, leg, last], **given)
-    in_legs(site, tmp_path / "plain", [last], **given)
+    given = {"steps": 10, "overflows": (0, 1, 2, 7)}
+    # No plain reference: ZeRO halves the gradient of a step in which its scale grows.
+    whole, _ = in_legs(site, tmp_path / "whole", [leg, last], each=8, **given)
+    legs = in_legs(site, tmp_path / "legs", [leg, leg, last], **given)
     assert whole["counters"][4] == (4, 3, 8, 16) and not whole["problems"]
     for seen in legs:
         assert seen["counters"].items() <= whole["counters"].items()
-    assert_same_model(tmp_path / "legs", tmp_path / "plain")
+    assert_same_model(tmp_path / "legs", tmp_path / "whole")
 
 
 @scheduled
@@ -152,7 +163,7 @@ def test_two_sites_have_the_rates_and_factors_of_plain_ones(site, tmp_path, name
         with serving(folder, 2, method) as address:
             given = train, setup, address, folder
             started = [site(size, w)(*given, worker=w, prepares=prepares) for w in range(2)]
-            return [rank.result(PATIENCE_S) for futures in started for rank in futures]
+            return results([rank for futures in started for rank in futures])
 
     method = gm.DiLoCo(inner_steps=2, step_factor="auto")
     seen = two_sites("zero", 2, Setup(stage, accumulate=2), method, prepares)
@@ -163,6 +174,39 @@ def test_two_sites_have_the_rates_and_factors_of_plain_ones(site, tmp_path, name
     assert_same_model(tmp_path / "zero", tmp_path / "plain")
     with pytest.raises(AssertionError):
         assert_same_model(tmp_path / "zero", tmp_path / "unscaled")
+
+
+@scheduled
+def test_a_resumed_run_takes_an_edited_rate(site, tmp_path):
+    def leg(ratio):
+        schedule = "WarmupLR", {"warmup_num_steps": 2, "warmup_max_lr": ratio * 1e-4}
+        return 1, Setup(0, "bf16", schedule=schedule)
+
+    before, after = in_legs(site, tmp_path, [leg(1), leg(2)], 6)
+    assert (before["rates"][4], after["rates"][4]) == ([1e-4] * 2, [2e-4] * 2)
+
+
+def test_a_schedule_passes_between_sites_that_group_one_rate_differently():
+    def schedule(*rates):
+        optimizer = torch.optim.SGD([{"params": [], "lr": rate} for rate in rates])
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step)
+        optimizer.step()
+        return scheduler, UserSchedule([scheduler], UserOptimizer(optimizer))
+
+    (donor, of_donor), (joiner, of_joiner) = schedule(0.5), schedule(0.5, 0.5)
+    donor.step()
+    of_joiner.load(of_donor.state())
+    joiner.step()
+    assert joiner.get_last_lr() == [1.0, 1.0]
+    with pytest.raises(ConfigError, match="2 groups"):
+        of_donor.load(schedule(0.5, 0.1)[1].state())
+
+
+@pytest.mark.parametrize(("kind", "match"), [("pipeline", "PipelineModule"), ("moe", "experts")])
+@scheduled
+def test_models_that_differ_by_rank_are_refused(site, tmp_path, kind, match):
+    with serving(tmp_path) as address, pytest.raises(ConfigError, match=match):
+        results(site(2)(join_with_parts, kind, address))
 
 
 @scheduled

@@ -53,7 +53,7 @@ class Hyperparameters:
         self._schedule = schedule
         self._own = self._read()
         has_stepped = any(getattr(own, "last_epoch", 0) for _, own in self._schedulers())
-        if has_stepped or _has_trained(optimizer):  # the program has loaded a decayed rate itself
+        if has_stepped or optimizer.has_trained():  # the program has loaded a decayed rate itself
             self._own = self._constants()
         self._used = dict(self._own)
         self._former: dict[str, list[Any]] = {}  # values that changes of the run have replaced
@@ -203,12 +203,6 @@ def overruled_warning(overruled: Changes) -> str:
         f"this worker takes the run's {values} in place of its program's; to change them, stop "
         f"the run, and start all sites with the new values"
     )
-
-
-def _has_trained(optimizer: UserOptimizer) -> bool:
-    """Return whether an optimizer has the state of earlier steps; Adagrad has one from step 0."""
-    states = (s for own in optimizer.optimizers for s in getattr(own, "state", {}).values())
-    return any(isinstance(state, Mapping) and state and state.get("step", 1) for state in states)
 
 
 def _numbered(name: str, index: int) -> str:

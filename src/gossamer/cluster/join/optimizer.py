@@ -89,6 +89,11 @@ class UserOptimizer:
         """Return the learning rate of the first group; 0 if the optimizer chooses it itself."""
         return float(self.optimizers[0].param_groups[0].get("lr") or 0.0)
 
+    def has_trained(self) -> bool:
+        """Return whether there is a state of earlier steps; Adagrad has one from step 0."""
+        states = (s for each in self.optimizers for s in getattr(each, "state", {}).values())
+        return any(isinstance(s, Mapping) and s and s.get("step", 1) for s in states)
+
     def schedule_of(self, schedulers: Sequence[KeepsSchedule]) -> UserSchedule:
         """Return the schedule of these optimizers."""
         return UserSchedule(schedulers, self)

@@ -52,6 +52,9 @@ class ZeroOptimizer(UserOptimizer):
         self._autocast_scaler = scaler or engine.torch_autocast_z0_gradscaler
         self._first_numbers = self._numbers()
 
+    def has_trained(self) -> bool:
+        return bool(self._engine.global_steps)  # in stage 0 a wrapper begins with an empty step
+
     def schedule_of(self, schedulers: Sequence[KeepsSchedule]) -> UserSchedule:
         return ZeroSchedule(schedulers, self)
 
@@ -91,10 +94,8 @@ class ZeroOptimizer(UserOptimizer):
         for name, partition in self._partitions.items():
             for key, value in states.get(partition.flat, {}).items():
                 if key in _COUNTERS:
-                    count = (
-                        value.clone() if isinstance(value, Tensor) else torch.tensor(1.0 * steps)
-                    )
-                    yield kind, f"{name}.{key}", count
+                    count = value if isinstance(value, Tensor) else float(steps)
+                    yield kind, f"{name}.{key}", torch.asarray(count, device="cpu", copy=True)
                 elif value is not None:
                     yield kind, f"{name}.{key}", partition.view(value)
 
