@@ -221,7 +221,7 @@ def end_as_python_does(program: Callable[[], None]) -> NoReturn:
     try:
         program()
     except SystemExit as asked:
-        code = asked.code or 0
+        code = asked.code & 0xFF if isinstance(asked.code, int) else asked.code or 0
     except BaseException as error:  # noqa: BLE001 - Python itself does so at a program's end
         sys.last_value = error
         sys.excepthook(type(error), error, error.__traceback__)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.cluster.join.loop_rates import LoopRates
+from gossamer.cluster.join.program_schedules import ProgramSchedules
 from gossamer.errors import ConfigError, TooLate
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled
@@ -250,3 +252,10 @@ def test_prepare_returns_its_arguments_in_order_and_refuses_others():
 def test_epochs_of_one_step_do_not_confuse_the_two_kinds_of_schedules(tmp_path, when):
     for program in together(tmp_path, [Program("decay", when, examples=4) for _ in "ab"]):
         program.check(4)
+
+
+def test_a_prepared_wrapper_replaces_the_scheduler_that_an_engine_has_brought():
+    schedules, inner = ProgramSchedules(), Program("decay").make_scheduler()
+    wrapper = SimpleNamespace(scheduler=inner)
+    schedules.use(inner)
+    assert schedules.prepare([wrapper]) == [wrapper]
