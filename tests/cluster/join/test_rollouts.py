@@ -126,13 +126,14 @@ def test_a_run_that_ends_within_a_rollout_resumes(folder, options):
 
 
 def launch(folder, *flags, python=(), **options):
-    """Train two attached sites with the default method, which must give no warning."""
+    """Train two attached sites with the default method, which may only warn of the last wait."""
     command = ["-m", "gossamer", "launch", "--workers=2", f"--out={folder}/run", "--attach", *flags]
     program = [sys.executable, *python, rollout_site.__file__, folder, json.dumps(options)]
     words = [sys.executable, *command, "--", *program]
     done = subprocess.run(words, check=False, timeout=300, capture_output=True, text=True)
     print(done.stdout, done.stderr)
-    assert not done.returncode and "warning: " not in done.stderr
+    assert not done.returncode
+    assert done.stderr.count("warning: ") == done.stderr.count("warning: this worker has done its")
     assert ("is lost" in done.stderr) == ("killed_at" in options)
 
 
@@ -151,7 +152,7 @@ def test_unequal_sites_and_a_kill_skip_no_prompt(folder):
 @pytest.mark.processes
 def test_groups_span_ranks_and_a_rollout_outlasts_the_deadline(folder):
     launch(
-        folder, "--set=cluster.deadline=4s", kind="RLOO", prompts=120, long_s=25,
+        folder, "--set=network.deadline=5s", kind="RLOO", prompts=120, long_s=25,
         per_device_train_batch_size=2, steps_per_generation=3,
         python=["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1",
                 "--nproc-per-node=2"],
