@@ -94,11 +94,11 @@ class _RolloutLoader:
 def follow_rollouts(part: TrainerRun, trainer: Any) -> None:
     """Let the others wait for rollouts, and keep vLLM and the reference model up to date."""
 
-    def training_step(step: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def _training_step(step: Callable[..., Any], *given: Any, **named: Any) -> Any:
         with part.long_step("a rollout"):
             return step(*given, **named)
 
-    def count_step(count: Callable[..., range], loss: Any, num_samples: Any) -> range:
+    def _count_step(count: Callable[..., range], loss: Any, num_samples: Any) -> range:
         # This loss is near 0 and grows with the KL term, which the run would take for divergence.
         curves = {"policy_loss": loss}
         for reward in trainer._metrics["train"].get("reward", ())[-1:]:
@@ -106,7 +106,7 @@ def follow_rollouts(part: TrainerRun, trainer: Any) -> None:
         part.run.log(curves)
         return count(None, num_samples)
 
-    def change_weights(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
+    def _change_weights(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
         # TRL sends vLLM the weights once for each `global_step`. But that may repeat, and an
         # evaluation has the shared model's.
         trainer._last_loaded_step = -1
@@ -116,10 +116,10 @@ def follow_rollouts(part: TrainerRun, trainer: Any) -> None:
 
     part.expect_sparse_rewards()
     handler = trainer.callback_handler
-    part.hooks.enter_context(wrapped(part, "count_step", count_step))
-    part.hooks.enter_context(wrapped(trainer, "training_step", training_step))
-    part.hooks.enter_context(wrapped(trainer, "evaluation_loop", change_weights))
-    part.hooks.enter_context(wrapped(handler, "on_step_end", change_weights))
+    part.hooks.enter_context(wrapped(part, "count_step", _count_step))
+    part.hooks.enter_context(wrapped(trainer, "training_step", _training_step))
+    part.hooks.enter_context(wrapped(trainer, "evaluation_loop", _change_weights))
+    part.hooks.enter_context(wrapped(handler, "on_step_end", _change_weights))
     for callback in handler.callbacks:
         if hasattr(callback, "sync_target_model"):
             _pace_reference(part, trainer, callback)
@@ -133,12 +133,12 @@ def _pace_reference(part: TrainerRun, trainer: Any, callback: Any) -> None:
     period, alpha = trainer.args.ref_model_sync_steps, trainer.args.ref_model_mixup_alpha
     done = part.first_step // period
 
-    def catch_up(*given: Any, **named: Any) -> None:
+    def _catch_up(*given: Any, **named: Any) -> None:
         nonlocal done
         missing, done = part.step // period - done, part.step // period
         if missing > 0:
             model = trainer.accelerator.unwrap_model(trainer.model)
             callback.sync_target_model(model, callback.ref_model, 1 - (1 - alpha) ** missing)
 
-    part.hooks.enter_context(wrapped(callback, "on_step_end", catch_up))
-    catch_up()
+    part.hooks.enter_context(wrapped(callback, "on_step_end", _catch_up))
+    _catch_up()
