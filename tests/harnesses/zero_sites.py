@@ -137,7 +137,7 @@ def train(plan: Plan, out: Path, **joining: Any) -> dict[str, Any]:
         return result | {"weights": {n: w.full_tensor() if plan.ranks > 1 else w for n, w in named}}
     model.save_16bit_model(out)
     model.save_checkpoint(out)
-    if plan.stage:
+    if plan.stage > 1:  # of stage 1, this function reads only some checkpoints, in part
         result["masters"] = get_fp32_state_dict_from_zero_checkpoint(out)
     return result | {"weights": torch.load(out / "pytorch_model.bin")}
 
