@@ -34,7 +34,7 @@ class Partitioned(Tensor):
         return self.local
 
     @classmethod
-    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         if func is not torch.ops.aten.detach.default:
             return NotImplemented
         return cls(args[0].local, args[0].shape, args[0].ranges)

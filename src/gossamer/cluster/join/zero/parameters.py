@@ -33,7 +33,7 @@ class ZeroParameters(UserParameters):
         self._flats = [*dict.fromkeys(partition.flat for partition in partitions.values())]
         super().__init__(self._outline.updated(), None, site, state_on)
         self.runnable = module
-        named = {plain_name(name): weight for name, weight in module.named_parameters()}
+        named: dict[str, Any] = {plain_name(n): weight for n, weight in module.named_parameters()}
         self._partitions = {
             slot: partitions[name]
             for slot, name in enumerate(self.layout.names)
