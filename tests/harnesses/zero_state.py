@@ -35,6 +35,7 @@ def _begin(rank: int, size: int, store: Path) -> None:
 
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # spares a build
+    deepspeed.get_accelerator().is_fp16_supported = lambda: True  # it asks for fast kernels
     dist.init_process_group("gloo", f"file://{store}", rank=rank, world_size=size)
 
 
@@ -107,10 +108,7 @@ def build(setup: Setup, examples: int = 48) -> tuple[Any, Any, Any, Any]:
     }
     if setup.schedule:
         config["scheduler"] = dict(zip(("type", "params"), setup.schedule, strict=True))
-    with patch.object(deepspeed.get_accelerator(), "is_fp16_supported", lambda: True):
-        return deepspeed.initialize(
-            model=model, optimizer=optimizer, training_data=data, config=config
-        )
+    return deepspeed.initialize(model=model, optimizer=optimizer, training_data=data, config=config)
 
 
 def _lambda_like(optimizer: Any, name: str, arguments: dict[str, Any]) -> Any:
