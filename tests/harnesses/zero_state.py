@@ -100,7 +100,8 @@ def build(setup: Setup, examples: int = 48) -> tuple[Any, Any, Any, Any]:
         "gradient_accumulation_steps": setup.accumulate,
         "gradient_clipping": 0,
         "bf16": {"enabled": setup.precision == "bf16"},
-        "fp16": {"enabled": setup.precision == "fp16", "initial_scale_power": 4},
+        # In stage 0 DeepSpeed divides the gradients by a scale that it has not applied.
+        "fp16": {"enabled": setup.precision == "fp16", "loss_scale": 16 if setup.stage else 1},
         "zero_allow_untested_optimizer": True,
         "zero_force_ds_cpu_optimizer": False,
         "zero_optimization": {"stage": setup.stage, "reduce_bucket_size": 10**4, **setup.zero},
