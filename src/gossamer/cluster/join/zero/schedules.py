@@ -20,7 +20,7 @@ class _WholeState:
             group["initial_lr"] = peak
 
     def state_dict(self) -> dict[str, Any]:
-        return vars(self.scheduler) | {"last_epoch": count_of(self.scheduler)}
+        return {**vars(self.scheduler), "last_epoch": count_of(self.scheduler)}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         state = dict(state_dict)
