@@ -33,8 +33,8 @@ class _WholeStep(torch.optim.Optimizer):
         super().__init__([{"params": []}], {})
         self._step, wrapper.step = wrapper.step, self.step
 
-    def step(self, *closure: Any, **named: Any) -> Any:
-        return self._step(*closure, **named)
+    def step(self, closure: Any = None) -> Any:
+        return self._step() if closure is None else self._step(closure)
 
 
 class ZeroOptimizer(UserOptimizer):
