@@ -9,6 +9,13 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+try:
+    import fcntl  # noqa: F401 (stands for POSIX's locks, signals and forks)
+except ImportError:
+    raise ImportError(
+        "Gossamer needs Linux; on Windows run `wsl --install`, and install Gossamer inside WSL"
+    ) from None
+
 from gossamer.migrations.modules import keep_old_paths
 from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import pkgutil
+import runpy
+import sys
 
 import pytest
 
@@ -112,3 +114,9 @@ def test_a_moved_module_is_the_same_under_its_old_name(old: str, new: str) -> No
 def test_no_package_hides_a_public_function(name: str) -> None:
     assert name not in {module.name for module in pkgutil.iter_modules(gossamer.__path__)}
     assert callable(getattr(gossamer, name))
+
+
+def test_the_import_names_wsl_where_it_cannot_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "fcntl", None)  # as on Windows
+    with pytest.raises(ImportError, match="WSL"):
+        runpy.run_path(gossamer.__file__)
