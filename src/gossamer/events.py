@@ -238,6 +238,7 @@ class Entry(TypedDict):
     """The coordinator's decision on where a process gets its state."""
 
     worker: int
+    machine: NotRequired[str]
     incarnation: int
     start: str
     round: int
@@ -267,6 +268,7 @@ class Retired(TypedDict):
     """The end of all waiting for a worker that is away."""
 
     worker: int
+    machine: NotRequired[str]
     reason: str
 
 
@@ -278,9 +280,10 @@ class Resumed(TypedDict):
 
 
 class Lost(TypedDict):
-    """The departure or eviction of a process; its peers know only `worker`."""
+    """The departure or eviction of a process; its peers know only `worker` and `machine`."""
 
     worker: int
+    machine: NotRequired[str]
     incarnation: NotRequired[int]
     cause: NotRequired[str]
     reason: NotRequired[str]
@@ -298,6 +301,7 @@ class Busy(TypedDict):
     """Long work of a process, for which the others wait."""
 
     worker: int
+    machine: NotRequired[str]
     reason: str
     at_most_s: float | None
 

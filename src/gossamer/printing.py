@@ -19,6 +19,11 @@ def printable(text: str, keep: str = "") -> str:
     return _UNPRINTABLE.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], text)
 
 
+def with_machine(process: str, machine: str | None) -> str:
+    """Return a process's name with that of its site, if that is known: "worker 3 (gpu-a)"."""
+    return f"{process} ({printable(machine)})" if machine else process
+
+
 @contextmanager
 def bars_cleared() -> Iterator[None]:
     """Take the program's tqdm bars off their line while a block writes, and draw them again."""

@@ -4,6 +4,7 @@ Its parts in layers, each of which imports only those before it:
 
 1. `net`: addresses, certificates and gRPC channels. `changes`: what a resumed run may change.
    `outcome`: how a process tells `gossamer start` of its end. `signal_relay`: how signals reach it.
+   `site_name`: what people call its machine.
 2. `settings`, `transport`: a recipe's `[cluster]`; messages and letters between processes.
 3. `storage`: checkpoints, results and event tapes.
 4. `coordinator`: the server around the membership, and its client.

@@ -1,4 +1,4 @@
-"""The console's line about a healthy run: round, step, loss, goodput and the time left."""
+"""The console's line about a run: round, step, loss, goodput, time left, and what is wrong."""
 
 from __future__ import annotations
 
@@ -7,19 +7,22 @@ import math
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 
 from gossamer.measure.pooled import missing_note
-from gossamer.membership.protocol import Status
+from gossamer.membership.protocol import Status, Trouble
+from gossamer.membership.troubles import trouble_line
 from gossamer.metrics import mean
 from gossamer.printing import bars_cleared
 from gossamer.utils.units import format_duration
 
 LINE_EVERY_S = 5.0
 WITHIN_ROUND_EVERY_S = 30.0  # only the step is new in these lines
+TROUBLES_SHOWN = 3
+BRIEF_S = 2.0  # younger troubles may be part of an orderly change
 LOOK_EVERY_S = 0.5
 LOOKS_TIMED = 2000  # the newest that saw progress: the pace changes when workers come and go
 
@@ -91,9 +94,34 @@ class ProgressLines:
         self._shown: Position | None = None
         self._shown_s = -math.inf
         self._rounds = 0  # at the last look
+        self._told: list[str] = []  # the troubles in the last line
 
-    def due(self, position: Position | None, now_s: float, *, is_last: bool = False) -> str:
-        """Return the line to show now, or "". A run that stands still gets none."""
+    def due(
+        self,
+        position: Position | None,
+        now_s: float,
+        troubles: Sequence[Trouble] = (),
+        *,
+        is_last: bool = False,
+    ) -> str:
+        """Return the line to show, or "". A run that stands still gets one only in trouble."""
+        line = self._figures_due(position, now_s, is_last=is_last)
+        # While nobody trains, events have said why; these lines only remind of it.
+        least_s = WITHIN_ROUND_EVERY_S if position is None else BRIEF_S
+        troubles = [each for each in troubles if each.age_s >= least_s and not is_last]
+        texts = [each.text for each in troubles]
+        pause_s = WITHIN_ROUND_EVERY_S if texts == self._told else LINE_EVERY_S
+        if not line and not ((texts or self._told) and now_s - self._shown_s >= pause_s):
+            return ""
+        self._shown, self._shown_s, self._told = position, now_s, texts
+        parts = [
+            line or (position.line() if position else ""),
+            *(trouble_line(each.text, each.age_s) for each in troubles[:TROUBLES_SHOWN]),
+            "`gossamer status` lists more" if len(troubles) > TROUBLES_SHOWN else "",
+        ]
+        return " · ".join(filter(None, parts))
+
+    def _figures_due(self, position: Position | None, now_s: float, *, is_last: bool) -> str:
         seen = self._seen
         if position is None or position.rounds_completed < self._rounds:
             seen.clear()  # a pause or a rollback is no part of the pace
@@ -107,7 +135,6 @@ class ProgressLines:
         is_timed = left_s or (left_s is None and now_s - first_s >= LINE_EVERY_S)
         if not is_last and not (is_timed and now_s - self._shown_s >= self._pause_s(position)):
             return ""
-        self._shown, self._shown_s = position, now_s
         return position.line(left_s)
 
     def _pause_s(self, position: Position) -> float:
@@ -118,13 +145,17 @@ class ProgressLines:
 
 @contextmanager
 def showing_progress(
-    position: Callable[[], Position | None], show: Callable[[str], None] | None
+    position: Callable[[], Position | None],
+    show: Callable[[str], None] | None,
+    troubles: Callable[[], Sequence[Trouble]] = tuple,
 ) -> Iterator[None]:
     """Show lines from a task of the running loop, and one at the end; none without `show`."""
     lines = ProgressLines()
 
     def look(*, is_last: bool = False) -> None:
-        if show is not None and (line := lines.due(position(), time.monotonic(), is_last=is_last)):
+        if show is not None and (
+            line := lines.due(position(), time.monotonic(), troubles(), is_last=is_last)
+        ):
             show(line)
 
     async def follow() -> None:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome
+from gossamer.cluster.site_name import give_name
 from gossamer.commands.options import (
     JsonOption,
     OptionalRecipeArgument,
@@ -91,6 +92,14 @@ DataPortOption = Annotated[
     ),
 ]
 
+NameOption = Annotated[
+    str | None,
+    typer.Option(
+        "--name",
+        metavar="NAME",
+        help="Name of this site in `status`, `drain` and messages; default: the host name.",
+    ),
+]
 ProxyOption = Annotated[
     str | None,
     typer.Option(
@@ -388,6 +397,7 @@ def worker(
     index: Annotated[
         int | None, typer.Option(metavar="I", help="Index of this worker; default: a free one.")
     ] = None,
+    name: NameOption = None,
     certs: CertsOption = None,
     listen: ListenOption = None,
     advertise: AdvertiseOption = None,
@@ -423,6 +433,7 @@ def worker(
     require_cluster_extra()
     from gossamer.cluster.storage.remote import Home
 
+    give_name(name)
     loaded = prepare_process(recipe, changes or [], out=Home.of(out).folder)
     _check_index(loaded, index)
     from gossamer.cluster.process.worker import WorkerProcess

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gossamer.cluster.site_name import give_name
 from gossamer.commands.help import PROGRAM
 from gossamer.commands.options import (
     AttachOption,
@@ -22,6 +23,7 @@ from gossamer.commands.processes import (
     AdvertiseOption,
     DataPortOption,
     MetricsOption,
+    NameOption,
     ProxyOption,
     RateOption,
     TakeOverOption,
@@ -99,6 +101,7 @@ def start(
     file: FileArgument,
     recipe: OptionalRecipeArgument = None,
     *,
+    name: NameOption = None,
     out: OutOption = None,
     coordinator: CoordinatorOption = None,
     listen: ListenOption = None,
@@ -137,6 +140,7 @@ def start(
     from gossamer.launch.site_programs import SiteOptions
     from gossamer.launch.site_session import start_site
 
+    give_name(name)
     options = SiteOptions(
         recipe=recipe,
         words=ctx.meta[PROGRAM],

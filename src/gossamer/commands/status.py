@@ -44,7 +44,7 @@ def status(
     proxy: ProxyOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Show the state of a run between machines: workers, what they wait for, recent events.
+    """Show the state of a run between machines: what is wrong, its sites, recent events.
 
     It also shows the newest held-out loss and incidents, the recent throughput between each pair of
     processes, which pairs are relayed, and each site's versions, device and share of the data.
@@ -72,10 +72,15 @@ def status(
     from gossamer.report.event_lines import event_line
     from gossamer.report.pair_rates import pairs_of_status, rate_table
     from gossamer.report.share_table import share_table
-    from gossamer.report.tables import stdout_console
+    from gossamer.report.site_table import SITE_HEADINGS, site_rows, trouble_lines
+    from gossamer.report.tables import plain_table, stdout_console
 
     console = stdout_console()
-    for line in filter(None, (*_headlines(answer), goodput_line(answer), held_out_line(answer))):
+    for line in (_headline(answer), *trouble_lines(answer)):
+        console.print(line, soft_wrap=True)
+    if sites := site_rows(answer):
+        console.print("", plain_table(None, SITE_HEADINGS, sites, texts=range(4), drop=()), "")
+    for line in filter(None, (goodput_line(answer), held_out_line(answer))):
         console.print(line, markup=False, highlight=False, soft_wrap=True)
     console.print(worker_table(answer, {}))
     if (shares := share_table(answer["shares"], answer["held_out"])) is not None:
@@ -103,15 +108,16 @@ def status(
         )
 
 
-def _headlines(answer: dict[str, Any]) -> list[str]:
-    headline = f"run {answer['run_id'][:8]} ({answer['phase']})"
+def _headline(answer: dict[str, Any]) -> str:
+    is_degraded = answer["phase"] == "running" and any(row["trouble"] for row in answer["workers"])
+    headline = f"run {answer['run_id'][:8]} ({'degraded' if is_degraded else answer['phase']})"
     if answer["round"] >= 0:
         members = ", ".join(map(str, answer["members"]))
         active = f"active: worker {members}" if members else "no worker is active"
         headline += f": round {answer['round']} of {answer['num_rounds']}; {active}"
     if answer["spares"]:
         headline += f"; spare machines: {answer['spares']}"
-    return [headline, *([f"waits: {answer['note']}"] if answer["note"] else [])]
+    return headline
 
 
 def ask(

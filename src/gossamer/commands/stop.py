@@ -6,14 +6,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gossamer.cluster.site_name import index_in
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption
 from gossamer.commands.status import RunArgument, ask
+from gossamer.errors import ConfigError
 from gossamer.report.event_lines import event_line
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
     from gossamer.cluster.coordinator.client import Client
+    from gossamer.membership.protocol import Status
 
 
 def stop(
@@ -44,7 +47,10 @@ def stop(
 
 def drain(
     run: RunArgument,
-    worker: Annotated[int, typer.Argument(metavar="WORKER", help="Index of the worker, from 0.")],
+    worker: Annotated[
+        str,
+        typer.Argument(metavar="WORKER", help="Its site's name in `status`, or its index from 0."),
+    ],
     *,
     certs: CertsOption = None,
     proxy: ProxyOption = None,
@@ -60,20 +66,41 @@ def drain(
 
         gossamer drain runs/cluster 3
 
-        gossamer drain site-3.json 3
+        gossamer drain site.json gpu-a
     """
 
-    async def request(client: Client) -> tuple[bool, int]:
-        is_here = any(row.worker == worker and row.alive for row in (await client.status()).workers)
-        return is_here, await client.drain(worker)
+    async def request(client: Client) -> tuple[int, bool, int]:
+        status = await client.status()
+        index = _index_of(worker, status)
+        is_here = any(row.worker == index and row.alive for row in status.workers)
+        return index, is_here, await client.drain(index)
 
-    was_here, first = ask(run, certs, request, proxy)
+    index, was_here, first = ask(run, certs, request, proxy)
     if json:
-        print_json({"worker": worker, "round": first})
+        print_json({"worker": index, "round": first})
     elif not was_here:
         print_note(
-            f"worker {worker} is not in the run now, and is retired; if it is just starting and "
+            f"worker {index} is not in the run now, and is retired; if it is just starting and "
             f"joins all the same, drain it again"
         )
     else:
-        print_note(event_line("leaving", {"worker": worker, "round": first}))
+        print_note(event_line("leaving", {"worker": index, "round": first}))
+
+
+def _index_of(given: str, status: Status) -> int:
+    """Return the worker that an index or a site's name stands for. Raises `ConfigError`."""
+    from gossamer.membership.member_log import EPOCH_BITS
+
+    if (index := index_in(given)) is not None and 0 <= index < 1 << EPOCH_BITS:
+        return index
+    workers = [row for row in status.workers if row.role == "worker"]
+    named = [row for row in workers if row.name == given]
+    named = [row for row in named if not row.retired] or named
+    if len(named) == 1:
+        return named[0].worker
+    if named:
+        indices = ", ".join(str(row.worker) for row in named)
+        raise ConfigError(f"workers {indices} all have the name {given!r}; give the index of one")
+    known = ", ".join(f"{row.name!r} ({row.worker})" for row in workers[:8]) or "none has joined"
+    more = "; `gossamer status` lists more" if len(workers) > 8 else ""
+    raise ConfigError(f"no worker has the name {given!r}; give a name or an index: {known}{more}")

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from gossamer.cluster.outcome import is_supervised
+from gossamer.cluster.site_name import give_name
 from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption
 from gossamer.commands.processes import (
     AdvertiseOption,
@@ -17,6 +18,7 @@ from gossamer.commands.processes import (
     DataPortOption,
     JoinOption,
     ListenOption,
+    NameOption,
     ProxyOption,
     RateOption,
     TiedOption,
@@ -76,6 +78,7 @@ def syncer(
     rounds: RoundsOption = None,
     join: JoinOption = None,
     index: IndexOption = None,
+    name: NameOption = None,
     certs: CertsOption = None,
     listen: ListenOption = None,
     advertise: AdvertiseOption = None,
@@ -105,6 +108,7 @@ def syncer(
     require_cluster_extra()
     from gossamer.cluster.storage.remote import Home
 
+    give_name(name)
     folder = Home.of(out).folder
     if recipe is None:
         set_up_process(folder)

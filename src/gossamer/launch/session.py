@@ -135,7 +135,11 @@ class Session(ABC):
             with signals_call(self._stop.set):
                 async with serving_metrics(self._coordinator, metrics, self._stop):
                     show = None if self._view.is_live else self._view.say
-                    with showing_progress(lambda: position_of(self._coordinator.status()), show):
+                    with showing_progress(
+                        lambda: position_of(self._coordinator.status()),
+                        show,
+                        self._coordinator.troubles,
+                    ):
                         await self._supervise()
             await self._coordinator.stop_serving(0.2)
             seats = self._coordinator.membership.seats

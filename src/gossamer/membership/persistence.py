@@ -171,6 +171,7 @@ def rebuild(
     for peer in view.peers:
         record = records[peer.worker]
         record.address = peer.address
+        record.machine = peer.machine
         record.incarnation = peer.incarnation
         record.phase = peer.phase
         record.retired = peer.retired

@@ -71,6 +71,7 @@ Phase = Literal["waiting", "joining", "running", "finished", "lost"]
 RunPhase = Literal["gathering", "running", "ended"]
 Start = Literal["wait", "seed", "checkpoint", "donor", "learners", "over"]
 Pace = Literal["short_last_round", "long_last_round", "asynchronous"]
+TroubleKind = Literal["lost", "silent", "stalled", "cut off", "waiting"]
 LeaveCause = Literal["finished", "drained", "stopped", "error", "non_finite", "out_of_sync"]
 
 
@@ -239,6 +240,7 @@ class JoinRequest(Message):
     saving: Saving = Saving()
     rollbacks: tuple[Rollback, ...] = ()  # that its folder records
     own_data: OwnData = OwnData()
+    machine: Short = ""  # the name of its site, for people
     start_digest: Short = ""  # of the model that it has built from a recipe
     configuration: Annotated[str, Field(max_length=MAX_MESSAGE_BYTES // 2)]  # canonical JSON
     fingerprint: Identity
@@ -386,6 +388,7 @@ class Peer(Message):
     address: Short
     incarnation: Counter
     phase: Phase
+    machine: Short = ""  # see `JoinRequest`
     busy: Busy | None = None  # unless it is over within a moment
     retired: bool = False  # see `membership.retirement`
 
@@ -584,6 +587,7 @@ class Figures(Message):
     share_done: Annotated[float, Field(ge=0, le=1)] = 0.0  # of the run
     ages: dict[Short, Age] = Field(default_factory=dict, max_length=16)
     checkpoint_every: Counter = 0
+    gpus: Short = ""  # of its site, such as "8 x NVIDIA H100" or "none"
     update_norms: UpdateNorms | None = None
 
 
@@ -747,12 +751,22 @@ class HeldOutLoss(Message):
         return self.loss if name == "loss" else self.metrics.get(name)
 
 
+class Trouble(Message):
+    """Something that is wrong now, and has been for `age_s`; see `membership.troubles`."""
+
+    kind: TroubleKind
+    text: Text
+    age_s: Annotated[float, Field(ge=0, lt=1e10)]
+    worker: Index | None = None  # None: it is of the whole run
+
+
 class Accepted(Message):
     """The answer to a request that was accepted; `revision` is that of the newest view."""
 
     revision: Counter
     earlier: SiteTime = SiteTime()  # to a report: of the site, before this process
     advice: tuple[Text, ...] = ()  # to a report: as in `Status`
+    troubles: tuple[Trouble, ...] = ()  # likewise, the first few
     expiry: Text = ""  # names the expired certificates of processes that take part
     held_out: tuple[HeldOutLoss, ...] = ()  # to an `EventBatch`
     verdict: BestVerdict | None = None  # to a process that leaves, and so gets no further view
@@ -821,6 +835,9 @@ class WorkerStatus(Figures):
     donor: Index | None  # where its state comes from, while joining
     joiners: tuple[Index, ...]  # those that it is the donor of
     why: Text  # how it was lost; empty where it was not
+    name: Short = ""  # of its site
+    steps_per_s: float | None = None  # recently, waits included
+    trouble: TroubleKind | Literal[""] = ""
     waits_for: tuple[Index, ...] = ()  # peers behind it in its round, or unreachable
     unreached: tuple[Index, ...] = ()
     goodput: float | None = None  # over all its processes; None: it has not trained
@@ -899,6 +916,7 @@ class Status(Message):
     deadline_s: Seconds
     keepalive_s: Seconds
     workers: tuple[WorkerStatus, ...]
+    troubles: tuple[Trouble, ...] = ()
     spares: Counter = 0  # machines that wait for a free place
     events: tuple[Event, ...] = ()  # the newest few, oldest first
     incidents: tuple[Event, ...] = ()  # the same, of the whole history

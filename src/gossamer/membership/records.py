@@ -33,9 +33,11 @@ from gossamer.membership.protocol import (
     Series,
 )
 from gossamer.membership.spec import SUPERSEDED, UNDECIDED, EventRefused, RunSpec
+from gossamer.printing import with_machine
 
 ALIVE = ("waiting", "joining", "running")
 SPOILT = "spoilt"  # cause of a process that has finished, with a result that is not to be trusted
+_REPORTS_TIMED = 20  # for the speed
 OWN_WORK_PATIENCE_S = 600.0  # without a heartbeat: a file server may stall for minutes
 
 
@@ -70,6 +72,7 @@ class MemberRecord:
     attempts: int = 0  # donors asked so far, those of earlier incarnations included
     refused_donor: int | None = None  # the donor that failed this joiner last
     retired: bool = False  # see `retirement`; its phase is "lost"
+    machine: str = ""  # see `JoinRequest`
 
     retires_at_s: float | None = None
     attached: bool = False  # its watch stream is open
@@ -101,6 +104,7 @@ class MemberRecord:
     figures: dict[str, Any] = field(default_factory=dict)  # see `Figures`
     pairs: tuple[PairRate, ...] = ()  # see `ProgressReport`
     pairs_left_out: int = 0
+    steps_seen: tuple[tuple[int, float], ...] = ()  # the newest counts, each with its time
     saving: Saving = field(default_factory=Saving)
 
     @property
@@ -112,6 +116,23 @@ class MemberRecord:
     def failure(self) -> str:
         """Return why the result of a process that has finished is spoilt; empty if it is not."""
         return self.reason if (self.phase, self.cause) == ("finished", SPOILT) else ""
+
+    @property
+    def steps_per_s(self) -> float | None:
+        """Return the recent speed, waits included; None until it is measured."""
+        if not self.steps_seen:
+            return None
+        (first, first_s), (last, last_s) = self.steps_seen[0], self.steps_seen[-1]
+        return (last - first) / (last_s - first_s) if last_s > first_s else None
+
+    def note_step(self, step: int, now_s: float) -> None:
+        """Note a reported count of steps."""
+        if step > (self.steps_seen[-1][0] if self.steps_seen else 0):
+            self.steps_seen = (*self.steps_seen[-_REPORTS_TIMED:], (step, now_s))
+
+    def label(self, plan: RunSpec) -> str:
+        """Return the process's name for messages, with its machine."""
+        return with_machine(plan.name_of(self.worker), self.machine)
 
     def occupy(self, busy: Busy | None, now_s: float) -> None:
         """Note that work between two steps has begun or ended; its end renews the lease."""
@@ -140,6 +161,7 @@ class MemberRecord:
             phase=self.phase,
             busy=self.busy if self.busy_told else None,
             retired=self.retired,
+            machine=self.machine,
         )
 
     def dump(self) -> dict[str, Any]:
@@ -147,6 +169,8 @@ class MemberRecord:
         values = {name: getattr(self, name) for name in DURABLE}
         if self.retired:
             values["retired"] = True
+        if self.machine:
+            values["machine"] = self.machine
         if self.kept:
             values["kept"] = [series.model_dump(mode="json") for series in self.kept]
         entry = None if self.entry is None else self.entry.model_dump(mode="json")

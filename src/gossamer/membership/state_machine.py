@@ -242,6 +242,7 @@ class Membership:
             return record
         fresh = MemberRecord(record.worker, record.role, cause=record.cause, reason=record.reason)
         fresh.address = request.address
+        fresh.machine = request.machine
         fresh.nonce = request.nonce
         fresh.saving = request.saving
         fresh.incarnation = max(record.incarnation, self.base) + 1
@@ -327,6 +328,7 @@ class Membership:
         record.saving = report.saving
         self.saved.note(record, self.generation)
         record.trains = report.trains
+        record.note_step(report.step, now_s)
         record.waiting_for_peer = report.waiting
         record.repeats = report.repeats
         record.unreached = {peer: record.unreached.get(peer, now_s) for peer in report.unreached}

@@ -14,12 +14,14 @@ from gossamer.membership.protocol import (
     Event,
     LogState,
     Status,
+    Trouble,
     View,
     WorkerStatus,
 )
 from gossamer.membership.records import MemberRecord, rounds_to_resume_from, workers_of
 from gossamer.membership.spec import RunSpec
 from gossamer.membership.state_machine import Membership
+from gossamer.printing import with_machine
 
 SHOWN_AFTER_S = 3.0  # while processes start one after the other, notes change by themselves
 
@@ -57,13 +59,15 @@ def note_of(membership: Membership) -> str:
     if settling:
         return f"the coordinator has restarted and waits for a report from {_names(settling, plan)}"
     if overdue := list(membership.overdue):
+        machines = ", ".join(filter(None, (records[peer_id].machine for peer_id in overdue[:8])))
+        who = with_machine(_names(overdue, plan), machines)
         return (
-            f"{_names(overdue, plan)} {'is' if len(overdue) == 1 else 'are'} overdue, and still "
+            f"{who} {'is' if len(overdue) == 1 else 'are'} overdue, and still "
             f"waited for: {membership.overdue[overdue[0]]}; kill a process that hangs, and start "
             f"it again"
         )
     busy = [
-        f"{plan.name_of(s.worker)} is {s.busy.described()}"
+        f"{s.label(plan)} is {s.busy.described()}"
         for s in records
         if s.busy is not None and s.busy_told
     ]
@@ -205,7 +209,12 @@ def view_of(membership: Membership) -> View:
     )
 
 
-def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()) -> Status:
+def status_of(
+    membership: Membership,
+    now_s: float,
+    events: Iterable[Event] = (),
+    troubles: Sequence[Trouble] = (),
+) -> Status:
     """Return the status of the whole run."""
     newest = membership.log.newest_started
     members = membership.log.present(max(newest, 0))
@@ -220,6 +229,7 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
     pairs = [pair for record in membership.seats for pair in record.pairs]
     shown = most_telling(pairs, PAIRS_SHOWN)
     unreported = sum(record.pairs_left_out for record in membership.seats)
+    trouble_of = {trouble.worker: trouble for trouble in troubles}
     return Status(
         run_id=membership.run_id,
         phase=membership.phase,
@@ -239,11 +249,13 @@ def status_of(membership: Membership, now_s: float, events: Iterable[Event] = ()
                 membership.plan.num_rounds,
                 now_s,
                 goodput=membership.accounts.of(record.worker).goodput,
+                trouble=trouble_of.get(record.worker),
             )
             for record in membership.seats
             if record.incarnation
         ),
         events=tuple(events),
+        troubles=tuple(troubles),
         failure=next((record.failure for record in membership.seats if record.failure), ""),
         pairs=shown,
         pairs_left_out=unreported + len(pairs) - len(shown),
@@ -284,6 +296,7 @@ def _worker_status(
     now_s: float,
     *,
     goodput: float | None,
+    trouble: Trouble | None,
 ) -> WorkerStatus:
     joining = record.phase == "joining" and record.entry is not None
     too_late = record.entry is not None and record.entry.start == "over"
@@ -292,6 +305,9 @@ def _worker_status(
         worker=record.worker,
         role=record.role,
         address=record.address,
+        name=record.machine,
+        steps_per_s=record.steps_per_s,
+        trouble=trouble.kind if trouble else "",
         alive=record.alive,
         phase=record.phase,
         incarnation=record.incarnation,

@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from gossamer.report.share_table import pooled_line
+from gossamer.report.site_table import trouble_lines
 from gossamer.report.tables import plain_table
 from gossamer.report.time_left import ROUNDS_TIMED, time_left_s
 from gossamer.utils.shell import printable
@@ -94,10 +95,8 @@ class ClusterView:
         step = f", step {min(steps)}" if steps else ""
         position = f"{done} of {total} rounds{step}{left}" if total else "starting"
         head.add_row(Text(printable(self.title), style="bold"), bar, position)
-        parts: list[RenderableType] = [head]
-        if status["note"]:
-            parts.append(Text(printable(status["note"]), style="yellow"))
-        return Group(*parts, worker_table(status, states))
+        troubles = (Text(line, style="yellow") for line in trouble_lines(status))
+        return Group(head, *troubles, worker_table(status, states))
 
 
 def _trains(worker: Mapping[str, Any]) -> bool:
@@ -203,8 +202,8 @@ def _syncer_row(row: Mapping[str, Any], index: int, state: str) -> list[Text | s
 
 
 def _phase(row: Mapping[str, Any]) -> Text:
-    phase = "retired" if row.get("retired") else row["phase"]
-    return Text(phase, STYLES.get(phase, ""))
+    phase = "retired" if row.get("retired") else row.get("trouble") or row["phase"]
+    return Text(phase, "red" if row.get("trouble") else STYLES.get(phase, ""))
 
 
 def _note(row: Mapping[str, Any], borrows: bool = False) -> str:
@@ -220,6 +219,4 @@ def _note(row: Mapping[str, Any], borrows: bool = False) -> str:
         names = "waits for " + ", ".join(str(worker) for worker in row["waits_for"])
         cut_off = set(row["waits_for"]) & set(row["unreached"])
         return f"{names}, which it cannot reach" if cut_off else names
-    if row["alive"] and row["progress_age_s"] > 10:
-        return f"no progress for {format_duration(row['progress_age_s'])}"
     return ""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from gossamer.events import cause_of_end
+from gossamer.printing import with_machine
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 from gossamer.utils.fingerprint import changes_line
 from gossamer.utils.units import format_bytes
@@ -48,7 +49,9 @@ def event_line(
         return alarm_line(kind, fields, "this worker" if peer_id is None else name(peer_id))
     if fields.get("donor") is not None:
         fields = {**fields, "donor": name(fields["donor"])}
-    line = _sentence(kind, fields, "all processes" if peer_id is None else name(peer_id))
+    who = "all processes" if peer_id is None else name(peer_id)
+    machine = None if kind == "entry" else fields.get("machine")  # only troubles need it
+    line = _sentence(kind, fields, with_machine(who, machine))
     if line is not None:
         return line
     shown = {k: v for k, v in fields.items() if v is not None and not isinstance(v, Mapping)}

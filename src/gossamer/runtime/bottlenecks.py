@@ -14,6 +14,7 @@ from typing import NamedTuple
 from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.membership.protocol import ModelSize, RoundSums
 from gossamer.methods.base import Method
+from gossamer.printing import with_machine
 from gossamer.runtime import remedies
 from gossamer.utils.units import format_duration, format_megabits
 
@@ -64,6 +65,7 @@ class BottleneckWatch:
         self._before: Mapping[int, RoundSums] = {}
         self._streaks: dict[tuple[str, int | None], int] = {}
         self._said = set[str]()
+        self.machines: Mapping[int, str] = {}  # names by peer id, in a run between machines
 
     def look(
         self, sums: Mapping[int, RoundSums], rates: Callable[[], Rates], size: ModelSize
@@ -115,8 +117,8 @@ class BottleneckWatch:
             is_awaited = usual.blocked_s - own.blocked_s >= more_s / 4
             if is_awaited and own.time_s >= _STRAGGLER * (own.time_s - more_s):
                 found["speed", worker] = (
-                    f"worker {worker} is a straggler, and the others wait for it: its steps of a "
-                    f"round take {format_duration(own.train_s)}, the other workers' steps "
+                    f"{self._name(worker)} is a straggler, and the others wait for it: its steps "
+                    f"of a round take {format_duration(own.train_s)}, the other workers' steps "
                     f"{format_duration(usual.train_s)}. "
                     + remedies.for_straggler(self._method, usual.train_s / own.train_s)
                 )
@@ -153,9 +155,10 @@ class BottleneckWatch:
             return {("links", None): f"the links cannot carry this run: {times}. {fitting}"}
         worker, usual = slow
         line = (
-            f"worker {worker} is a straggler by its link, and the others wait for it: {times}, at "
-            f"{format_megabits(rate)} Mbit/s with worker {worker} and {format_megabits(usual)} "
-            f"among the others. {remedies.for_slow_link(self._method, exchange)}. {fitting}"
+            f"{self._name(worker)} is a straggler by its link, and the others wait for it: "
+            f"{times}, at {format_megabits(rate)} Mbit/s with worker {worker} and "
+            f"{format_megabits(usual)} among the others. "
+            f"{remedies.for_slow_link(self._method, exchange)}. {fitting}"
         )
         return {("links", worker): line}
 
@@ -208,7 +211,8 @@ class BottleneckWatch:
 
     def _name(self, peer_id: int) -> str:
         is_syncer = peer_id in self._syncers
-        return f"syncer {peer_id - self._num_workers}" if is_syncer else f"worker {peer_id}"
+        name = f"syncer {peer_id - self._num_workers}" if is_syncer else f"worker {peer_id}"
+        return with_machine(name, self.machines.get(peer_id))
 
 
 def _slow_link(rates: Rates) -> tuple[int, float] | None:

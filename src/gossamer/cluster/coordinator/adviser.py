@@ -96,6 +96,7 @@ class Adviser:
 
         running = (s.worker for s in workers_of(records) if s.phase == "running")
         sums = {worker: self._sums[worker] for worker in running if worker in self._sums}
+        self._watch.machines = {record.worker: record.machine for record in records}
         for line in self._watch.look(sums, rates, self._size):
             self.lines += (line,)
             notify("advice", line)

@@ -16,6 +16,7 @@ import logging
 import math
 import random
 import re
+import time
 import uuid
 from base64 import b64decode, b64encode
 from collections import Counter
@@ -80,6 +81,7 @@ from gossamer.membership.protocol import (
     StateCopy,
     Status,
     StatusRequest,
+    Trouble,
     View,
     WatchRequest,
     decode,
@@ -184,6 +186,7 @@ class Client:
         self.best_score = ""  # see `Status`; sent on leaving
         self.before_leaving: Callable[[], None] = lambda: None  # may add to the outbox
         self.answer = Accepted(revision=0)  # to the newest report
+        self._answered_s = time.monotonic()  # when that came
         self._follows = asyncio.Event()  # cleared between leaving the run and joining it again
         self._follows.set()
         self._away_since_s: float | None = None  # since its last answer, where it is out of reach
@@ -203,6 +206,15 @@ class Client:
     def is_restarting(self) -> bool:
         """Return whether this process is to end only so that its supervisor starts it again."""
         return bool(self.me and self._view and self.me.worker in self._view.restarting)
+
+    def troubles(self) -> tuple[Trouble, ...]:
+        """Return what is wrong now, as the coordinator has said; or that it is away itself."""
+        passed_s = time.monotonic() - self._answered_s
+        if not self.connected:
+            text = f"the coordinator ({self.address}) does not answer"
+            return (Trouble(kind="silent", text=text, age_s=passed_s),)
+        told = self.answer.troubles
+        return tuple(each.model_copy(update={"age_s": each.age_s + passed_s}) for each in told)
 
     async def close(self) -> None:
         """Close the connection."""
@@ -250,6 +262,7 @@ class Client:
         left_out: Sequence[tuple[int, int]] = (),
         rollbacks: tuple[Rollback, ...] = (),
         start_digest: str = "",
+        machine: str = "",
         patience_s: float = 120.0,
     ) -> JoinReply:
         """Join the run; wait for the coordinator if it cannot be reached.
@@ -280,6 +293,7 @@ class Client:
             saving=self.saving,
             own_data=self.own_data,
             start_digest=start_digest,
+            machine=machine,
             configuration=canonical(configuration),
             fingerprint=fingerprint(configuration),
         )
@@ -373,6 +387,7 @@ class Client:
                 **self._identity(), **dict(progress), kept=self.kept(), saving=self.saving
             )
             self.answer = await self._call("Report", report, Accepted)
+            self._answered_s = time.monotonic()
         except _Away as error:
             if _code(error) != FORGOTTEN:  # `watch` restores the run
                 self._note_unreachable(str(error))

@@ -73,7 +73,7 @@ from gossamer.cluster.net.channels import caller_of, common_name_of, connections
 from gossamer.cluster.net.expiry import expired
 from gossamer.cluster.net.revocations import REVOKED, newer_editions
 from gossamer.cluster.outcome import RESTARTS
-from gossamer.cluster.progress_lines import position_of, showing_progress
+from gossamer.cluster.progress_lines import TROUBLES_SHOWN, position_of, showing_progress
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
@@ -127,6 +127,7 @@ from gossamer.membership.protocol import (
     StateCopy,
     Status,
     StatusRequest,
+    Trouble,
     View,
     WatchRequest,
     encode,
@@ -134,6 +135,7 @@ from gossamer.membership.protocol import (
 from gossamer.membership.rollback import decide, end_wait
 from gossamer.membership.spec import STOPPING, EventRefused, Ping
 from gossamer.membership.state_machine import Membership
+from gossamer.membership.troubles import TroubleWatch
 from gossamer.membership.views import Notes, ages_of, note_of, status_of, view_of
 from gossamer.methods.auto_outer import outer_note
 from gossamer.notices import Channel, NoticeRecord, notify
@@ -302,6 +304,14 @@ class Coordinator:
         self.history = History(self._store, run_id, self.settings.workers, self._on_stored)
         about = {"run_id": run_id, **self.settings.identity()}
         self.history.add("start", about, self.membership.generation)
+        self._troubles = TroubleWatch(self._earlier_losses())
+
+    def _earlier_losses(self) -> dict[int, float]:
+        """Return when each process was lost that the store has as lost, on the present clock."""
+        lost = {record.worker for record in self.membership.seats if record.phase == "lost"}
+        rows = (row for row in self.history.incidents() if row["kind"] == "lost")
+        offset_s = self._clock.now() - time.time()
+        return {row["worker"]: row["at_s"] + offset_s for row in rows if row["worker"] in lost}
 
     def _complete_rounds(self) -> None:
         running = (record for record in self.membership.seats if record.phase == "running")
@@ -454,22 +464,30 @@ class Coordinator:
         agreed = self._declarations.agreed
         return () if agreed is None else tuple(site.examples for site in agreed.sites)
 
+    def troubles(self) -> tuple[Trouble, ...]:
+        """Return what is wrong now."""
+        now = self._clock.now()
+        self._troubles.look(self.membership, self._note_with_expiry(), now)
+        return self._troubles.troubles(now)
+
+    def _note_with_expiry(self) -> str:
+        """Return the status's note; a warning of expiry soon leaves the newest events."""
+        note = self._waits_for()
+        return note if self._expiry in note else "; ".join(filter(None, (note, self._expiry)))
+
     def status(self) -> Status:
         """Return the status of the run."""
         now = self._clock.now()
         events = [Event(age_s=now - at, kind=kind, fields=f) for at, kind, f in self._newest_events]
-        status = status_of(self.membership, now, events)
+        status = status_of(self.membership, now, events, self.troubles())
         status = status.model_copy(update={"measure_every": self.settings.measure_every})
         status = status.model_copy(update=self._of_history())
         data = {"data_weights": self.data_weights, "examples": self.examples}
         status = status.model_copy(update=data)
         status = status.model_copy(update={"prepared": self._restart.status(self.membership)})
-        status = status.model_copy(update={"note": self._waits_for()})
+        status = status.model_copy(update={"note": self._note_with_expiry()})
         if not self._has_length and status.phase == "ended":  # its programs may ask for more
             status = status.model_copy(update={"phase": "gathering"})
-        if self._expiry not in status.note:  # its warning soon leaves the newest events
-            note = "; ".join(filter(None, (status.note, self._expiry)))
-            status = status.model_copy(update={"note": note})
         if self._places is not None:
             status = status.model_copy(update={"spares": self._places.spares(now)})
         kept = {"outer": self.settings.outer, "former_defaults": self.settings.former_defaults}
@@ -532,6 +550,7 @@ class Coordinator:
             self._complete_rounds()
             self.notices.flush_if_due()
             self._adviser.look(self.membership.seats)
+            self._troubles.look(self.membership, self._note_with_expiry(), self._clock.now())
             if note := self._notes.due(self._note, self._clock.now()):
                 self._emit("waiting", {"message": note})
 
@@ -629,6 +648,9 @@ class Coordinator:
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
         """Report an event."""
+        if kind in ("entry", "lost", "retired", "busy"):
+            machine = self.membership.seats[fields["worker"]].machine
+            fields = {**fields, "machine": machine} if machine else fields
         if fields.get("start") != "wait":  # which says only that nothing is decided yet
             self._newest_events.append((self._clock.now(), kind, fields))
             try:
@@ -972,6 +994,7 @@ class Coordinator:
             earlier=earlier,
             advice=self.advice,
             expiry=self._expiry,
+            troubles=self._troubles.troubles(self._clock.now())[: TROUBLES_SHOWN + 1],
         )
 
     def _tell_interval(self) -> None:
@@ -1214,7 +1237,9 @@ async def serve(
         assert coordinator.failed is not None
         try:
             async with serving_metrics(coordinator, metrics, stop):
-                with showing_progress(lambda: position_of(coordinator.status()), show_progress):
+                with showing_progress(
+                    lambda: position_of(coordinator.status()), show_progress, coordinator.troubles
+                ):
                     await asyncio.wait([*waits, coordinator.failed], return_when="FIRST_COMPLETED")
                 if coordinator.failed.done():
                     coordinator.failed.result()

@@ -31,10 +31,11 @@ from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
-from gossamer.cluster.process.versions import platform_of
+from gossamer.cluster.process.versions import gpus_of, platform_of
 from gossamer.cluster.process.wait_log import WaitLog
 from gossamer.cluster.progress_lines import Position, showing_progress
 from gossamer.cluster.relay.protocol import TunnelSettings
+from gossamer.cluster.site_name import site_name
 from gossamer.cluster.storage.checkpoint import Checkpoints
 from gossamer.cluster.storage.folder_settings import restart_warning
 from gossamer.cluster.storage.journal import Journal
@@ -118,6 +119,7 @@ class Process(Participant):
     def __init__(self, job: Work, link: ProcessLink, events: Events) -> None:
         super().__init__()
         self.job = self._given_job = job
+        self._machine = site_name()
         self._link = link
         self._events: Events = partial(self._record, events)
         self._engine, self._replica = self._build()
@@ -125,7 +127,9 @@ class Process(Participant):
         self.notices.listener = events
         self._is_large = self._replica.layout.numel >= LONG_VECTOR
         self._device = self._replica.parameters.device
-        self._platform = platform_of(self._replica.model_device or self._device)
+        model_device = self._replica.model_device or self._device
+        self._platform = platform_of(model_device)
+        self._gpus = gpus_of(model_device, self._num_ranks())
         self._thread = device_thread(self._device, self.role)
         self._arithmetic = device_thread(self._device, f"{self.role}-arithmetic")
         if self._is_large:
@@ -157,6 +161,11 @@ class Process(Participant):
 
         Runs in the thread, as it reads all of them to leave out damaged ones.
         """
+
+    def _num_ranks(self) -> int:
+        """Return the number of processes in this site."""
+        parameters = self._replica.parameters
+        return parameters.group.size if isinstance(parameters, ShardedTensor) else 1
 
     def _works_without_coordinator(self) -> bool:
         """Return whether this process can work without the coordinator, as a running method can."""
@@ -267,7 +276,7 @@ class Process(Participant):
             self._client.before_leaving = self.notices.flush
             self._transport.open_tunnels()
             try:
-                with showing_progress(self._position, self.show_progress):
+                with showing_progress(self._position, self.show_progress, self._client.troubles):
                     self.summary = summary = await self._run_tasks()
             except BaseException as error:  # the journal records a cancellation too
                 if isinstance(error, Interrupted):
@@ -474,13 +483,13 @@ class Process(Participant):
         )
         name = f"{self.role} {self.index}"
         self._rates = RateLog(self._transport, name, partial(self._emit, "rates"))
-        self._peers = Peers(
-            self.peer_id,
-            self._transport,
-            lambda lost: self._events("lost", dict(Lost(worker=lost))),
-        )
+        self._peers = Peers(self.peer_id, self._transport, self._tell_loss)
         bound = await self._transport.start()
         self._address = with_port_of(bound, advertise) or bound
+
+    def _tell_loss(self, peer_id: int) -> None:
+        peer = self._view.peer(peer_id) if self._view else None
+        self._events("lost", dict(Lost(worker=peer_id, machine=peer.machine if peer else "")))
 
     def _tunnel_settings(self) -> TunnelSettings | None:
         """Return the settings of tunnels; None without certificates, when all are on one host."""
@@ -606,6 +615,7 @@ class Process(Participant):
             generation=offer.generation,
             left_out=offer.left_out,
             start_digest=self._start_digest,
+            machine=self._machine,
             rollbacks=() if keeper is None else keeper.known_rollbacks(offer.run_id or self.run_id),
         )
         for warning in reply.warnings:

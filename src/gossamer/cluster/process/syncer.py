@@ -270,6 +270,7 @@ class SyncerProcess(Process):
                 effort=self.progress.effort(),
                 saves_at_signal=self._is_unsaved or self._is_large,
                 platform=self._platform,
+                gpus=self._gpus,
                 **self._rates.for_report(),
             )
             await self._send(report)

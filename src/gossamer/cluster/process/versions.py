@@ -10,6 +10,12 @@ import torch
 _LIBRARIES = ("gossamer", "torch", "transformers", "peft", "lightning")
 
 
+def gpus_of(device: torch.device, num_ranks: int) -> str:
+    """Return the GPUs of a site whose ranks each have a device like this one."""
+    kind = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+    return "none" if device.type == "cpu" else f"{num_ranks} x {kind}"[:256]
+
+
 def platform_of(device: torch.device) -> str:
     """Return a line with the libraries that this process has imported, and with its device."""
     found = ((name, getattr(sys.modules.get(name), "__version__", None)) for name in _LIBRARIES)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 
 from gossamer.membership.protocol import Busy, Peer
+from gossamer.printing import with_machine
 
 
 class WaitLog:
@@ -43,5 +44,6 @@ class WaitLog:
                 continue
             if (work := (peer.worker, peer.incarnation, peer.busy)) not in self._logged:
                 self._logged.add(work)
-                lines.append(f"this {self._role} waits for {peer.role} {peer.worker}, which {why}")
+                who = with_machine(f"{peer.role} {peer.worker}", peer.machine)
+                lines.append(f"this {self._role} waits for {who}, which {why}")
         return lines

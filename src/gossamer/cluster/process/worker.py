@@ -511,6 +511,7 @@ class WorkerProcess(Process, Worker):
             update_norms=progress.update_norms,
             size=size,
             platform=self._platform,
+            gpus=self._gpus,
             step_offset=self._step_offset,
             learning_rates=self.used_rates(),
             **self._rates.for_report(),

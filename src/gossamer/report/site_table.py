@@ -1,0 +1,49 @@
+"""A run's sites and troubles as plain text, from the coordinator's status as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from gossamer.membership.troubles import trouble_line
+from gossamer.printing import printable
+from gossamer.utils.units import format_duration
+
+SITE_HEADINGS = ("site", "process", "state", "GPUs", "speed", "last merge")
+
+
+def site_rows(status: Mapping[str, Any]) -> list[list[str]]:
+    """Return a row for each process that has joined; earlier releases stored fewer fields."""
+    rows = []
+    for row in status["workers"]:
+        index = row["worker"] - status["num_workers"] * (row["role"] == "syncer")
+        state = "retired" if row.get("retired") else row.get("trouble") or row["phase"]
+        rows.append(
+            [
+                printable(row.get("name") or row["address"]),
+                f"{row['role']} {index}",
+                state,
+                printable(row.get("gpus") or "-"),
+                _speed(row.get("steps_per_s") if state in ("running", "cut off") else None),
+                _age(row.get("ages", {}).get("exchange")),
+            ]
+        )
+    return rows
+
+
+def trouble_lines(status: Mapping[str, Any]) -> list[str]:
+    """Return a line for each thing that is wrong now, which says since when."""
+    return [printable(trouble_line(t["text"], t["age_s"])) for t in status.get("troubles", ())]
+
+
+def _speed(steps_per_s: float | None) -> str:
+    if not steps_per_s:
+        return "-"
+    return f"{steps_per_s:.1f} steps/s" if steps_per_s >= 1 else f"{1 / steps_per_s:.1f} s/step"
+
+
+def _age(age: Mapping[str, float] | None) -> str:
+    if age is None:
+        return "-"
+    span = format_duration(round(age["seconds"]))
+    return f"{span} ago" if age["count"] else f"none in {span}"
