@@ -86,7 +86,7 @@ LAYERS = {
         {"__init__", "__main__"},
     ],
     "gossamer.cluster": [
-        {"outcome", "progress_lines", "signal_relay"},
+        {"outcome", "progress_lines", "signal_relay", "site_name"},
         {"net", "changes"},
         {"relay"},
         {"settings", "transport"},

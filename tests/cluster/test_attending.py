@@ -46,8 +46,10 @@ assert cli.run(["status", "run"]) == 0 and "torch" not in sys.modules
 
 
 def test_the_status_of_a_run_is_a_table_for_people_and_json_for_machines(
-    cluster: Start, capsys: pytest.CaptureFixture[str]
+    cluster: Start, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    name = "[/b]:smile:"
+    monkeypatch.setenv("GOSSAMER_SITE_NAME", name)
     run = cluster(**RUN)
     run.start_all({2: [("training", 1)]})
     run.workers[2].wait("held")
@@ -60,8 +62,14 @@ def test_the_status_of_a_run_is_a_table_for_people_and_json_for_machines(
     assert lost["fields"]["worker"] == 2 and lost["age_s"] < 60
     assert cli.run(["status", str(run.folder)]) == 0  # where the store is
     told = capsys.readouterr().out
-    assert f"run {answer['run_id'][:8]} (running): round" in told
-    assert "worker 2 is lost in round" in told and "its process at" in told
+    assert f"run {answer['run_id'][:8]} (degraded): round" in told
+    assert told.splitlines()[1].startswith(f"worker 2 ({name}) is lost, since ")
+    assert f"{name} worker 2 lost" in " ".join(told.split())
+    assert f"worker 2 ({name}) is lost in round" in told and "its process at" in told
+    assert cli.run(["drain", run.address, name]) == 2
+    assert "workers 0, 1, 2 all have the name" in capsys.readouterr().err
+    assert cli.run(["drain", run.address, "other"]) == 2
+    assert f"'{name}' (1)" in capsys.readouterr().err
 
 
 def test_a_worker_in_a_long_round_is_not_shown_as_blocked(

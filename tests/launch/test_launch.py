@@ -40,7 +40,7 @@ from gossamer.launch.supervisor import (
     refusal_of,
     start_here,
 )
-from gossamer.membership.protocol import Status, WorkerStatus
+from gossamer.membership.protocol import Status, Trouble, WorkerStatus
 from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
 from gossamer.recipe.runtime_support import unplayed
@@ -491,6 +491,7 @@ def status(**worker: Any) -> dict[str, Any]:
         run_id="0" * 32, phase="running", note="waiting for the others", num_workers=2,
         num_rounds=8, round=4, epoch=1, members=(0,), deadline_s=20.0, keepalive_s=3.5,
         workers=(WorkerStatus(**{**row, **worker}),),
+        troubles=(Trouble(kind="waiting", text="waiting for the others", age_s=1.0),),
     )  # fmt: skip
     return whole.model_dump(mode="json")
 

@@ -5,6 +5,7 @@ A process is in trouble long before the deadline evicts it. Nothing is decided b
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import NamedTuple
@@ -35,12 +36,19 @@ class TroubleWatch:
         self._found: dict[int | None, _Finding] = {
             peer_id: _Finding("lost", "", at_s) for peer_id, at_s in lost_at_s.items()
         }
+        self._looked_s, self._woke_s = math.inf, -math.inf
 
     def look(self, membership: Membership, note: str, now_s: float) -> None:
         """Renew the findings; `note` says what the run waits for."""
+        if now_s - self._looked_s > SILENT_S / 2:
+            self._woke_s = now_s
+        self._looked_s = now_s
+        has_slept = now_s - self._woke_s < SILENT_S  # then the silence may be the coordinator's
         found: dict[int | None, _Finding] = {}
         # Syncers first: a line has room for few troubles, and theirs concern all sites.
         for record in sorted(membership.seats, key=lambda record: record.role != "syncer"):
+            if has_slept and record.alive and record.worker not in self._found:
+                continue
             if finding := _finding(record, membership, now_s):
                 text = f"{record.label(membership.plan)} {finding.text}"
                 found[record.worker] = finding._replace(text=text)
@@ -56,6 +64,7 @@ class TroubleWatch:
         return tuple(
             Trouble(kind=kind, text=text, age_s=max(0.0, now_s - since_s), worker=peer_id)
             for peer_id, (kind, text, since_s) in self._found.items()
+            if text
         )
 
 

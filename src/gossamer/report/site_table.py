@@ -10,6 +10,7 @@ from gossamer.printing import printable
 from gossamer.utils.units import format_duration
 
 SITE_HEADINGS = ("site", "process", "state", "GPUs", "speed", "last merge")
+_TIMED = ("running", "cut off", "finished")  # in other states the last speed would mislead
 
 
 def site_rows(status: Mapping[str, Any]) -> list[list[str]]:
@@ -24,7 +25,7 @@ def site_rows(status: Mapping[str, Any]) -> list[list[str]]:
                 f"{row['role']} {index}",
                 state,
                 printable(row.get("gpus") or "-"),
-                _speed(row.get("steps_per_s") if state in ("running", "cut off") else None),
+                _speed(row.get("steps_per_s") if state in _TIMED else None),
                 _age(row.get("ages", {}).get("exchange")),
             ]
         )

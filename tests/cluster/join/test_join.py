@@ -28,6 +28,7 @@ from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.handoff import EndOfPart
 from gossamer.cluster.join.optimizer import UserOptimizer
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue
+from gossamer.cluster.site_name import site_name
 from gossamer.cluster.transport.pacing import RateLimiter
 from gossamer.errors import ConfigError, Interrupted, NonFiniteError, TooLate
 from gossamer.membership.protocol import Report
@@ -667,9 +668,11 @@ def test_the_others_wait_for_one_that_is_at_work(
     with coordinator(tmp_path, method, workers=2, rounds=3) as address, ThreadPoolExecutor(2) as t:
         assert list(t.map(work, range(2))) == [3, 3]
     told = [record.getMessage() for record in caplog.records]
-    busy = "busy {'worker': 1, 'reason': 'evaluation', 'at_most_s': 540.0}"
+    host = site_name()
+    busy = f"busy {{'worker': 1, 'reason': 'evaluation', 'at_most_s': 540.0, 'machine': {host!r}}}"
     assert told.count(busy) == (slow_step > 0)
-    line = "this worker waits for worker 1, which is busy with evaluation, for at most 540 s"
+    line = f"this worker waits for worker 1 ({host}), which is busy with evaluation"
+    line += ", for at most 540 s"
     assert told_by_the_other() == [line] * (slow_step > 0)
     assert not [message for message in told if message.startswith("lost")]
 

@@ -88,6 +88,7 @@ from gossamer.membership.protocol import (
     encode,
 )
 from gossamer.membership.spec import KEEPALIVE_S, STOPPING, SUPERSEDED, UNDECIDED
+from gossamer.membership.troubles import SILENT_S
 from gossamer.notices import notify
 from gossamer.order.messages import Answer, Claim
 from gossamer.printing import printable
@@ -214,6 +215,8 @@ class Client:
             text = f"the coordinator ({self.address}) does not answer"
             return (Trouble(kind="silent", text=text, age_s=passed_s),)
         told = self.answer.troubles
+        if self.me and passed_s > SILENT_S:  # an evicted process gets no news of the others
+            told = tuple(each for each in told if each.worker == self.me.worker)
         return tuple(each.model_copy(update={"age_s": each.age_s + passed_s}) for each in told)
 
     async def close(self) -> None:

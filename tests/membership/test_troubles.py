@@ -1,0 +1,123 @@
+"""Sites' names, and what consoles say while something is wrong. No time passes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from test_membership import Rig
+
+from gossamer.cluster.progress_lines import Position, ProgressLines
+from gossamer.cluster.site_name import NAME_VARIABLE, give_name, site_name
+from gossamer.commands.stop import _index_of
+from gossamer.errors import ConfigError
+from gossamer.membership.drain import drain
+from gossamer.membership.persistence import rebuild
+from gossamer.membership.protocol import Busy, JoinRequest, Trouble
+from gossamer.membership.troubles import TroubleWatch
+from gossamer.membership.views import note_of, status_of, view_of
+from gossamer.report.site_table import site_rows
+
+
+class Watched(Rig):
+    """Two named sites that have trained for a while, at one step in `step_s` seconds."""
+
+    def __init__(self, step_s: int = 1) -> None:
+        super().__init__(2, deadline_s=120.0)
+        self.watch = TroubleWatch({})
+        for action in (self.enter, self.step):
+            action(0)
+            action(1)
+        for step in range(1, 4):
+            self.after(step_s, step=step, gpus="8 x H100")
+
+    def request(self, worker: int | None, *args: Any) -> JoinRequest:
+        return super().request(worker, *args).model_copy(update={"machine": f"gpu-{worker}"})
+
+    def after(self, seconds: int, **of_second: Any) -> list[tuple[str, float]]:
+        """Return the troubles after a time in which worker 1, if it runs, reports these fields."""
+        for _ in range(seconds):
+            self.now += 1
+            self.report(0)
+            if self.running[1]:
+                self.report(1, **of_second)
+            self.members.tick(self.now)
+            self.watch.look(self.members, note_of(self.members), self.now)
+        return [(trouble.text, trouble.age_s) for trouble in self.watch.troubles(self.now)]
+
+    def row(self) -> list[str]:
+        status = status_of(self.members, self.now, (), self.watch.troubles(self.now))
+        return site_rows(status.model_dump(mode="json"))[1]
+
+
+def test_a_sleeping_site_is_silent_and_then_lost_until_it_is_drained() -> None:
+    run = Watched(step_s=2)
+    assert run.row()[:5] == ["gpu-1", "worker 1", "running", "8 x H100", "2.0 s/step"]
+    run.hang(1)
+    assert run.after(4) == []
+    assert run.after(4) == [("worker 1 (gpu-1) is silent", 8)]
+    assert run.row()[2:5] == ["silent", "8 x H100", "-"]
+    assert run.after(192) == [("worker 1 (gpu-1) is lost", 200)]
+    drain(run.members, _index_of("gpu-1", status_of(run.members, run.now)))
+    assert run.after(1) == [] and run.row()[2] == "retired"
+
+
+def test_a_hang_keeps_its_time_through_the_eviction() -> None:
+    run = Watched()
+    assert run.after(11, advance=0) == [("worker 1 (gpu-1) makes no progress", 11)]
+    assert run.after(189, advance=0) == [("worker 1 (gpu-1) is lost", 200)]
+
+
+def test_long_steps_waits_and_declared_work_are_no_hang() -> None:
+    assert Watched(step_s=20).after(60, advance=0) == []
+    assert Watched().after(60, advance=0, waiting=True) == []
+    busy = Busy(number=1, reason="evaluation", at_most_s=100.0)
+    ((text, _),) = Watched().after(60, advance=0, busy=busy)
+    assert "worker 1 (gpu-1) is busy with evaluation" in text
+
+
+def test_a_broken_link_is_a_trouble_while_it_lasts() -> None:
+    run = Watched()
+    assert run.after(9, unreached=(0,)) == [("worker 1 (gpu-1) cannot reach worker 0 (gpu-0)", 8)]
+    assert run.after(1) == []
+
+
+def test_a_coordinator_that_has_slept_blames_no_site() -> None:
+    run = Watched()
+    run.now += 30
+    run.watch.look(run.members, "", run.now)
+    assert run.watch.troubles(run.now) == ()
+
+
+def test_a_lost_site_keeps_its_name_with_or_without_the_store() -> None:
+    run = Watched()
+    run.kill(1)
+    assert rebuild(run.plan, view_of(run.members), now_s=0.0).seats[1].machine == "gpu-1"
+    run.restart()
+    assert run.row()[:3] == ["gpu-1", "worker 1", "lost"]
+
+
+def test_a_run_that_stands_still_repeats_its_trouble_and_shows_the_end_of_it() -> None:
+    lines, position = ProgressLines(), Position(3, 10, 90, 0.3, None, None)
+    shown = {}
+    for now_s in range(200):
+        lasts = 20 <= now_s < 70
+        troubles = [Trouble(kind="lost", text="it is lost", age_s=now_s - 20)] if lasts else []
+        if line := lines.due(position, now_s, troubles):
+            shown[now_s] = "it is lost, since " in line
+    assert shown == {5: False, 22: True, 52: True, 70: False}
+
+
+@pytest.mark.parametrize("name", ["", "3", "-1", " a", "a\x1b[2J", "a\nb", "a" * 65])
+def test_a_bad_name_is_refused_in_one_line(name: str) -> None:
+    with pytest.raises(ConfigError, match="--name") as refusal:
+        give_name(name)
+    assert str(refusal.value).isprintable()
+
+
+def test_a_host_name_of_digits_is_no_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(NAME_VARIABLE, "")
+    monkeypatch.setattr("socket.gethostname", lambda: "1")
+    assert site_name() == "host-1"
+    give_name("Zürich 2")
+    assert site_name() == "Zürich 2"
