@@ -20,7 +20,7 @@ from gossamer.migrations.modules import keep_old_paths
 from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
 
 if TYPE_CHECKING:
-    from gossamer.cluster.join.run import join
+    from gossamer.cluster.join.joining import join
     from gossamer.comm.buffers import synchronise_buffers, synchronise_buffers_in_pairs
     from gossamer.comm.collectives import all_reduce_until_complete
     from gossamer.comm.context import Context, MethodState
@@ -209,7 +209,7 @@ _HOMES = {
     "average_pair": "gossamer.comm.pairs",
     "build_method": "gossamer.methods",
     "choose_subset": "gossamer.subset_choice",
-    "join": "gossamer.cluster.join.run",
+    "join": "gossamer.cluster.join.joining",
     "load": "gossamer.runs",
     "random_partner": "gossamer.comm.pairs",
     "simulate": "gossamer.runs",

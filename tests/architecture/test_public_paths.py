@@ -11,7 +11,7 @@ import sys
 import pytest
 
 import gossamer
-from gossamer.migrations.modules import MOVED
+from gossamer.migrations.modules import MOVED, RENAMED
 from gossamer.settings import Settings
 
 COMM = (
@@ -63,7 +63,7 @@ NAMES = {
     "gossamer:StopFlag": "sim.listener",
     "gossamer:TaskSettings": "tasks.settings",
     "gossamer.cluster.join:Run": "cluster.join.run",
-    "gossamer.cluster.join:join": "cluster.join.run",
+    "gossamer.cluster.join:join": "cluster.join.joining",
     "gossamer.comm.context:TrainReport": "training.replica",
     "gossamer.config:load_recipe": "recipe.loading",
     "gossamer.training.causal_lm:CausalLMTask": "tasks.causal_lm",
@@ -108,6 +108,11 @@ def test_a_moved_module_is_the_same_under_its_old_name(old: str, new: str) -> No
     module = importlib.import_module(f"gossamer.{old}")
     assert module is importlib.import_module(f"gossamer.{new}")
     assert module.__name__ == f"gossamer.{new}"
+
+
+@pytest.mark.parametrize(("old", "new"), RENAMED.items())
+def test_a_renamed_object_is_the_same_under_its_old_name(old: str, new: str) -> None:
+    assert pkgutil.resolve_name(f"gossamer.{old}") is pkgutil.resolve_name(f"gossamer.{new}")
 
 
 @pytest.mark.parametrize("name", ["join", "load", "simulate"])

@@ -86,7 +86,7 @@ def train_sites(
     folder.mkdir()
     sites = [thread_sites(size) if size > 1 else [ALONE] for size in sizes]
     with (
-        patch("gossamer.cluster.join.run.site_of", lambda site: site),
+        patch("gossamer.cluster.join.joining.site_of", lambda site: site),
         ThreadPoolExecutor(sum(sizes), LOOP_THREAD) as pool,
         coordinator_and_syncers(folder, method, workers=len(sizes), rounds=ROUNDS) as address,
     ):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial, wraps
 from typing import Any
 
-from gossamer.cluster.join.run import join
+from gossamer.cluster.join.joining import join
 from gossamer.errors import ConfigError
 from gossamer.integrations.hugging_face import GossamerCallback
 

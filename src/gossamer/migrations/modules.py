@@ -1,13 +1,14 @@
-"""Modules that have moved, which can still be imported by their released names."""
+"""Modules and names that have moved, which can still be imported as they were released."""
 
 from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
 from types import ModuleType
+from typing import Any
 
 from gossamer.notices import notify_once
 
@@ -165,6 +166,22 @@ MOVED = {
     "units": "utils.units",
     "worlds": "recipe.runtime_support",
 }
+# By the present name of the module that had them.
+RENAMED = {
+    "cluster.join.run:join": "cluster.join.joining:join",
+}
+
+
+def former_names(module: str) -> Callable[[str], Any]:
+    """Return the `__getattr__` of a module that has entries in `RENAMED`."""
+
+    def find(name: str) -> Any:
+        if (now := RENAMED.get(f"{module.removeprefix(_PREFIX)}:{name}")) is None:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        home, _, name = now.partition(":")
+        return getattr(importlib.import_module(_PREFIX + home), name)
+
+    return find
 
 
 class _MovedModules:

@@ -11,7 +11,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from gossamer.cluster.join.run import Run, join
+from gossamer.cluster.join.joining import join
+from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.site import local_part
 from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.errors import ConfigError

@@ -128,7 +128,7 @@ def factors_of(
 
     sites = [*(thread_sites(ranks) if ranks > 1 else [ALONE]), ALONE]
     with (
-        patch("gossamer.cluster.join.run.site_of", lambda site: site),
+        patch("gossamer.cluster.join.joining.site_of", lambda site: site),
         coordinator_and_syncers(folder, method, workers=2, rounds=None) as address,
         ThreadPoolExecutor(len(sites)) as threads,
     ):

@@ -48,7 +48,7 @@ def at_two_sites(
 
     sites = [ALONE, *(thread_sites(ranks) if ranks > 1 else [ALONE])]
     with (
-        patch("gossamer.cluster.join.run.site_of", lambda site: site),
+        patch("gossamer.cluster.join.joining.site_of", lambda site: site),
         ThreadPoolExecutor(len(sites)) as pool,
         coordinator_and_syncers(folder, method, workers=2, rounds=rounds) as address,
     ):

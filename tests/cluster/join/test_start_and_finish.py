@@ -18,13 +18,13 @@ METHOD = gm.LocalSGD(inner_steps=2)
 PROGRAM = """
 import multiprocessing, sys
 import gossamer as gm, torch
-from gossamer.cluster.join import Run
+from gossamer.cluster.join.site_run import SiteRun
 
-def leave(run, error=None, leave=Run._leave):
+def leave(run, error=None, leave=SiteRun._leave):
     print("left with", repr(error), flush=True)
     leave(run, error)
 
-Run._leave = leave
+SiteRun._leave = leave
 run = gm.join(sys.argv[1], method=gm.LocalSGD(inner_steps=2), model=torch.nn.Linear(1, 1)).start()
 child = multiprocessing.get_context("fork").Process()  # as of a data loader
 child.start()

@@ -54,7 +54,7 @@ class Stream(IterableDataset[int]):
 
 
 def test_a_worker_that_comes_back_reads_other_batches_or_is_told() -> None:
-    run: Any = SimpleNamespace(worker=0, _state=UserState(ALONE), _site=ALONE)
+    run: Any = SimpleNamespace(is_alone=False, worker=0, _state=UserState(ALONE), _site=ALONE)
     orders = []
     for steps_completed in (4, 8):
         torch.manual_seed(0)

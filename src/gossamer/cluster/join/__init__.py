@@ -1,6 +1,7 @@
 """Joining a run from the user's own training loop: `gossamer.join`.
 
-`run` has `join` and `Run`, and `job` describes the run to the worker process. `engine` presents the
+`joining` has `join`, `run` the interface `Run`, and `site_run` a site's implementation of it.
+`job` describes the run to the worker process. `engine` presents the
 user's model as a replica, with `parameters`, `master_weights` and `optimizer`. Only the user's
 thread touches the model: the network thread asks it for steps, optimizer state or model state
 (`handoff`). `site` and `process_group` let several processes be one worker, by rank 0's `commands`.
@@ -17,6 +18,7 @@ thread touches the model: the network thread asks it for steps, optimizer state 
 This is the top layer of `cluster`: it may import the rest of `cluster` and the layers below that.
 """
 
-from gossamer.cluster.join.run import Run, join
+from gossamer.cluster.join.joining import join
+from gossamer.cluster.join.run import Run
 
 __all__ = ["Run", "join"]

@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import torch
 import torch.distributed as dist
@@ -23,17 +23,16 @@ from gossamer.cluster.join.evaluation import (
     over_ranks,
     sums_of,
 )
-from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break
 from gossamer.cluster.join.loop_rates import LoopRates
 from gossamer.cluster.join.models import Models, as_module, outside_parameters, with_outside
-from gossamer.cluster.join.options import NEEDS_ADDRESS, allowance_s
+from gossamer.cluster.join.options import NEEDS_ADDRESS
 from gossamer.cluster.join.parameters import unwrapped
+from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.tensor_parallel import data_rank, ranks_per_batch
 from gossamer.cluster.join.user_state import Stateful
 from gossamer.cluster.join.zero.engines import optimizer_and_scheduler
 from gossamer.cluster.process.base import Events
-from gossamer.cluster.process.logged import checked_values
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
 from gossamer.measure.pooled import Sums
@@ -49,8 +48,8 @@ ROUNDS = 10  # points of the curves; nothing is exchanged
 _STEPS_QUEUED = 64
 
 
-class AloneRun(Loops):
-    """The interface of `Run` for worker 0 of 1, which never changes the model or the optimizer.
+class AloneRun(Run):
+    """The run of worker 0 of 1, which never changes the model or the optimizer.
 
     Args:
         unused: the given arguments of `gm.join` that have an effect only between sites.
@@ -63,6 +62,9 @@ class AloneRun(Loops):
     is_alone = True
     num_workers = 1
     batch_sizes = tokens = None
+    method: Method = DataParallel()
+    steps_completed = rounds_completed = 0
+    over = False
 
     def __init__(
         self,
@@ -75,9 +77,7 @@ class AloneRun(Loops):
         events: Events,
         unused: Sequence[str],
     ) -> None:
-        self.method = method or DataParallel()
-        self.steps_completed = self.rounds_completed = 0
-        self.over = False
+        self.method = method or self.method
         self._evaluate, self._given_group, self._seed = evaluate, group, seed
         self._results = AloneResults(folder, events)
         self._unused = set(unused)
@@ -93,7 +93,6 @@ class AloneRun(Loops):
         state: Mapping[str, Stateful] | None = None,
         ema: object = None,
     ) -> None:
-        """See `Run.use`."""
         self._check_new()
         optimizer, scheduler = optimizer_and_scheduler(model, optimizer, scheduler)
         if model is not None or scheduler is not None:
@@ -107,14 +106,12 @@ class AloneRun(Loops):
         if state:
             self._unused.add("state")
 
-    def start(self) -> AloneRun:
+    def start(self) -> Self:
         """Return this run: `epochs` or `steps` will start it, with the program's length."""
         return self
 
-    __enter__ = start
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self.finish(error)
+    def __enter__(self) -> Self:
+        return self
 
     def finish(self, error: BaseException | None = None) -> None:
         """End the training, and save the model unless an `error` has ended it. Idempotent."""
@@ -128,11 +125,8 @@ class AloneRun(Loops):
         if self._loader is not None:
             self._loader.close()
 
-    def step(
-        self,
-        loss: Tensor | float | Closure | None = None,
-        *,
-        num_samples: Tensor | int | None = None,
+    def _step(
+        self, loss: Tensor | float | Closure | None, num_samples: Tensor | int | None
     ) -> bool:
         """See `Run.step`; for a closure the program's optimizer makes the step."""
         queue = self._started()
@@ -157,14 +151,12 @@ class AloneRun(Loops):
             self._end_round()
         return not self.over
 
-    def log(self, values: Mapping[str, Tensor | float]) -> None:
-        """See `Run.log`; the means are in `summary["history"]`."""
-        for name, number in checked_values(values).items():
+    def _log(self, numbers: Mapping[str, Tensor | float]) -> None:
+        for name, number in numbers.items():
             self._results.logged.add(name, number)
 
     @property
     def held_out(self) -> tuple[HeldOutLoss, ...]:
-        """See `Run.held_out`."""
         return tuple(self._results.held_out)
 
     def end_early(self, reason: str = "early stopping") -> None:
@@ -173,12 +165,6 @@ class AloneRun(Loops):
         if not (self.over or self._ends_early or self._rank):
             notify("ends_early", f"the run ends early: {reason}", severity="info")
         self._ends_early = True
-
-    @contextlib.contextmanager
-    def busy(self, reason: str, *, at_most: float | str) -> Iterator[None]:
-        """See `Run.busy`; nobody waits."""
-        allowance_s(at_most)
-        yield
 
     @property
     def worker(self) -> int:
@@ -200,17 +186,12 @@ class AloneRun(Loops):
 
     @property
     def progress(self) -> float:
-        """The fraction of the steps that is done."""
         return self.steps_completed / self.num_steps if self.steps_completed else 0.0
 
-    @property
-    def summary(self) -> dict[str, Any]:
-        """See `Run.summary`."""
-        if self._results.summary is None:
-            raise ConfigError("run.summary: a worker has a summary when it has done the last round")
-        return self._results.summary
-
     # -------------------------------------------------------------------------------------- helpers
+
+    def _summary(self) -> dict[str, Any] | None:
+        return self._results.summary
 
     @property
     def _size(self) -> int:

@@ -51,12 +51,16 @@ class Loops(ABC):
     @property
     @abstractmethod
     def worker(self) -> int:
-        """This worker's index."""
+        """This worker's index, 0 .. num_workers - 1.
+
+        It can be read before `with`, to choose a part of the data. The coordinator then reserves
+        the index for an hour, or until this process ends. The others do not wait for this worker.
+        """
 
     @property
     @abstractmethod
     def seed(self) -> int:
-        """The run's seed."""
+        """The run's seed, known before `with`."""
 
     @abstractmethod
     def busy(self, reason: str, *, at_most: float | str) -> AbstractContextManager[None]:

@@ -166,7 +166,7 @@ class UserOptimizer:
                     f"{type(optimizer).__name__} has got another group of parameters since "
                     f"`gm.join`, and a worker that joins or returns without it is refused. "
                     f"{_ADD_EARLY}",
-                    stacklevel=5,  # the caller of `Run.step`
+                    stacklevel=6,  # the caller of `Run.step`
                 )
         if self._is_unsendable:
             return

@@ -12,7 +12,6 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import reserve_index
 from gossamer.cluster.join import declaring, own_data
 from gossamer.cluster.join.engine import Optimizers, Schedulers
-from gossamer.cluster.join.loop import Loops
 from gossamer.cluster.join.loop_rates import LoopRates, has_former_schedule
 from gossamer.cluster.join.options import (
     Options,
@@ -20,6 +19,7 @@ from gossamer.cluster.join.options import (
     check_method,
     check_takes_programs,
 )
+from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.schedules import check_pace
 from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.join.tensor_parallel import data_rank
@@ -47,8 +47,8 @@ from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import worker_folder
 
 
-class Registration(Loops):
-    """The part of `Run` that is known before the run is entered."""
+class Registration(Run):
+    """The part of `SiteRun` that is known before the run is entered."""
 
     _method: Method
     _options: Options
@@ -66,21 +66,14 @@ class Registration(Loops):
 
     @property
     def worker(self) -> int:
-        """This worker's index, 0 .. num_workers - 1.
-
-        It can be read before `with`, to choose a part of the data. The coordinator then reserves
-        the index for an hour, or until this process ends. The others do not wait for this worker.
-        """
         return self._reservation().worker
 
     @property
     def num_workers(self) -> int:
-        """The planned workers, or `worker + 1` on a site that was added; known before `with`."""
         return max(self._reservation().num_workers, self.worker + 1)
 
     @property
     def method(self) -> Method:
-        """The run's method, with the values that `outer="auto"` stands for, once it has rounds."""
         run = self._run_settings()
         if not (run.rounds or run.outer):
             return self._method
@@ -89,17 +82,14 @@ class Registration(Loops):
 
     @property
     def seed(self) -> int:
-        """The run's seed, known before `with`."""
         return self._run_settings().seed
 
     @property
     def batch_sizes(self) -> tuple[int, ...] | None:
-        """The coordinator's `train.batch_sizes`, by worker; None without it."""
         return self._run_settings().batch_sizes
 
     @property
     def num_rounds(self) -> int:
-        """Rounds of the whole run. Without `--rounds` it raises `ConfigError` before the start."""
         if not self._known_rounds:
             raise ConfigError(declaring.LENGTH_UNKNOWN)
         return self._known_rounds
@@ -140,7 +130,6 @@ class Registration(Loops):
 
     @property
     def tokens(self) -> float | None:
-        """The coordinator's `train.tokens`, at which all workers end together; None without it."""
         return self._reservation().tokens
 
     def _began_without_outside(self) -> bool:
@@ -162,6 +151,10 @@ class Registration(Loops):
             return {"is_old": shows(label) if label else settings.began_before_0_6}
 
         return bool(self._site.broadcast(look)["is_old"])
+
+    @property
+    def _rank(self) -> int:
+        return self._site.rank
 
     def _data_rank(self) -> tuple[int, int]:
         return data_rank(self._given[0], self._site.rank, self._site.size)

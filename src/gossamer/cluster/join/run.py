@@ -1,435 +1,37 @@
-"""Joins a run from your own training program, with any model, optimizer and loop.
-
-run = gm.join(model=model, optimizer=optimizer)
-loader, scheduler = run.prepare(loader, scheduler)
-for epoch in run.epochs(3):
-    for batch in loader:
-        ...
-        optimizer.step()
-        run.step(loss)
-"""
+"""The interface of what `gm.join` returns, for a site and for a program that trains alone."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import math
-import operator
-import sys
-import threading
-import warnings
-import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
-from enum import Enum, auto
-from functools import partial
-from itertools import takewhile
-from pathlib import Path
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Self
 
-import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from gossamer.cluster.coordinator.reservations import free_port
-from gossamer.cluster.join import declaring
-from gossamer.cluster.join.alone import AloneRun
-from gossamer.cluster.join.closure import Closure, ClosureEngine
-from gossamer.cluster.join.ema import Ema
-from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
-from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
-from gossamer.cluster.join.events import ListenerThread
-from gossamer.cluster.join.handoff import EndOfPart
-from gossamer.cluster.join.job import UserJob, saving_warning
-from gossamer.cluster.join.loop_exit import (
-    is_clean_exit,
-    is_left_by_break,
-    keeping_process_group,
-    uncaught,
-)
-from gossamer.cluster.join.models import Models, as_module, outside_parameters, thawed, with_outside
-from gossamer.cluster.join.options import (
-    Options,
-    allowance_s,
-    check_given_address,
-    check_method,
-    checked_interval,
-    checked_link,
-    default_group,
-    environment_of,
-    method_of_run,
-    trains_alone,
-)
-from gossamer.cluster.join.parameters import MasterWeights
-from gossamer.cluster.join.process_group import site_of
-from gossamer.cluster.join.registration import Registration
-from gossamer.cluster.join.run_length import RunLength
-from gossamer.cluster.join.schedules import (
-    check_pace,
-    length_warning,
-    steps_left_in,
-)
-from gossamer.cluster.join.site import Site, notify_of_site
-from gossamer.cluster.join.state_device import checked_state_on
-from gossamer.cluster.join.turns import TurnEngine
-from gossamer.cluster.join.user_state import Stateful, UserState
-from gossamer.cluster.join.watchdog import RankWatchdog
-from gossamer.cluster.join.zero.engines import group_of, optimizer_and_scheduler
-from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.outcome import supervise_program
-from gossamer.cluster.process.base import Events, silent
-from gossamer.cluster.process.evaluation import DELIVERY_S
+from gossamer.cluster.join.closure import Closure
+from gossamer.cluster.join.engine import Optimizers, Schedulers
+from gossamer.cluster.join.loop import Loops
+from gossamer.cluster.join.models import Models
+from gossamer.cluster.join.options import allowance_s
+from gossamer.cluster.join.user_state import Stateful
 from gossamer.cluster.process.logged import checked_values
-from gossamer.cluster.process.position import Position, reads_by_cursor
-from gossamer.cluster.process.user_worker import UserWorkerProcess
-from gossamer.cluster.storage.remote import Home
-from gossamer.errors import ConfigError, Interrupted
-from gossamer.measure.pooled import Sums
+from gossamer.errors import ConfigError
 from gossamer.membership.protocol import HeldOutLoss
-from gossamer.membership.settings import Interval, StateOn
-from gossamer.membership.spec import Moments
 from gossamer.methods.base import Method
-from gossamer.migrations.outside_parameters import STAYS_LOCAL
-from gossamer.notices import notify
-from gossamer.order.queue import StepQueue
-from gossamer.training.devices import own_stream
-from gossamer.training.norm_statistics import STALE, gathers_statistics
-from gossamer.utils import grpc_environment
-from gossamer.utils.debug_log import start_debug_log
-from gossamer.utils.forks import forget_loop, note_loop
-from gossamer.utils.loader_signals import shield_loaders
-
-if TYPE_CHECKING:
-    from torch.distributed import ProcessGroup
-
-_USED_ALONE = {
-    "model",
-    "ema",
-    "optimizer",
-    "scheduler",
-    "evaluate",
-    "site",
-    "seed",
-    "folder",
-    "events",
-}
-_of_thread = threading.local()  # `runs`: weak references to those that the thread has joined
+from gossamer.migrations.modules import former_names
 
 
-def join(
-    address: str | None = None,
-    *,
-    method: Method | None = None,
-    model: Models | None = None,
-    optimizer: Optimizers = None,
-    scheduler: Schedulers = None,
-    state: Mapping[str, Stateful] | None = None,
-    ema: object = None,
-    master_weights: MasterWeights | None = None,
-    predict: Predict | None = None,
-    evaluate: Evaluate | None = None,
-    site: ProcessGroup | None = None,
-    seed: int | None = None,
-    worker: int | None = None,
-    listen: str | None = None,
-    advertise: str | None = None,
-    data_port: int | None = None,
-    certificates: Path | str | None = None,
-    folder: Path | str | None = None,
-    rate: float | str | None = None,
-    checkpoint_every: Interval | None = None,
-    rejoin_moments: Moments | None = None,
-    batch_sizes: Sequence[int] | None = None,
-    events: Events = silent,
-    state_on: StateOn = "auto",
-    proxy: str | None = None,
-) -> Run:
-    """Join a run from your own training loop, or train alone without a launcher or address.
-
-    Start the program with `gossamer launch` or `gossamer start`. All workers must build the same
-    model, with the same frozen weights; this is checked. The others begin with the first worker's
-    parameters. Give the training loader to `Run.prepare`, loop over `Run.epochs` or `Run.steps`,
-    and call `Run.step` after each step of the optimizer.
-
-    `method`, `seed`, `batch_sizes` and `rejoin_moments` default to the coordinator's values, and
-    must match them if given. Without `method` this call waits for the coordinator.
-
-    A worker that joins late or returns copies the parameters, the optimizer state and the scheduler
-    state of another worker.
-
-    A method that makes its own steps, such as `local_mixvr`, takes `run.step(closure)` in place of
-    `optimizer.step()`, and only the learning rate from the optimizer. Step the scheduler after it.
-
-    The others continue without a worker that does no step within the run's deadline. They wait for
-    work between two epochs, and for work that `Run.busy` announces.
-
-    Several processes that train one model together (`fully_shard`, DistributedDataParallel) are one
-    worker: each passes its process group as `site=`, and makes the same calls at the same steps.
-    Other sites may have another number of processes, or distribute the model in another way.
-
-    Args:
-        address: HOST:PORT of the coordinator. Leave it out in a program that `gossamer launch`
-            or `gossamer start` runs: the address comes from the environment, and so do `worker`,
-            `listen`, `data_port`, `certificates` and `folder` unless they are given.
-        method: needed only for a method of your own, as no code is taken from the coordinator.
-        model: updated in place. Its trainable parameters become views of one flat vector if they
-            are fp32 on the CPU; otherwise they are copied from and to it in each round. The model
-            may be moved or cast later, but names and shapes of its parameters must not change.
-            Until the run is entered it may be empty, on the meta device, or left to `Run.use`.
-            Several go in a dict or list. What the optimizers train outside it is exchanged too.
-            A DeepSpeed engine brings its `optimizer`, `scheduler` and `site`.
-        optimizer: one or several; a worker that joins later copies their state. The run warns if
-            the sites' learning rates differ.
-        scheduler: one or several learning-rate schedulers that count the run's steps. Give those
-            of the program alone to `Run.prepare`.
-        state: objects with `state_dict` and `load_state_dict` by name, such as a GradScaler. They
-            are saved per rank, and never taken from another site. The coordinator keeps a copy of
-            up to 128 KiB, for a site that loses its disk.
-        ema: a moving average of the weights with `state_dict` and `load_state_dict`, or a dict or
-            list of them. It is checkpointed, copied to joiners, and ends equal at all sites.
-        master_weights: function that returns the optimizer's own copies of the parameters by name,
-            if it has such copies (Apex, Transformer Engine, Megatron). `Run.step` raises an error
-            if this is needed and missing.
-        predict: function that returns the model's logits on a fixed batch, for methods that compare
-            predictions, and for the JS distance between replicas.
-        evaluate: function that takes the model and returns its held-out `(loss_sum, count)`, the
-            mean, or a dict of either with "loss" and other metrics; see `Run.held_out`. `Run.step`
-            calls it every `measure.every` rounds and at the end, on each rank, in `eval` mode and
-            without gradients. The others wait for up to an hour.
-        site: process group that trains the model. Each of its processes keeps and exchanges a part
-            of the model. Rank 0 communicates with the coordinator, and calls `events`. Default:
-            all processes of torchrun, if the worker's index comes from the environment.
-        seed: the run's seed, for the method's random choices.
-        worker: index of this worker; None: the one in the certificate, or any free one.
-        listen: HOST:PORT where this worker listens; port 0 takes a free one. Default: loopback,
-            so that it uses only outbound connections.
-        advertise: address at which the others reach this worker; default: the one listened on.
-        data_port: port for large payloads; default: any free one. The ranks of a site that share a
-            machine take this one and the next. Give the port of `listen` to use a single port.
-        certificates: folder with this worker's certificate; None on loopback only.
-        folder: folder for checkpoints and results; None: none are written. With a URL, such as
-            "s3://bucket/run", files are written to runs/s3/bucket/run and copied to the URL, from
-            which a new machine continues. The trained model is in worker-NNN/model, in the form
-            that `from_pretrained` loads.
-        rate: bandwidth of this worker's link, such as "100Mbit/s" or bytes per second. The worker
-            sends no faster, and divides it evenly between its peers; None: no limit.
-        checkpoint_every: rounds or time between checkpoints; 0: only at a stop; None: the run's.
-        rejoin_moments: optimizer state of a worker that joins or returns: a copy from its "donor",
-            "reset", or "keep" that of its own checkpoint; None: `faults.rejoin_moments`.
-        batch_sizes: size of each worker's batches, if slower workers get smaller ones; averages
-            give them less weight then. The same as the coordinator's `--set train.batch_sizes=...`.
-        events: function that is called in another thread with events: rounds, joins and losses
-            of workers, and the end. Its errors are logged.
-        state_on: where the flat vector and the method's state are kept: on the model's "device",
-            which is faster, or in "host" memory. "auto": on the device if they take at most a tenth
-            of its free memory, after gradients and optimizer state.
-        proxy: URL of an HTTP proxy for addresses that cannot be reached directly,
-            "http://HOST:PORT".
-
-    Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
-    and for a scheduler without its optimizer.
-    """
-    given = dict(locals())
-    supervise_program()
-    check_evaluate(evaluate)
-    if trains_alone(address, worker):
-        return _alone(given)
-    shield_loaders()
-    listener = _begin_reporting(events)
-    if method is not None:
-        check_method(method, master_weights, rejoin_moments)
-    _check_locations(address, certificates, folder)
-    address, environment = environment_of(address)
-    options = Options(
-        address=address,
-        seed=seed,
-        worker=environment.worker if worker is None else worker,
-        certificates=environment.certificates if certificates is None else Path(certificates),
-        folder=environment.folder_for(folder),
-        **checked_link(given, environment),
-        checkpoint_every=checked_interval(checkpoint_every),
-        state_on=state_on,
-        rejoin_moments=rejoin_moments,
-        batch_sizes=None if batch_sizes is None else tuple(batch_sizes),
-        events=listener,
-        evaluate=evaluate,
-    )
-    _leave_abandoned(options.address)
-    site = site or group_of(model)
-    together = site_of(default_group(environment) if site is None and worker is None else site)
-    if method is None:
-        method, options = method_of_run(options, together)
-        check_method(method, master_weights, rejoin_moments)
-    state_on = checked_state_on(options.state_on, method)
-    engine = _engine_for(method, master_weights, site=together, predict=predict, state_on=state_on)
-    run = Run(engine, method, options, together)
-    run._master_weights = master_weights
-    run.use(model, optimizer=optimizer, scheduler=scheduler, state=state, ema=ema)
-    if together.size > 1:  # now, as one of them may ask for its index while the others do not
-        _ = run.worker
-    return run
-
-
-def _alone(given: Mapping[str, Any]) -> Run:
-    """Return the run of a program that trains alone, from the arguments of `join`."""
-    defaults = join.__kwdefaults__ or {}
-    alone = AloneRun(
-        method=given["method"],
-        evaluate=given["evaluate"],
-        group=given["site"],
-        seed=given["seed"] or 0,
-        folder=given["folder"],
-        events=given["events"],
-        unused=[name for name in defaults.keys() - _USED_ALONE if given[name] != defaults[name]],
-    )
-    alone.use(**{name: given[name] for name in ("model", "optimizer", "scheduler", "ema")})
-    return cast("Run", alone)
-
-
-def _check_locations(
-    address: str | None, certificates: Path | str | None, folder: Path | str | None
-) -> None:
-    """Raise `ConfigError` for an invalid address, or a URL that nothing can write to."""
-    if address is not None:
-        check_given_address(address, certificates)
-    if folder is not None:
-        Home.of(folder)
-
-
-def _begin_reporting(events: Callable[[str, dict[str, Any]], None]) -> ListenerThread:
-    """Start the debug log, and take this thread's notices for a new worker."""
-    start_debug_log()
-    listener = ListenerThread(events)
-    listener.notices.enter()
-    _warn_of_crashing_forks()
-    return listener
-
-
-def _engine_for(
-    method: Method, master_weights: MasterWeights | None, **options: Any
-) -> Callable[..., UserEngine]:
-    """Return the function that makes a method's engine of a model, optimizer and scheduler."""
-    if method.makes_own_steps:
-        return partial(ClosureEngine.for_method, method, **options)
-    return partial(TurnEngine.of, master_weights=master_weights, **options)
-
-
-def _own_runs() -> list[Run]:
-    """Return the runs that this thread has joined and not left."""
-    found = (reference() for reference in getattr(_of_thread, "runs", ()))
-    return [run for run in found if run is not None and run._phase is not _Phase.LEFT]
-
-
-def _leave_abandoned(address: str) -> None:
-    """End this thread's earlier attempts at a run, as of a notebook's cell that has failed.
-
-    They would keep their indices, and the others would wait for them.
-    """
-    for run in _own_runs():
-        if run._options.address == address:
-            run._leave_if_abandoned()
-
-
-def _warn_of_crashing_forks() -> None:
-    if grpc_environment.MAY_CRASH_FORKS:
-        warnings.warn(
-            "grpc was imported before gossamer, so processes that a data loader forks during the "
-            "run may crash; import gossamer first, or set GRPC_ENABLE_FORK_SUPPORT=0",
-            stacklevel=4,
-        )
-
-
-def _check_closure(method: Method, *, is_given: bool) -> None:
-    """Raise `ConfigError` unless `Run.step` has a closure exactly if the method needs one."""
-    if method.makes_own_steps and not is_given:
-        raise ConfigError(
-            f"run.step: {method.name} takes gradients at points of its own; in place of "
-            f"`optimizer.step()` call `run.step(closure)`, with a function that zeroes the "
-            f"gradients, computes the batch's loss, calls `backward` and returns the loss"
-        )
-    if is_given and not method.makes_own_steps:
-        raise ConfigError(
-            f"run.step: {method.name} takes no closure, as your optimizer makes the steps; call "
-            f"`run.step(optimizer.step(closure))`"
-        )
-
-
-def _known_samples(method: Method, num_samples: Tensor | int | None) -> Tensor | int:
-    """Return a step's samples, 0 if unknown. Raises `ConfigError` if merges need them."""
-    if isinstance(num_samples, Tensor) and num_samples.is_cuda:  # `SampleCounts` checks it later
-        return num_samples
-    if method.weighs_by_samples and (num_samples is None or num_samples < 0):
-        raise ConfigError(
-            f"run.step: {method.name} counts what each worker has trained on; pass "
-            f"`num_samples=`, the tokens or samples of this step (0 or more); got {num_samples}"
-        )
-    return 0 if num_samples is None else num_samples
-
-
-def _is_built(model: nn.Module | None) -> bool:
-    """Return whether a model has trained parameters, and values in all of them."""
-    if model is None:
-        return False
-    trained = [own for own in model.parameters() if own.requires_grad]
-    return bool(trained) and not any(own.is_meta for own in trained)
-
-
-class _Phase(Enum):
-    """The state of a `Run`. Every way to end goes from `INSIDE` to `LEFT`, through `_leave`."""
-
-    NEW = auto()
-    AWAITS_LOOP = auto()  # entered without a length, so `steps` or `epochs` will start it
-    INSIDE = auto()
-    LEFT = auto()
-
-    @property
-    def has_started(self) -> bool:
-        return self in (_Phase.INSIDE, _Phase.LEFT)
-
-
-class Run(Registration):
-    """A worker's connection to a run, returned by `join`.
+class Run(Loops):
+    """A program's part in a run, returned by `join`.
 
     `epochs` or `steps` starts it, once: that waits until the run begins, or until the state of
     another worker has been copied. A program that takes its length from `--rounds` uses `with`, or
     `start` and `finish`, in their place.
     """
 
-    _phase = _Phase.NEW
-    _last_loss: Tensor | float | Closure = math.nan
-    _given: tuple[nn.Module | None, Optimizers, Schedulers] = None, None, None
-    _has_asked_to_end = _has_completed_round = _has_broken_off = False
-    _master_weights: MasterWeights | None = None
-    _lacks_outside = False  # see `gossamer.migrations.outside_parameters`
-    _has_logged_late = False
-    _concludes = False  # a Trainer evaluates and saves after its last step
-    _is_at_boundary = True  # no step has been done in this round
-    _noted_round: int | None = None  # of a Trainer's newest evaluation
-    _last_known: tuple[HeldOutLoss, ...] = ()  # rank 0's source of `held_out`
-    held_out: tuple[HeldOutLoss, ...] = ()
-    """The evaluations since the run began or resumed, pooled over the sites; oldest first."""
-
-    def __init__(
-        self, see: Callable[..., UserEngine], method: Method, options: Options, site: Site
-    ) -> None:
-        self._make_engine = see
-        self._engine: UserEngine | None = None
-        self._method = method
-        self._options = options
-        self._site = site
-        self._state, self._ema = UserState(site), Ema()
-        self._outside: list[Tensor] = []  # that the engine has
-        self._thread = ThreadPoolExecutor(1, "gossamer", options.events.notices.enter)
-        self._result: Future[dict[str, Any]] | None = None
-        self._begun = threading.Event()
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._main: asyncio.Task[Any] | None = None
-        self._process: UserWorkerProcess | None = None
-        self._after_leaving = contextlib.ExitStack()
-        self._started_in: threading.Thread | None = None  # or has stepped in last; not of a `with`
-        self._uncaught_before = id(uncaught())  # the error itself would keep its frames alive
-        _of_thread.runs = [weakref.ref(run) for run in (*_own_runs(), self)]
-
+    @abstractmethod
     def use(
         self,
         model: Models | None = None,
@@ -445,161 +47,17 @@ class Run(Registration):
         of `state` are always added to those that were given before.
         Raises `ConfigError` inside the run's `with` and after it, and as `join` does.
         """
-        self._check_new()
-        if model is None:
-            model = self._given[0]
-            optimizer = self._given[1] if optimizer is None else optimizer
-            scheduler = self._given[2] if scheduler is None else scheduler
-        optimizer, scheduler = optimizer_and_scheduler(model, optimizer, scheduler)
-        self._schedules.use(scheduler)
-        unprepared = self._schedules.unprepared
-        check_pace(unprepared, self._site.size, lambda: self._known_rounds and self.num_steps)
-        self._schedule_steps = steps_left_in(scheduler)
-        self._state.add({} if state is None else state)
-        self._ema = self._ema if ema is None else Ema(ema)
-        model = None if model is None else as_module(model, self._site)
-        self._given = model, optimizer, scheduler
-        self._engine = None
-        if not self._site.sum([not _is_built(model)])[0]:  # rank 0 alone may have the weights
-            _ = self._own  # refuses a mistake where it is made
 
-    @property  # Python 3.11's `cached_property` has one lock for all runs, and ranks wait in here
-    def _own(self) -> UserEngine:
-        """The engine; made at its first use if a Trainer had yet to build the model."""
-        if self._engine is not None:
-            return self._engine
-        if self._given[0] is None:
-            raise ConfigError(
-                "model: none is given; pass `model=` to `gm.join`, or call `run.use(model)` first"
-            )
-        self._outside = self._find_outside()
-        model = with_outside(self._given[0], self._outside, self._site)
-        with thawed(self._given[1]):
-            engine = self._engine = self._make_engine(model, *self._given[1:])
-        engine.ema, engine.lacks_outside = self._ema, self._lacks_outside
-        engine.evaluate = self._options.evaluate
-        engine.user_state = self._state
-        return engine
-
-    def _find_outside(self) -> list[Tensor]:
-        model, optimizer, _ = self._given
-        if model is None or self._lacks_outside:
-            return []
-        with thawed(optimizer):
-            state = self._state.objects.values()
-            return outside_parameters(model, optimizer, self._master_weights, state)
-
-    def _settle_outside(self) -> None:
-        """Drop the engine if the run is to have other parameters outside the model than it has."""
-        found = self._find_outside()
-        if found and self._began_without_outside():
-            notify_of_site(self._site, "outside_parameters_stay", STAYS_LOCAL)
-            self._lacks_outside = True
-        if self._lacks_outside or {*found} - {*self._outside}:
-            self._engine = None
-
-    def _follow_state_on(self) -> None:
-        """Move the state where the run says; with its own method, `join` had not asked the run."""
-        options = self._options.within(self._run_settings())
-        if options.state_on != self._options.state_on:
-            self._options, self._engine = options, None
-            self._make_engine = partial(self._make_engine, state_on=options.state_on)
-
-    def _check_new(self) -> None:
-        if self._phase.has_started:
-            raise ConfigError(
-                "this run has been entered: `run.prepare` and `run.use` go before `run.steps`, "
-                "`run.epochs` and `with`. For another run, call `gm.join` again, and use what it "
-                "returns (with a Trainer: in a new callback)"
-            )
-
-    def _check_has_length(self) -> None:
-        if self._phase is _Phase.AWAITS_LOOP:
-            raise ConfigError(declaring.NO_LENGTH)
-
-    def __enter__(self) -> Run:
-        self._check_new()
-        self._options.events.notices.enter()
-        _ = self._own  # raises if the model is still not built
-        has_length = self._wanted is not None or self._has_given_rounds
-        self._phase = _Phase.NEW if has_length else _Phase.AWAITS_LOOP
-        if not has_length:
-            return self
-        self._follow_state_on()
-        self._settle_outside()
-        if self._wanted is not None or self._loader is not None:
-            self._declare_length()
-            if self._loader is not None and self._options.folder is not None:
-                has_cursor = self._loader.cursor or self._began_before_0_6(reads_by_cursor)
-                self._state.add(self._loader.saved_objects() if has_cursor else {})
-            self._own.position = Position(self._course(), self._site.broadcast, self._site.gather)
-        self._fit_schedules(self._own.rates)
-        data = self._declared_data
-        self._own.has_whole_data = None if data is None else data.is_shared
-        self._own.replica.always_scales = self._method.always_scales
-        self._own.own_data = self._own_data(self._state.loaders())
-        self._watchdog = RankWatchdog(self._own)
-        self._phase = _Phase.INSIDE
-        note_loop(self)
-        try:
-            self._own.begin()
-            self._own.rates.begin(self._method.inner_steps, self._own.position)
-            self._watchdog.watch_ranks()
-            if self._site.is_leader:
-                if note := self._own.values.device_note:
-                    notify("state_device", note, severity="info")
-                if gathers_statistics(self._own.values.model):
-                    notify("stale_statistics", STALE, severity="info")
-                has_folder = self._options.folder is not None
-                if self._state.objects and not has_folder:
-                    message = "`state=` is saved with checkpoints, which need a `folder=`; give one"
-                    notify("state_without_folder", message)
-                if has_folder and (warning := saving_warning(self._own.values.model)):
-                    notify("model_not_savable", warning)
-                self._result = self._watchdog.result = self._thread.submit(self._run_network_thread)
-                self._result.add_done_callback(self._on_result)
-            else:
-                self._own.length = self._length()
-                self._note_shards()
-            if not self._own.wait():
-                self._raise_failure()
-                if self._site.is_leader and not self._came_late:
-                    message = (
-                        f"the run is over, and nothing is left to train: its last round is in "
-                        f"{str(self._options.folder)!r}; for a new run give another `folder=`"
-                    )
-                    notify("run_is_over", message)
-        except BaseException:  # without `__enter__` there is no `__exit__` to end the thread
-            self._leave()
-            raise
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self.finish(error)
-        if error is None and self._has_broken_off and self._own.outcome is not None:
-            self._raise_failure()  # which Python has ignored when `break` closed the loop
-
-    def start(self) -> Run:
+    @abstractmethod
+    def start(self) -> Self:
         """Enter the run without a `with`, and return it. Call `finish` after the training loop.
 
         If the program ends before `finish`, the run is left then, and the coordinator is told of an
         uncaught exception. It is also left
         when this thread calls `gm.join` for the same coordinator again, as a notebook's cell does.
         """
-        self.__enter__()
-        if self._phase is _Phase.AWAITS_LOOP:
-            return self
-        self._started_in = threading.current_thread()
-        self._at_exit.register(self._finish_at_exit)
-        if self._site.size > 1:
-            self._after_leaving.enter_context(keeping_process_group())
-        return self
 
+    @abstractmethod
     def finish(self, error: BaseException | None = None) -> None:
         """Leave a run that `start` has entered, as the end of a `with` does. Idempotent.
 
@@ -608,120 +66,17 @@ class Run(Registration):
 
         Raises `ConfigError` before `start`.
         """
-        if self._phase is _Phase.LEFT:
-            return
-        if error is None:
-            self._check_has_length()
-        elif self._phase is _Phase.AWAITS_LOOP or (
-            self._wanted is not None and self._phase is not _Phase.INSIDE
-        ):
-            return  # it has not come as far as joining
-        if self._phase is not _Phase.INSIDE:
-            raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
-        cause = error or sys.exception()  # a program may call this in a `finally`
-        if is_clean_exit(cause) and not self._watchdog._signals.was_told_to_stop():
-            cause = error = None
-        try:
-            if isinstance(cause, GeneratorExit | None) and not self.over:
-                self._complete_round()
-            if error is None:
-                self._conclude()
-        finally:
-            self._finish(error)
 
-    def _conclude(self, score: float | None = None) -> None:
-        if self._own.is_concluding:
-            self._own.conclude(score)
-            self._renew_held_out()
-            self._raise_failure()
+    @abstractmethod
+    def __enter__(self) -> Self: ...
 
-    def _complete_round(self) -> None:
-        """Do the rest of the round without steps; the run ends there if all loops have ended.
-
-        A loop that names no length may have left to resume later, unless it is in the last round.
-        """
-        is_in_last = self.rounds_completed + 1 == self.num_rounds and not self._is_at_boundary
-        if self.tokens is not None or not (is_in_last or (self._wanted and self._own.steps_here)):
-            return
-        if self._has_completed_round:
-            return
-        process, self._has_completed_round = self._process, True
-        if process is not None:
-            process.ending.ends_all = self._has_asked_to_end
-            process.ending.loop = "ended"
-            text = f"this loop has ended after {self._position()}; waiting for the round's end"
-            notify("loop_ended", text, severity="info")
-        while self._own.skip_turn():
-            if self._site.sum([process is not None and process.ending.loop == "ended alone"])[0]:
-                return
-        self._raise_failure()
-
-    def _finish_at_exit(self, error: BaseException | None, is_clean: bool) -> None:
-        if not is_clean or self.over or self._watchdog._signals.was_told_to_stop():
-            self._finish(error)  # a pre-empted program resumes later, whatever its exit code
-            return
-        if self._site.size > 1 and not torch.distributed.is_initialized():
-            self._leave()
-            raise ConfigError(
-                "this program has destroyed its process group before the run could save its "
-                "model; put `with run:` around a loop that leaves early"
-            )
-        self.finish()
-        if self._process is not None and self._process.summary and self._process.has_peers:
-            notify(
-                "finished_at_exit",
-                "the run has finished at the program's exit, so any code after the loop had this "
-                "site's own weights; put `with run:` around a loop that leaves early",
-            )
-
-    def _leave_if_abandoned(self) -> None:
-        """Leave if this thread has started the run, or an uncaught error has ended its set-up."""
-        if self._started_in is threading.current_thread():
-            if not self.over:
-                notify(
-                    "earlier_attempt_leaves",
-                    "this program joins again, so its earlier attempt leaves the run",
-                    severity="info",
-                )
-            self._leave()
-        elif (
-            self._phase is not _Phase.INSIDE
-            and self._holder
-            and id(uncaught()) != self._uncaught_before
-        ):
-            self._holder.close()
-            self._reserved = self._holder = None
-
-    def _finish(self, error: BaseException | None) -> None:
-        is_early = error is None and not self.over
-        counts = (self.steps_completed, self._own.steps_here)
-        has_counted_steps = is_early and self.tokens is not None and self.num_steps in counts
-        if isinstance(error, torch.OutOfMemoryError) and self._own.values.device.type != "cpu":
-            error.add_note('`gm.join(..., state_on="host")` takes the outer state off the device')
-        self._leave(error)
-        if is_early and self._has_asked_to_end:
-            raise ConfigError(
-                "run.end_early: this loop has ended before the run, so it lacks the run's model; "
-                "after that call, train on until `run.step` returns False"
-            )
-        if has_counted_steps:  # all workers would leave so, and none would have the run's model
-            raise ConfigError(
-                f"this loop has ended after `run.num_steps` = {self.num_steps} steps, at "
-                f"{self._position()}: with train.tokens a worker's steps are not known in advance; "
-                f"train `while not run.over`, or until `run.step` returns False"
-            )
-        if is_early and self._site.is_leader:
-            warnings.warn(
-                f"this worker has left the run after {self._position()}, and the run continues "
-                f"without it, so it lacks the final model; `run.end_early()` ends a run for all",
-                stacklevel=3,
-            )
-
-    def _position(self) -> str:
-        """Return how far the run is, for messages."""
-        if self.tokens is None:
-            return f"{self.steps_completed} of {self.num_steps} steps"
-        return f"{int(100 * self.progress)}% of the run's {self.tokens:g} tokens"
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self.finish(error)
 
     def step(
         self,
@@ -747,54 +102,7 @@ class Run(Registration):
         stop or drain that is `Interrupted`, which ends the program with exit code 130 unless it is
         caught. After the end further steps are undone, so that the model stays the run's result.
         """
-        self._check_has_length()
-        _check_closure(self._method, is_given=callable(loss))
-        self._num_step_calls += 1
-        if self._own.position is not None:
-            if loss is not None:
-                self._last_loss = loss.detach() if isinstance(loss, Tensor) else loss
-            is_counted = self._loader is not None and self._queue() is not None
-            counted = self._loader.count_step() if self._loader is not None and is_counted else 1
-            if counted is None:
-                return True
-            num_samples = counted if num_samples is None else num_samples
-        counts_steps = num_samples is None and self._method.weighs_by_samples and not self.tokens
-        num_samples = 1 if counts_steps else _known_samples(self._method, num_samples)
-        if self._started_in is not None:
-            self._started_in = threading.current_thread()
-        if self._phase is _Phase.INSIDE:
-            self._watchdog.loop_thread = threading.get_ident()
-            note_loop(self)
-        if self._has_reported_end:
-            warnings.warn(
-                "the run is over, and this loop continues for nothing: end it when `run.step` "
-                "returns False",
-                stacklevel=2,
-            )
-        self._options.events.notices.enter()  # the loop may have moved to another thread
-        if not self.over:
-            self._own.check_loop()
-        self._pause.close()
-        rounds_before = self.rounds_completed
-        if callable(loss):
-            assert isinstance(self._own, ClosureEngine)
-            continues = self._own.step_with(loss, num_samples)
-        else:
-            with self._own.values.in_use(by_user=False):
-                continues = self._own.step(float("nan") if loss is None else loss, num_samples)
-        self._is_at_boundary = self.rounds_completed != rounds_before
-        if continues:
-            if self._is_at_boundary and self._options.evaluate is not None:
-                self._renew_held_out()
-            self._note_epoch_end(self._epoch() != self._given_epoch)
-            return True
-        self._raise_failure()
-        if self._options.evaluate is not None and not (
-            self._has_reported_end or self._phase is _Phase.LEFT
-        ):
-            self._renew_held_out()
-        self._has_reported_end = True
-        return False
+        return self._step(loss, num_samples)  # programs wrap `Run.step`, so nothing overrides it
 
     def log(self, values: Mapping[str, Tensor | float]) -> None:
         """Add values to the run's curves, as in `run.log({"grad_norm": norm})`, before `step`.
@@ -802,19 +110,9 @@ class Run(Registration):
         A curve has each round's mean. A site may use 64 names, of up to 64 bytes each, and only its
         rank 0 counts. Raises `ConfigError` before `with`, and for anything but numbers by name.
         """
-        numbers = checked_values(values)
-        self._check_has_length()
-        if not self._phase.has_started:
-            raise ConfigError("run.log is for a run under way, inside `with gm.join(...)`")
-        if self._process is None:
-            return
-        if self.over and not self._has_logged_late:
-            self._has_logged_late = True
-            text = "run.log: values after the last `run.step` are in no round, and get no curve"
-            notify("metric_too_late", text, severity="info")
-        for name, number in numbers.items():
-            self._process.logged.add(name, number)
+        self._log(checked_values(values))
 
+    @abstractmethod
     def end_early(self, reason: str = "early stopping") -> None:
         """End the run for all workers, successfully, after the current round.
 
@@ -822,49 +120,6 @@ class Run(Registration):
         call is enough, on all of its ranks; `evaluate=` may make it. Raises `ConfigError` before
         `with`.
         """
-        if self.over:
-            return
-        if self._phase is not _Phase.INSIDE:
-            raise ConfigError("run.end_early is for a run under way, inside `with gm.join(...)`")
-        self._has_asked_to_end = True
-        if self._process is not None:
-            self._in_network_thread(self._process.ending.ask, str(reason))
-
-    def _note_held_out(self, own: Sums) -> None:
-        """Record a Trainer's own evaluation, the first in each round; called on all ranks."""
-        if self._phase is not _Phase.INSIDE or self._options.evaluate is not None:
-            return
-        if self.over and not self._own.is_concluding:
-            return
-        sums = self._own.over_site(own)
-        if self._process is not None and sums and self._noted_round != self.rounds_completed:
-            assert self._loop is not None
-            self._noted_round = self.rounds_completed
-            is_own = not self.over and self._process.evaluates_own_model(self._is_at_boundary)
-            index = self._process._last_round if self.over else self.rounds_completed
-            report = self._process._evaluator.report(index, sums, is_own=is_own, awaits=self.over)
-            # The network thread may have ended, which the next step reports.
-            with contextlib.suppress(RuntimeError, CancelledError, TimeoutError):
-                asyncio.run_coroutine_threadsafe(report, self._loop).result(2 * DELIVERY_S)
-        self._renew_held_out()
-
-    def _renew_held_out(self) -> None:
-        """Give all ranks the same `held_out`, so that they decide alike."""
-
-        def changes() -> dict[str, Any]:
-            known = self._process._client.held_out if self._process is not None else ()
-            same = takewhile(bool, map(operator.is_, known, self._last_known))
-            kept, self._last_known = len(list(same)), known
-            return {"kept": kept, "new": [own.model_dump() for own in known[kept:]]}
-
-        found = self._site.broadcast(changes)
-        new = (HeldOutLoss(**own) for own in found["new"])
-        self.held_out = (*self.held_out[: found["kept"]], *new)
-
-    def _in_network_thread(self, call: Callable[..., None], *args: Any) -> None:
-        assert self._loop is not None
-        with contextlib.suppress(RuntimeError):  # it has ended, which the next step reports
-            self._loop.call_soon_threadsafe(call, *args)
 
     @contextlib.contextmanager
     def busy(self, reason: str, *, at_most: float | str) -> Iterator[None]:
@@ -877,256 +132,92 @@ class Run(Registration):
 
         Raises `ConfigError` for an invalid `at_most`, or outside the run's `with`.
         """
-        at_most_s = allowance_s(at_most)
-        if self._phase in (_Phase.NEW, _Phase.LEFT):
-            raise ConfigError("run.busy is for work between steps, inside `with gm.join(...)`")
-        process = self._process
-        busy = (
-            process.progress.busy(reason[:256], at_most_s) if process else contextlib.nullcontext()
-        )
-        with busy:
+        with self._busy(reason, allowance_s(at_most)):
             yield
 
     @property
+    @abstractmethod
+    def num_workers(self) -> int:
+        """The planned workers, or `worker + 1` on a site that was added; known before `with`."""
+
+    @property
+    @abstractmethod
+    def method(self) -> Method:
+        """The run's method, with the values that `outer="auto"` stands for, once it has rounds."""
+
+    @property
+    @abstractmethod
+    def batch_sizes(self) -> tuple[int, ...] | None:
+        """The coordinator's `train.batch_sizes`, by worker; None without it."""
+
+    @property
+    @abstractmethod
+    def tokens(self) -> float | None:
+        """The coordinator's `train.tokens`, at which all workers end together; None without it."""
+
+    @property
+    @abstractmethod
+    def num_rounds(self) -> int:
+        """Rounds of the whole run. Without `--rounds` it raises `ConfigError` before the start."""
+
+    @property
+    @abstractmethod
     def num_steps(self) -> int:
         """The steps of all rounds, the length for learning-rate schedules; see `num_rounds`.
 
         A worker does fewer if its method skips steps, and any number if `tokens` end the run.
         """
-        position = None if self._engine is None else self._engine.position
-        if position is not None and self.tokens is None:
-            if position.queue is not None:
-                return position.queue.settings.last_step
-            return position.course.steps or self._planned_steps
-        offset = self._own.step_offset if self._phase.has_started else None
-        if offset is None:
-            return self._planned_steps
-        return self.num_rounds * self._method.inner_steps + offset
-
-    def _set_step_offset(self, offset: int) -> None:
-        self._own.step_offset = offset
-        if self._wanted is None and self.num_steps != self._planned_steps:
-            message = (
-                f"as inner_steps has changed, `run.num_steps` is {self.num_steps}, and not "
-                f"{self._planned_steps} as before `with`; if the schedule was made for that, stop "
-                f"the run and start it again"
-            )
-            notify("steps_changed", message)
 
     @property
+    @abstractmethod
     def progress(self) -> float:
         """The fraction of the run that is done, 0 to 1: of its `tokens`, or else of `num_steps`."""
-        self._own.rates.drift.is_over = True
-        share = self._own.share_of_run
-        return self.steps_completed / self.num_steps if share is None else share
 
     @property
+    @abstractmethod
     def rounds_completed(self) -> int:
         """Rounds that are done."""
-        return self._own.rounds_completed
 
     @property
+    @abstractmethod
     def steps_completed(self) -> int:
         """Inner steps that are done; a joiner continues the count of the others."""
-        return self._own.replica.steps_completed
 
     @property
+    @abstractmethod
     def over(self) -> bool:
         """Return whether the run is over."""
-        return self._phase is _Phase.LEFT or self._own.is_over()
+
+    @property
+    @abstractmethod
+    def held_out(self) -> tuple[HeldOutLoss, ...]:
+        """The evaluations since the run began or resumed, pooled over the sites; oldest first."""
 
     @property
     def summary(self) -> dict[str, Any]:
         """This worker's summary, after the last round. Raises `ConfigError` before."""
-        outcome = self._own.outcome
-        if outcome is None or outcome.summary is None:
+        if (summary := self._summary()) is None:
             raise ConfigError("run.summary: a worker has a summary when it has done the last round")
-        return outcome.summary
-
-    # -------------------------------------------------------------------------------------- helpers
-
-    @contextlib.contextmanager
-    def _training(self, steps: int, epochs: float | None) -> Iterator[None]:
-        if self._phase.has_started:
-            self._check_late_loop(steps)
-        self._wanted = steps, epochs
-        if not self._phase.has_started:
-            self.start()
-        try:
-            yield  # after an exception the run is left as `start` says, when its cause is known
-        except GeneratorExit:
-            if is_left_by_break():
-                self._has_broken_off = True
-                self.finish()
-            raise
-        self.finish()
-
-    def _check_late_loop(self, steps: int) -> None:
-        """Accept the first loop of a run that `with` has started, as --rounds gave its length."""
-        if self._wanted or self._num_step_calls or self._phase is _Phase.LEFT:
-            raise ConfigError(
-                "a run has one loop of `run.steps` or `run.epochs`, and this one has trained "
-                "already; call `gm.join` again for another"
-            )
-        if self._loader is not None and self._loader.site_data != self._declared_data:
-            raise ConfigError(
-                "with --rounds, `with` starts the run before the loop has named its `accumulate` "
-                "or a stream's epochs; leave --rounds out"
-            )
-        if steps != self.num_steps and self._site.is_leader:
-            notify(
-                "length_overruled",
-                f"this program asks for {steps} steps, but --rounds {self.num_rounds} decides: the "
-                f"run has {self.num_steps}; leave --rounds out for the program's length",
-            )
-
-    def _next_step(self) -> int | None:
-        if self._own.position is None:  # `with` has started it
-            return None if self.over else self.steps_completed
-        return super()._next_step()
-
-    def _queue(self) -> StepQueue | None:
-        if (
-            self._phase is not _Phase.INSIDE
-            or self._own.outcome is not None
-            or self._own.position is None
-        ):
-            return None
-        return self._own.position.queue
-
-    def _begin_pass(self, epoch: int | None) -> None:
-        self._own.begin_pass(epoch)
-
-    def _note_shards(self) -> None:
-        """Prepare for a program that may divide its data by hand."""
-        if self._loader is not None:
-            return
-        self._state.num_shards = self.num_workers
-        if self.num_workers > (planned := self._reservation().num_workers) and self._site.is_leader:
-            notify(
-                "shards_overlap",
-                f"this added site is worker {self.worker} of {self.num_workers}, and the planned "
-                f"sites count {planned}: shards by `run.num_workers` overlap. "
-                f"`run.prepare(loader)` gives an added site examples of its own",
-            )
-
-    def _pass_step(self) -> None:
-        self.step(self._last_loss, num_samples=0)
+        return summary
 
     @property
-    def _came_late(self) -> bool:
-        return self._process is not None and self._process.summary is None
+    @abstractmethod
+    def _rank(self) -> int:
+        """This process's index in its site."""
 
-    def _length(self) -> RunLength:
-        return RunLength(self.num_steps, self._reservation().num_workers, self.tokens)
+    @abstractmethod
+    def _step(
+        self, loss: Tensor | float | Closure | None, num_samples: Tensor | int | None
+    ) -> bool: ...
 
-    def _on_result(self, done: Future[dict[str, Any]]) -> None:
-        if not self._watchdog.ends_program:
-            self._own.end(EndOfPart.of(done))
+    @abstractmethod
+    def _log(self, numbers: Mapping[str, Tensor | float]) -> None: ...
 
-    def _raise_failure(self) -> None:
-        assert self._own.outcome is not None
-        if self._watchdog.is_interrupted:
-            with contextlib.suppress(Interrupted):
-                self._own.outcome.raise_error()
-            raise KeyboardInterrupt
-        self._own.outcome.raise_error()
+    @abstractmethod
+    def _summary(self) -> dict[str, Any] | None: ...
 
-    def _leave(self, error: BaseException | None = None) -> None:
-        """Stop the network thread, and wait until it has ended.
+    def _busy(self, reason: str, at_most_s: float) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
 
-        Args:
-            error: the exception of the user's program, which is reported to the others.
-        """
-        self._watchdog.is_leaving = True
-        is_aborted = (
-            isinstance(error or sys.exception(), KeyboardInterrupt) and not self._own.outcome
-        )
-        forget_loop(self)
-        self._at_exit.cancel()
-        if self._result is not None and not self._result.done():
-            self._begun.wait()
-            assert self._loop is not None
-            with contextlib.suppress(RuntimeError):  # it has ended in this moment
-                self._loop.call_soon_threadsafe(self._stop, error)
-            self._own.end(EndOfPart())
-        self._thread.shutdown(wait=True)
-        if is_aborted and self._process is not None:
-            notify("interrupted", f"interrupted: {self._process.stop_note()}", severity="info")
-        if self._holder is not None:  # still open if the run was refused before its worker began
-            self._holder.close()
-        if self._phase is not _Phase.LEFT and self._site.is_leader:
-            done = self._own.outcome
-            self._options.events("end", {"summary": None if done is None else done.summary})
-        self._options.events.close()
-        self._own.close()
-        self._watchdog.leave_ranks()
-        self._site.close()
-        self._after_leaving.close()
-        self._phase = _Phase.LEFT
-        self._watchdog.close()
-        if self._loader is not None:
-            self._loader.close()
 
-    def _stop(self, error: BaseException | None) -> None:
-        if self._process is not None:
-            self._process.stop()
-        if self._main is not None:
-            self._main.cancel(repr(error) if isinstance(error, Exception) else None)
-
-    def _run_network_thread(self) -> dict[str, Any]:
-        """Run this worker; its arithmetic on a device does not queue behind the user's steps."""
-        with own_stream(self._own.replica.parameters.device):
-            return asyncio.run(self._take_part())
-
-    async def _take_part(self) -> dict[str, Any]:
-        """Run this worker, in the network thread."""
-        self._loop = asyncio.get_running_loop()
-        self._main = asyncio.current_task()
-        self._begun.set()
-        options = self._options
-        reserved = self._reservation()
-        self._own.length = self._length()
-        self._note_shards()
-        if warning := length_warning(self._schedule_steps, self._own.length):
-            notify("schedule_length", warning)
-        assert self._holder is not None
-        with self._holder:
-            free_port(self._holder, options.listen)
-            work = UserJob(
-                method=self._method,
-                training=options.training(self._settings),
-                settings=options.shared_settings(self._settings),
-                checkpoint_every=options.checkpoint_every,
-                own=self._own,
-                tokenizer=self._tokenizer,
-            )
-            self._process = UserWorkerProcess(
-                work,
-                ProcessLink(
-                    options.address, credentials=self._credentials, **options.link_options()
-                ),
-                folder=options.folder,
-                worker=reserved.worker,
-                events=options.events,
-                digests=False,
-                journal=True,
-                evaluates=True,
-            )
-            self._process.notices = options.events.notices
-            self._watchdog.watch_worker(self._process, self._in_network_thread, self._stop)
-            self._process.await_conclusion = self._own.await_conclusion if self._concludes else None
-            self._process.write_template = work.write_template
-            self._process.position = self._own.position
-            self._process.used_rates = lambda: self._own.rates.used
-            self._process.loader_length = self._state.loader_length()
-            self._process.on_step_offset = self._set_step_offset
-            announce: Callable[..., None] = self._process.announce
-            self._own.on_changes = partial(self._loop.call_soon_threadsafe, announce)
-            progress = self._process.progress
-            self._own.shared_model = self._process.shared_model
-            process = self._process  # a resumed one may keep the settings of its checkpoints
-            self._own.scales_steps = lambda: process.job.method.scales_steps
-            self._own.count_rounds = lambda: progress.rounds_completed
-            self._own.copying = partial(progress.working, "copying its model", is_awaited=True)
-            return await self._process.run()
+__getattr__ = former_names(__name__)

@@ -24,6 +24,7 @@ from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.site import notify_of_site
+from gossamer.cluster.join.site_run import SiteRun, is_site
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Declaration, Stage
 
@@ -58,7 +59,7 @@ class TrainerData:
         """
         run = self._run
         if run._loader is None:  # otherwise the program has prepared it
-            if run.is_alone:
+            if not is_site(run):
                 return None
             if run._state.has_position_of(loader):
                 obstacle = "`state=` has the data's position"
@@ -87,7 +88,7 @@ class TrainerData:
 
     def warn_of_own_order(self, obstacle: str) -> None:
         """Tell the user that the run does not divide the Trainer's data."""
-        if self._run.num_workers > 1:
+        if is_site(self._run) and self._run.num_workers > 1:
             notify_of_site(
                 self._run._site,
                 "order_not_guaranteed",
@@ -134,7 +135,7 @@ class TrainerData:
         return self.steps_in_epoch + 1 == self.epoch_steps
 
 
-def is_shared(run: Run, user: UserLoader) -> bool:
+def is_shared(run: SiteRun, user: UserLoader) -> bool:
     """Wait for the other sites, and return whether all have this dataset."""
     if run.num_workers == 1:
         return True
@@ -177,7 +178,7 @@ def samplers_of(loader: Any) -> list[Any]:
 
 def shuffle_anew(run: Run, loader: Any, step: int) -> None:
     """Give a loader outside the run's order a seed of its site, and of the step it begins at."""
-    if run._state.has_position_of(loader):
+    if not is_site(run) or run._state.has_position_of(loader):
         return
     shift = step + (run.worker << 20)
     if shift:

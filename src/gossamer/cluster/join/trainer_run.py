@@ -13,6 +13,7 @@ from torch import Tensor
 from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.options import allowance_s
 from gossamer.cluster.join.run import Run
+from gossamer.cluster.join.site_run import is_site
 from gossamer.cluster.join.trainer_data import TrainerData
 from gossamer.errors import ConfigError
 
@@ -56,7 +57,7 @@ class TrainerRun:
     def check_new(self, ranks: int, advice: str = "make the process group first") -> None:
         """Raise `ConfigError` if the run has started, or its site lacks some of these `ranks`."""
         self.run._check_new()
-        if not self.run.is_alone and ranks > self.run._site.size:
+        if is_site(self.run) and ranks > self.run._site.size:
             raise ConfigError(
                 f"{ranks} processes train this model together, and are one worker: {advice}, and "
                 f"give `gm.join(..., site=dist.group.WORLD)`"
@@ -65,16 +66,16 @@ class TrainerRun:
     @property
     def given_steps(self) -> int | None:
         """The run's steps, if --rounds decides them."""
-        return self.run.num_steps if not self.run.is_alone and self.run._has_given_rounds else None
+        return self.run.num_steps if is_site(self.run) and self.run._has_given_rounds else None
 
     @property
     def began_before_0_6(self) -> bool:
         """Return whether the run keeps the schedule and data order of an earlier release."""
-        return not self.run.is_alone and self.run._keeps_former_schedule()
+        return is_site(self.run) and self.run._keeps_former_schedule()
 
     def mark(self) -> dict[str, Any]:
         """Return what tells this run's checkpoints of the Trainer from earlier ones."""
-        if self.run.is_alone:
+        if not is_site(self.run):
             return {}
         options = self.run._options
         return {
@@ -112,11 +113,12 @@ class TrainerRun:
         """
         run, given = self.run, self.given_steps
         run._tokenizer = tokenizer
-        if compares and not run.is_alone:
-            run._own.tokenizer = tokenizer
+        if is_site(run):
+            run._yields_to_rounds = run._concludes = True
+            if compares:
+                run._own.tokenizer = tokenizer
         steps = math.ceil((last_step - self.first_step) / self.data.optimizer_steps)
         epochs = epochs if self.data.epoch_steps and not self.first_step else None
-        run._yields_to_rounds = run._concludes = True
         if given is not None and (steps < 1 or (given in (steps, last_step) and not epochs)):
             run.start()
         elif steps < 1 and not run.is_alone:
@@ -145,19 +147,19 @@ class TrainerRun:
     @property
     def position(self) -> str:
         """How far the run is, for messages."""
-        return f"{self.step} steps" if self.run.is_alone else self.run._position()
+        return self.run._position() if is_site(self.run) else f"{self.step} steps"
 
     @property
     def is_leader(self) -> bool:
         """Return whether this process is its site's rank 0."""
-        return not self.run._rank if isinstance(self.run, AloneRun) else self.run._site.is_leader
+        return self.run._rank == 0
 
     @property
     def rank_share(self) -> float:
         """The part of a whole site's count that each rank gives to `count_step` or `report`."""
         run = self.run
         return (
-            1 / run._data_rank()[1] if run.is_alone else run._own.ranks_per_batch / run._site.size
+            run._own.ranks_per_batch / run._site.size if is_site(run) else 1 / run._data_rank()[1]
         )
 
     def count_step(
@@ -172,10 +174,10 @@ class TrainerRun:
             num_samples = num_samples + self._num_samples if data.uncounted else num_samples
             self._num_samples = num_samples
         data.uncounted = (data.uncounted + 1) % data.optimizer_steps
-        if data.uncounted:
-            run._is_at_boundary = False
-        else:
+        if not data.uncounted:
             run.step(loss, num_samples=num_samples)
+        elif is_site(run):
+            run._is_at_boundary = False
         self._within = max(self._within, data.uncounted) if run.steps_completed == completed else 0
         return range(min(before + 1, self.step) if self.run.over else before + 1, self.step + 1)
 
@@ -188,13 +190,13 @@ class TrainerRun:
 
     def long_step(self, work: str) -> AbstractContextManager[None]:
         """Return a context for announced work that counts as training time."""
-        if self.run.is_alone or (process := self.run._process) is None:
+        if not is_site(self.run) or (process := self.run._process) is None:
             return nullcontext()
         return process.progress.busy(work, allowance_s(self._pause_at_most), is_step=True)
 
     def expect_sparse_rewards(self) -> None:
         """Tell the update guard that rounds may lack a gradient, so that norms may jump."""
-        if not self.run.is_alone:
+        if is_site(self.run):
             self.run._own.replica.sparse_steps = self.data.optimizer_steps
 
     def end_pause(self) -> None:
@@ -203,13 +205,13 @@ class TrainerRun:
 
     def shared_model(self) -> AbstractContextManager[None]:
         """Return a context in which the model has the run's weights, to evaluate or save them."""
-        if self.run.is_alone:
+        if not is_site(self.run):
             return nullcontext()
         return self.run._own.using_shared_model(is_at_boundary=self.run._is_at_boundary)
 
     def report(self, means: Mapping[str, float], count: float) -> None:
         """Pool this rank's held-out "loss" and other means of `count` examples with the sites'."""
-        if not self.run.is_alone:
+        if is_site(self.run):
             self.run._note_held_out({name: (mean * count, count) for name, mean in means.items()})
 
     def share_best(
@@ -236,6 +238,7 @@ class TrainerRun:
             if keeps and run.over:  # otherwise `leave` saves it
                 run._results.save(run._model, run._tokenizer)
             return True
+        assert is_site(run)
         if not (run.over or run._has_given_rounds):
             run._complete_round()
         if run._own.outcome is None or run._own.outcome.summary is None:
@@ -263,15 +266,20 @@ class TrainerRun:
         self.hooks.close()
         if not self.has_started:
             return
-        is_early = error is None and not run.is_alone and not run.over
-        is_early = is_early and (is_interrupted or run._has_given_rounds)
-        if is_early:
+        is_early = False
+        if (
+            error is None
+            and is_site(run)
+            and not run.over
+            and (is_interrupted or run._has_given_rounds)
+        ):
+            is_early = True
             run._leave()
         run.finish(error)
         self._training.close()
         if is_early:
             warnings.warn(
-                f"the Trainer has stopped after {run._position()}, and the run continues without "
+                f"the Trainer has stopped after {self.position}, and the run continues without "
                 f"this worker; `run.end_early()` ends it for all",
                 stacklevel=3,
             )

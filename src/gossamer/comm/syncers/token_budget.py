@@ -12,7 +12,7 @@ first, the others would train on alone, and the model would forget the fast site
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from gossamer.comm.syncers.letters import NOTHING, LetterContext, newest
 from gossamer.comm.syncers.rule import MergeRule
@@ -32,6 +32,16 @@ def budget_of(ctx: LetterContext, *, in_step: bool) -> float | None:
     if ctx.tokens is not None or ctx.data_weights is None or in_step:
         return ctx.tokens
     return ctx.num_workers * ctx.num_rounds * ROUND_UNITS
+
+
+class _Reported(NamedTuple):
+    """A learner's reports since it joined, and as they stood when the last total came."""
+
+    tokens: int
+    steps: int
+    tokens_at_total: int = 0
+    steps_at_total: int = 0
+    total_at_ms: int = 0
 
 
 class _Counting(Protocol):
@@ -92,8 +102,7 @@ class SharedRounds:
     Args:
         tokens: the count of the whole run, from `budget_of`.
         trained: tokens of all learners together, as last received.
-        told: own tokens and steps, as this learner has reported them since it joined; then its
-            tokens, steps and milliseconds when the last sum came. Kept up to date.
+        told: the stored form of `_Reported`, as far as its fields are set. Kept up to date.
         inner_steps: H.
     """
 
@@ -105,7 +114,7 @@ class SharedRounds:
         self.trained = trained
         self._told = told
         self._inner_steps = inner_steps
-        if not told[2:]:
+        if len(told) < len(_Reported._fields):
             self._note_total_received()
         self._update_schedule()
 
@@ -114,9 +123,11 @@ class SharedRounds:
         ctx = self._ctx
         if ctx.tokens is None:
             tokens = num_steps * -(-ROUND_UNITS // self._inner_steps)
-        self._told[:2] = own, steps = self._told[0] + tokens, self._told[1] + num_steps
+        before = _Reported(*self._told)
+        tokens, steps = before.tokens + tokens, before.steps + num_steps
+        self._told[:] = before._replace(tokens=tokens, steps=steps)[: len(self._told)]
         for syncer in ctx.syncers:
-            ctx.post(syncer, "trained", NOTHING, step=steps, note=(own,), traffic=CONTROL)
+            ctx.post(syncer, "trained", NOTHING, step=steps, note=(tokens,), traffic=CONTROL)
             told = newest(ctx, syncer, "total", numbers=1)
             if told is not None:
                 self.trained = max(self.trained, told.note[0])
@@ -132,17 +143,24 @@ class SharedRounds:
 
     def _note_total_received(self) -> None:
         if self._ctx.rules.estimates_tokens:
-            self._told[2:] = *self._told[:2], round(self._ctx.now() * 1000)
+            reported = _Reported(*self._told)
+            self._told[:] = reported._replace(
+                tokens_at_total=reported.tokens,
+                steps_at_total=reported.steps,
+                total_at_ms=round(self._ctx.now() * 1000),
+            )
 
     def _estimate(self) -> int:
         """Return the last total received; if it is old, plus an estimate of the tokens since."""
         ctx = self._ctx
         if not ctx.rules.estimates_tokens:
             return self.trained
-        own, steps, own_then, steps_then, then_ms = self._told
-        is_long = steps - steps_then >= _ROUNDS_WITHOUT_TOTAL * self._inner_steps
-        if is_long and ctx.now() - then_ms / 1000 > ctx.deadline:
-            return self.trained + (own - own_then) * ctx.num_workers
+        reported = _Reported(*self._told)
+        is_long = (
+            reported.steps - reported.steps_at_total >= _ROUNDS_WITHOUT_TOTAL * self._inner_steps
+        )
+        if is_long and ctx.now() - reported.total_at_ms / 1000 > ctx.deadline:
+            return self.trained + (reported.tokens - reported.tokens_at_total) * ctx.num_workers
         return self.trained
 
     def _update_schedule(self) -> None:

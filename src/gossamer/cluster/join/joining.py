@@ -1,0 +1,274 @@
+"""Joins a run from your own training program, with any model, optimizer and loop.
+
+run = gm.join(model=model, optimizer=optimizer)
+loader, scheduler = run.prepare(loader, scheduler)
+for epoch in run.epochs(3):
+    for batch in loader:
+        ...
+        optimizer.step()
+        run.step(loss)
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from gossamer.cluster.join.alone import AloneRun
+from gossamer.cluster.join.closure import ClosureEngine
+from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
+from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
+from gossamer.cluster.join.events import ListenerThread
+from gossamer.cluster.join.models import Models
+from gossamer.cluster.join.options import (
+    Options,
+    check_given_address,
+    check_method,
+    checked_interval,
+    checked_link,
+    default_group,
+    environment_of,
+    method_of_run,
+    trains_alone,
+)
+from gossamer.cluster.join.parameters import MasterWeights
+from gossamer.cluster.join.process_group import site_of
+from gossamer.cluster.join.run import Run
+from gossamer.cluster.join.site_run import SiteRun, leave_abandoned
+from gossamer.cluster.join.state_device import checked_state_on
+from gossamer.cluster.join.turns import TurnEngine
+from gossamer.cluster.join.user_state import Stateful
+from gossamer.cluster.join.zero.engines import group_of
+from gossamer.cluster.outcome import supervise_program
+from gossamer.cluster.process.base import Events, silent
+from gossamer.cluster.storage.remote import Home
+from gossamer.membership.settings import Interval, StateOn
+from gossamer.membership.spec import Moments
+from gossamer.methods.base import Method
+from gossamer.utils import grpc_environment
+from gossamer.utils.debug_log import start_debug_log
+from gossamer.utils.loader_signals import shield_loaders
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+
+_USED_ALONE = {
+    "model",
+    "ema",
+    "optimizer",
+    "scheduler",
+    "evaluate",
+    "site",
+    "seed",
+    "folder",
+    "events",
+}
+
+
+def join(
+    address: str | None = None,
+    *,
+    method: Method | None = None,
+    model: Models | None = None,
+    optimizer: Optimizers = None,
+    scheduler: Schedulers = None,
+    state: Mapping[str, Stateful] | None = None,
+    ema: object = None,
+    master_weights: MasterWeights | None = None,
+    predict: Predict | None = None,
+    evaluate: Evaluate | None = None,
+    site: ProcessGroup | None = None,
+    seed: int | None = None,
+    worker: int | None = None,
+    listen: str | None = None,
+    advertise: str | None = None,
+    data_port: int | None = None,
+    certificates: Path | str | None = None,
+    folder: Path | str | None = None,
+    rate: float | str | None = None,
+    checkpoint_every: Interval | None = None,
+    rejoin_moments: Moments | None = None,
+    batch_sizes: Sequence[int] | None = None,
+    events: Events = silent,
+    state_on: StateOn = "auto",
+    proxy: str | None = None,
+) -> Run:
+    """Join a run from your own training loop, or train alone without a launcher or address.
+
+    Start the program with `gossamer launch` or `gossamer start`. All workers must build the same
+    model, with the same frozen weights; this is checked. The others begin with the first worker's
+    parameters. Give the training loader to `Run.prepare`, loop over `Run.epochs` or `Run.steps`,
+    and call `Run.step` after each step of the optimizer.
+
+    `method`, `seed`, `batch_sizes` and `rejoin_moments` default to the coordinator's values, and
+    must match them if given. Without `method` this call waits for the coordinator.
+
+    A worker that joins late or returns copies the parameters, the optimizer state and the scheduler
+    state of another worker.
+
+    A method that makes its own steps, such as `local_mixvr`, takes `run.step(closure)` in place of
+    `optimizer.step()`, and only the learning rate from the optimizer. Step the scheduler after it.
+
+    The others continue without a worker that does no step within the run's deadline. They wait for
+    work between two epochs, and for work that `Run.busy` announces.
+
+    Several processes that train one model together (`fully_shard`, DistributedDataParallel) are one
+    worker: each passes its process group as `site=`, and makes the same calls at the same steps.
+    Other sites may have another number of processes, or distribute the model in another way.
+
+    Args:
+        address: HOST:PORT of the coordinator. Leave it out in a program that `gossamer launch`
+            or `gossamer start` runs: the address comes from the environment, and so do `worker`,
+            `listen`, `data_port`, `certificates` and `folder` unless they are given.
+        method: needed only for a method of your own, as no code is taken from the coordinator.
+        model: updated in place. Its trainable parameters become views of one flat vector if they
+            are fp32 on the CPU; otherwise they are copied from and to it in each round. The model
+            may be moved or cast later, but names and shapes of its parameters must not change.
+            Until the run is entered it may be empty, on the meta device, or left to `Run.use`.
+            Several go in a dict or list. What the optimizers train outside it is exchanged too.
+            A DeepSpeed engine brings its `optimizer`, `scheduler` and `site`.
+        optimizer: one or several; a worker that joins later copies their state. The run warns if
+            the sites' learning rates differ.
+        scheduler: one or several learning-rate schedulers that count the run's steps. Give those
+            of the program alone to `Run.prepare`.
+        state: objects with `state_dict` and `load_state_dict` by name, such as a GradScaler. They
+            are saved per rank, and never taken from another site. The coordinator keeps a copy of
+            up to 128 KiB, for a site that loses its disk.
+        ema: a moving average of the weights with `state_dict` and `load_state_dict`, or a dict or
+            list of them. It is checkpointed, copied to joiners, and ends equal at all sites.
+        master_weights: function that returns the optimizer's own copies of the parameters by name,
+            if it has such copies (Apex, Transformer Engine, Megatron). `Run.step` raises an error
+            if this is needed and missing.
+        predict: function that returns the model's logits on a fixed batch, for methods that compare
+            predictions, and for the JS distance between replicas.
+        evaluate: function that takes the model and returns its held-out `(loss_sum, count)`, the
+            mean, or a dict of either with "loss" and other metrics; see `Run.held_out`. `Run.step`
+            calls it every `measure.every` rounds and at the end, on each rank, in `eval` mode and
+            without gradients. The others wait for up to an hour.
+        site: process group that trains the model. Each of its processes keeps and exchanges a part
+            of the model. Rank 0 communicates with the coordinator, and calls `events`. Default:
+            all processes of torchrun, if the worker's index comes from the environment.
+        seed: the run's seed, for the method's random choices.
+        worker: index of this worker; None: the one in the certificate, or any free one.
+        listen: HOST:PORT where this worker listens; port 0 takes a free one. Default: loopback,
+            so that it uses only outbound connections.
+        advertise: address at which the others reach this worker; default: the one listened on.
+        data_port: port for large payloads; default: any free one. The ranks of a site that share a
+            machine take this one and the next. Give the port of `listen` to use a single port.
+        certificates: folder with this worker's certificate; None on loopback only.
+        folder: folder for checkpoints and results; None: none are written. With a URL, such as
+            "s3://bucket/run", files are written to runs/s3/bucket/run and copied to the URL, from
+            which a new machine continues. The trained model is in worker-NNN/model, in the form
+            that `from_pretrained` loads.
+        rate: bandwidth of this worker's link, such as "100Mbit/s" or bytes per second. The worker
+            sends no faster, and divides it evenly between its peers; None: no limit.
+        checkpoint_every: rounds or time between checkpoints; 0: only at a stop; None: the run's.
+        rejoin_moments: optimizer state of a worker that joins or returns: a copy from its "donor",
+            "reset", or "keep" that of its own checkpoint; None: `faults.rejoin_moments`.
+        batch_sizes: size of each worker's batches, if slower workers get smaller ones; averages
+            give them less weight then. The same as the coordinator's `--set train.batch_sizes=...`.
+        events: function that is called in another thread with events: rounds, joins and losses
+            of workers, and the end. Its errors are logged.
+        state_on: where the flat vector and the method's state are kept: on the model's "device",
+            which is faster, or in "host" memory. "auto": on the device if they take at most a tenth
+            of its free memory, after gradients and optimizer state.
+        proxy: URL of an HTTP proxy for addresses that cannot be reached directly,
+            "http://HOST:PORT".
+
+    Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
+    and for a scheduler without its optimizer.
+    """
+    given = dict(locals())
+    supervise_program()
+    check_evaluate(evaluate)
+    if trains_alone(address, worker):
+        return _alone(given)
+    shield_loaders()
+    listener = _begin_reporting(events)
+    if method is not None:
+        check_method(method, master_weights, rejoin_moments)
+    _check_locations(address, certificates, folder)
+    address, environment = environment_of(address)
+    options = Options(
+        address=address,
+        seed=seed,
+        worker=environment.worker if worker is None else worker,
+        certificates=environment.certificates if certificates is None else Path(certificates),
+        folder=environment.folder_for(folder),
+        **checked_link(given, environment),
+        checkpoint_every=checked_interval(checkpoint_every),
+        state_on=state_on,
+        rejoin_moments=rejoin_moments,
+        batch_sizes=None if batch_sizes is None else tuple(batch_sizes),
+        events=listener,
+        evaluate=evaluate,
+    )
+    leave_abandoned(options.address)
+    site = site or group_of(model)
+    together = site_of(default_group(environment) if site is None and worker is None else site)
+    if method is None:
+        method, options = method_of_run(options, together)
+        check_method(method, master_weights, rejoin_moments)
+    state_on = checked_state_on(options.state_on, method)
+    engine = _engine_for(method, master_weights, site=together, predict=predict, state_on=state_on)
+    run = SiteRun(engine, method, options, together, master_weights)
+    run.use(model, optimizer=optimizer, scheduler=scheduler, state=state, ema=ema)
+    if together.size > 1:  # now, as one of them may ask for its index while the others do not
+        _ = run.worker
+    return run
+
+
+def _alone(given: Mapping[str, Any]) -> AloneRun:
+    """Return the run of a program that trains alone, from the arguments of `join`."""
+    defaults = join.__kwdefaults__ or {}
+    alone = AloneRun(
+        method=given["method"],
+        evaluate=given["evaluate"],
+        group=given["site"],
+        seed=given["seed"] or 0,
+        folder=given["folder"],
+        events=given["events"],
+        unused=[name for name in defaults.keys() - _USED_ALONE if given[name] != defaults[name]],
+    )
+    alone.use(**{name: given[name] for name in ("model", "optimizer", "scheduler", "ema")})
+    return alone
+
+
+def _check_locations(
+    address: str | None, certificates: Path | str | None, folder: Path | str | None
+) -> None:
+    """Raise `ConfigError` for an invalid address, or a URL that nothing can write to."""
+    if address is not None:
+        check_given_address(address, certificates)
+    if folder is not None:
+        Home.of(folder)
+
+
+def _begin_reporting(events: Callable[[str, dict[str, Any]], None]) -> ListenerThread:
+    """Start the debug log, and take this thread's notices for a new worker."""
+    start_debug_log()
+    listener = ListenerThread(events)
+    listener.notices.enter()
+    _warn_of_crashing_forks()
+    return listener
+
+
+def _engine_for(
+    method: Method, master_weights: MasterWeights | None, **options: Any
+) -> Callable[..., UserEngine]:
+    """Return the function that makes a method's engine of a model, optimizer and scheduler."""
+    if method.makes_own_steps:
+        return partial(ClosureEngine.for_method, method, **options)
+    return partial(TurnEngine.of, master_weights=master_weights, **options)
+
+
+def _warn_of_crashing_forks() -> None:
+    if grpc_environment.MAY_CRASH_FORKS:
+        warnings.warn(
+            "grpc was imported before gossamer, so processes that a data loader forks during the "
+            "run may crash; import gossamer first, or set GRPC_ENABLE_FORK_SUPPORT=0",
+            stacklevel=4,
+        )
