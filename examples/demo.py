@@ -134,16 +134,14 @@ def main(changes: Sequence[str]) -> None:
     launch_with_crash(run, [*changes, *budget], train.rounds)
 
     say("For comparison, one worker trains alone: on as much text, and for as many steps.")
-    baseline = with_changes(
-        with_one_worker(recipe), ["run.world=sim", "run.play=false", "measure.every=0"]
-    )
+    baseline = with_changes(with_one_worker(recipe), ["run.world=sim", "run.play=false"])
     (file := folder / "alone.toml").write_text(dump_recipe(baseline))
-    length = f"--set=train.rounds={all_rounds}"
-    with in_background(longer.with_suffix(".log"), "train", file, length, "--out", longer):
+    options = f"--set=train.rounds={all_rounds}", "--set=measure.every=0"
+    with in_background(longer.with_suffix(".log"), "train", file, *options, "--out", longer):
         gossamer("train", file, "--out", alone)
 
-        say("The report shows the loss, the crash and the timeline of each worker.")
-        gossamer("report", run, "--out", page)
+        say("The report shows the crash, the return, and one worker alone for as many steps.")
+        gossamer("report", run, alone, "--out", page)
 
         say("The workers' model writes. A model this small learns short words, but no grammar.")
         gossamer("sample", run, "--length", "300", "--temperature", "0.6")

@@ -52,7 +52,10 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
     text = done.stdout.partition("--temperature 0.6")[2].partition("\n== ")[0]
     assert len(re.findall("[a-z]+", text)) > 20
     assert (folder / "report.html").as_uri() in done.stdout
-    assert "decoupled_diloco" in (folder / "report.html").read_text()
+    page = (folder / "report.html").read_text()
+    assert "decoupled_diloco" in page and "local_sgd, one worker alone" in page
+    assert "worker 1 lost" in page and ("worker 1 back" in page or not has_returned)
+    assert [event["round"] for event in alone.events("measure")][-3:] == [2, 4, 6]
 
 
 @pytest.mark.scheduled

@@ -11,13 +11,11 @@ from gossamer.utils.units import format_duration
 _NAMED_MAX = 4
 
 
-def age_lines(
-    processes: Iterable[Mapping[str, Any]], name: Callable[[int], str], passed_s: float = 0.0
-) -> list[str]:
+def age_lines(processes: Iterable[Mapping[str, Any]], name: Callable[[int], str]) -> list[str]:
     """Return a line for each kind of age, with the oldest first.
 
     Args:
-        processes: each with `worker` and `ages`, as in a status that is `passed_s` old.
+        processes: each with `worker` and `ages`, as in a status.
         name: returns the name of a peer id.
     """
     ages = {row["worker"]: row["ages"] for row in processes}
@@ -26,7 +24,7 @@ def age_lines(
         known = [(peer_id, own[kind]) for peer_id, own in ages.items() if kind in own]
         parts = []
         for peer_id, age in sorted(known, key=lambda item: -item[1]["seconds"])[:_NAMED_MAX]:
-            span = format_duration(age["seconds"] + passed_s)
+            span = format_duration(age["seconds"])
             parts.append(
                 f"{f'{span} ago' if age['count'] else f'none in {span}'} ({name(peer_id)})"
             )

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 import numpy as np
 
 from gossamer.report.gaps import without_gaps
+from gossamer.report.loss_marks import Mark, draw_marks, mark_columns, marks_of
 from gossamer.report.plots import (
     DASHES,
     INK,
@@ -110,17 +111,32 @@ def loss_plots(records: Sequence[Record]) -> dict[str, Plot]:
         unit: Axis("samples", literal(unit) + " trained{}", _COUNT_UNITS),
         "bytes": Axis("bytes_sent", "sent by each worker ({})", BYTE_UNITS),
     }
+    if len({record.is_real for record in records}) > 1:  # virtual and real time do not compare
+        axes = {"rounds": Axis("round", "rounds{}", _COUNT_UNITS), **axes}
+    if any(record.row["workers"] > 1 for record in records):
+        records = [_named_if_alone(record) for record in records]
+    marks = {
+        name: found for name, (run, *_) in by_seeds(records).items() if (found := marks_of(run))
+    }
     # Runs that are compared keep their whole cost.
     if len(records) == 1 and (closed := without_gaps(records[0])) is not None:
         records, kept = [closed], ", without the rounds that were undone"
         axes = {title: replace(axis, label=axis.label + kept) for title, axis in axes.items()}
-    return {title: _loss_plot(records, title, axis) for title, axis in axes.items()}
+    return {title: _loss_plot(records, title, axis, marks) for title, axis in axes.items()}
+
+
+def _named_if_alone(record: Record) -> Record:
+    """Return a run with a label that says if it has one worker; a comparison's says so already."""
+    is_alone = record.row["workers"] == 1 and "is_alone" not in record.row
+    return replace(record, label=f"{record.label}, one worker alone") if is_alone else record
 
 
 _COUNT_UNITS = (Unit(" (billions)", 1e9), Unit(" (millions)", 1e6), Unit("", 1.0))
 
 
-def _loss_plot(records: Sequence[Record], title: str, axis: Axis) -> Plot:
+def _loss_plot(
+    records: Sequence[Record], title: str, axis: Axis, marks: Mapping[str, list[Mark]]
+) -> Plot:
     trained, evaluated = (loss_curves(records, loss, axis) for loss in (_TRAINED, _EVALUATED))
     # An evaluation or two are no curve: the training loss then shows how the run went.
     shown = [*evaluated.values(), *(c for name, c in trained.items() if len(evaluated[name]) < 3)]
@@ -149,6 +165,9 @@ def _loss_plot(records: Sequence[Record], title: str, axis: Axis) -> Plot:
             if curve.target is not None:
                 met = np.array(curve.arrival() or [], dtype=np.float64).reshape(-1, 2)
                 columns[f"arrival {name}"] = {"x": met[:, 0] / unit.size, "loss": met[:, 1]}
+    for name, found in marks.items():
+        line = columns[f"{_TRAINED} {name}"]
+        columns[f"marks {name}"] = mark_columns(found, line, is_labelled=len(marks) == 1)
     label = axis.label.format(unit.name)
 
     def draw(sources: Mapping[str, ColumnDataSource]) -> Figure:
@@ -163,6 +182,8 @@ def _loss_plot(records: Sequence[Record], title: str, axis: Axis) -> Plot:
         )
         plot.xaxis.axis_label = PlainText(text=label)  # Bokeh looks for TeX in a string
         _draw_losses(plot, evaluated, sources)
+        for name in marks:
+            draw_marks(plot, sources[f"marks {name}"], name, trained[name].look.colour)
         _draw_targets(plot, targets_of(evaluated), first.free_side(evaluated))
         return plot
 

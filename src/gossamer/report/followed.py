@@ -47,7 +47,8 @@ class FollowedRun:
                 continue
             if not page.events:
                 break
-            self._events += map(json.loads, page.events)
+            events = map(json.loads, page.events)
+            self._events += (e for e in events if e["kind"] != "ages")  # the status has those
             self._run_id, self._last = page.run_id, page.last
         self._events_max = self._events_max or len(self._events) + _ADDED_MAX
         phase = "ended" if status.phase == "ended" else "running"

@@ -10,9 +10,11 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import cached_property
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -23,9 +25,12 @@ from gossamer.report.event_lines import event_line
 from gossamer.report.pair_rates import RateTable, pairs_of_status
 from gossamer.report.records import Event, Record
 from gossamer.report.share_table import recorded_table, share_table, with_pooled
+from gossamer.report.site_table import SITE_HEADINGS, site_rows, trouble_lines
 from gossamer.utils.shell import printable
 
 _CURVES = ("boundary", "round", "measure", "disagreement")
+_ONLY_LIVE = ("state", "last merge")  # columns of the sites' table
+_STALE_S = 15.0  # a coordinator stores its status every 2 s
 _TIMES = ("training_s", "hidden_s", "blocked_s")
 
 
@@ -97,14 +102,41 @@ class RunHistory:
         problems = {(e.get("worker"), e.get("code", e["message"])): e for e in self.of("warning")}
         return sorted([*self.of(*INCIDENTS), *problems.values()], key=lambda event: event["at_s"])
 
+    @cached_property
+    def _newest_status(self) -> Mapping[str, Any]:
+        """Return the coordinator's status, or else the part that it has stored, aged until now."""
+        if self.status is not None or not self.of("ages"):
+            return self.status or {"workers": []}
+        noted = deepcopy(self.of("ages")[-1])
+        passed_s = max(0.0, self.read_s - noted["at_s"])
+        for age in (age for row in noted["processes"] for age in row["ages"].values()):
+            age["seconds"] += passed_s
+        troubles = [{**t, "age_s": t["age_s"] + passed_s} for t in noted.get("troubles", ())]
+        if passed_s > _STALE_S:
+            troubles.insert(0, {"text": "the coordinator stores no news", "age_s": passed_s})
+        num_workers = self._start["workers"]
+        return {"num_workers": num_workers, "workers": noted["processes"], "troubles": troubles}
+
     def ages(self) -> list[str]:
         """Return the lines on the last merge or mix, checkpoint and upload of a running run."""
-        if self.status is not None:
-            return age_lines(self.status["workers"], self._name)
-        if self.phase != "running" or not (noted := self.of("ages")):
+        if self.status is None and self.phase != "running":
             return []
-        passed_s = max(0.0, self.read_s - noted[-1]["at_s"])
-        return age_lines(noted[-1]["processes"], self._name, passed_s)
+        return age_lines(self._newest_status["workers"], self._name)
+
+    def troubles(self) -> list[str]:
+        """Return a line for each thing that is wrong with a running run."""
+        return trouble_lines(self._newest_status) if self.phase == "running" else []
+
+    def sites(self) -> list[tuple[bool, list[str]]]:
+        """Return whether each process is in trouble, and its cells under `SITE_HEADINGS`."""
+        # Stores of releases up to 0.5.0 have only the ages.
+        processes = [row for row in self._newest_status["workers"] if "role" in row]
+        rows = site_rows({**self._newest_status, "workers": processes})
+        if self.phase == "running":
+            return [(bool(p["trouble"]), row) for p, row in zip(processes, rows, strict=True)]
+        for row, heading in product(rows, _ONLY_LIVE):
+            row[SITE_HEADINGS.index(heading)] = ""
+        return [(False, row) for row in rows]
 
     def shares(self) -> RateTable | None:
         """Return the table of the sites' data."""

@@ -37,6 +37,7 @@ from gossamer.report.records import (
     whole_runs,
 )
 from gossamer.report.share_table import recorded_table
+from gossamer.report.site_table import SITE_HEADINGS
 from gossamer.report.swept import swept_settings
 from gossamer.report.tables import remarks, table_cells
 from gossamer.report.time_left import RunStanding
@@ -141,7 +142,7 @@ class Page:
             "report.html",
             title=printable(self.title),
             live=self.live,
-            results=Markup(self._results()),
+            parts={name: Markup(part) for name, part in self._parts().items()},
             histories=self._histories,
             losses=self._losses,
             of_replicas=[
@@ -162,7 +163,7 @@ class Page:
         )
 
     def news(self) -> str:
-        """Return an update for a live page, as JSON: its table, and the columns of its figures."""
+        """Return an update for a live page, as JSON: its texts, and the columns of its figures."""
         columns = {
             plot.name: {
                 name: {key: np.asarray(values).tolist() for key, values in found.items()}
@@ -173,7 +174,7 @@ class Page:
         return to_json(
             {
                 "shape": self._shape,
-                "results": self._results(),
+                **self._parts(),
                 "columns": columns,
                 "zooms": self._zooms,
             }
@@ -192,8 +193,31 @@ class Page:
         ]
         return hashlib.sha256(json.dumps(names).encode()).hexdigest()[:16]
 
+    def _parts(self) -> dict[str, str]:
+        """Return the HTML of the parts that a live page replaces, by name."""
+        return {"heading": self._heading(), "sites": self._sites(), "results": self._results()}
+
+    def _heading(self) -> str:
+        """Return what is wrong and since when, and the state of each unfinished run, as HTML."""
+        return _rendered(
+            "heading.html",
+            troubles=[self._named(h) + line for h in self.histories for line in h.troubles()],
+            states={r.label: r.state for r in self.records if r.state != "finished"},
+            progress=self.progress,
+        )
+
+    def _sites(self) -> str:
+        """Return the table of each real run's sites as HTML; empty if there is none."""
+        tables = []
+        for history in self.histories:
+            if sites := history.sites():
+                title = f"Sites of {history.label}" if len(self.records) > 1 else "Sites"
+                table = RateTable(title, list(SITE_HEADINGS), [row for _, row in sites], [], 1)
+                tables.append((_without_empty_columns(table), [flag for flag, _ in sites]))
+        return _rendered("sites.html", tables=tables)
+
     def _results(self) -> str:
-        """Return the table of results with the states, faults and rates of the runs, as HTML."""
+        """Return the table of results with the faults and rates of the runs, as HTML."""
         rows = table_rows(self.records)
         headings, body = table_cells(rows)
         faults = [
@@ -204,14 +228,12 @@ class Page:
         ]
         more = len(faults) - _FAULTS_SHOWN
         rates = {
-            label: table
+            label: _without_empty_columns(table)
             for label, pairs in pairs_by_run(self.records).items()
             if (table := rate_table(pairs, matrix_max=_MATRIX_MAX)) is not None
         }
         return _rendered(
             "results.html",
-            states={r.label: r.state for r in self.records if r.state != "finished"},
-            progress=self.progress,
             ages={h.label: lines for h in self.histories if (lines := h.ages())},
             headings=[heading.replace("\n", " ") for heading in headings],
             body=body,
@@ -234,9 +256,9 @@ class Page:
         for run in whole_runs(self.records):
             if not run.is_thinned and (not self.histories if run.is_real else _has_own_data(run)):
                 tables[run.label] = recorded_table(run.of("activity"), run.of("measure"))
-        return {label: table for label, table in tables.items() if table is not None}
+        return {label: _without_empty_columns(table) for label, table in tables.items() if table}
 
-    def _named(self, record: Record) -> str:
+    def _named(self, record: Record | RunHistory) -> str:
         return f"{record.label}: " if len(self.records) > 1 else ""
 
 
@@ -262,13 +284,16 @@ def _interest(record: Record) -> tuple[bool, bool, int, float]:
 
 
 def _line(event: Mapping[str, Any], record: Record) -> str:
-    def name(peer_id: int) -> str:
-        syncer = peer_id - record.row["workers"]
-        is_syncer = 0 <= syncer < record.settings.get("method.syncers", 0)
-        return f"syncer {syncer}" if is_syncer else f"worker {peer_id}"
-
     known = ("schema_version", "kind", "time_s")
-    return event_line(event["kind"], {k: v for k, v in event.items() if k not in known}, name=name)
+    fields = {key: value for key, value in event.items() if key not in known}
+    return event_line(event["kind"], fields, name=record.name_of)
+
+
+def _without_empty_columns(table: RateTable) -> RateTable:
+    columns = enumerate(zip(*table.rows, strict=True))
+    kept = [index for index, cells in columns if set(cells) - {"", "-"}]
+    headings, *rows = ([row[index] for index in kept] for row in (table.headings, *table.rows))
+    return table._replace(headings=headings, rows=rows)
 
 
 def _item(plot: Plot) -> dict[str, Any]:

@@ -41,6 +41,7 @@ BLOCKED = "blocked by communication"
 DEAD = "dead"
 JOINING = "joining"
 ACTIVITIES = (TRAINING, HIDDEN, BLOCKED, DEAD, JOINING)
+RETURNS = ("joined", "resumed", "entry")  # the events that end a process's absence
 _LENGTHS = {
     HIDDEN: "hidden_s",
     TRAINING: "training_s",
@@ -144,6 +145,12 @@ class Record:
         """Return whether the run was between real processes, in real time."""
         return self.row.get("world") == "cluster"
 
+    def name_of(self, peer_id: int) -> str:
+        """Return a process's role and index."""
+        syncer = peer_id - self.row["workers"]
+        is_syncer = 0 <= syncer < self.settings.get("method.syncers", 0)
+        return f"syncer {syncer}" if is_syncer else f"worker {peer_id}"
+
     def of(self, kind: str) -> list[Event]:
         """Return the run's events of one kind."""
         return [event for event in self.events if event["kind"] == kind]
@@ -214,7 +221,7 @@ class Record:
                 continue
             if kind == "lost" and event.get("cause") not in IN_ORDER:
                 lost[worker] = event["time_s"]
-            elif kind in ("joined", "resumed", "entry") and worker in lost:
+            elif kind in RETURNS and worker in lost:
                 back_s = event["time_s"]
                 yield Span(worker, DEAD, lost.pop(worker), back_s)
                 starts = (s.start_s for s in worked if s.worker == worker and s.start_s >= back_s)

@@ -172,7 +172,7 @@ async def test_ages_reach_status_page_and_prometheus(tmp_path: Path) -> None:
         worker = Worker(address)
         await worker.join()
         await worker.sees(lambda view: view.phase == "running")
-        while it.history.latest_ages() is None:
+        while not any(p["ages"] for p in (it.history.latest_ages() or {}).get("processes", ())):
             await worker.client.report(report)
             await asyncio.sleep(0.05)
         status = (await worker.client.status()).model_dump(mode="json")

@@ -30,10 +30,10 @@ from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import (
     MAX_MESSAGE_BYTES,
     PEERS_SHOWN,
-    Age,
     EventBatch,
     HeldOutLoss,
     HistoryPage,
+    Status,
 )
 from gossamer.metrics import METRICS
 from gossamer.notices import NoticeRecord
@@ -46,6 +46,10 @@ INCIDENTS = ("lost", *TRAINING_INCIDENTS)
 CODES_MAX = 64  # of one process's problems; further ones are counted as "other"
 _NOBODY = -1  # the worker of the run's own events, in the tables
 _AGES_EVERY_S = 2.0
+_NOTED = {  # the fields of a process's status that a page shows
+    *("worker", "role", "name", "address", "gpus"),
+    *("phase", "retired", "trouble", "steps_per_s", "ages"),
+}
 _LAG_ROUNDS = 4  # by which sites that exchange in every round are apart at most, as a rule
 _UNSHOWN = ("held_out", "pooled")
 _SUMMED = ("samples", "bytes_sent")
@@ -189,19 +193,19 @@ class History:
         with self._writing() as db:
             self._insert(db, row)
 
-    def note_ages(self, ages: Mapping[int, Mapping[str, Age]], generation: int) -> None:
-        """Keep the processes' ages for pages, in place of the earlier ones."""
-        processes = [
-            {"worker": peer_id, "ages": {name: age.model_dump() for name, age in own.items()}}
-            for peer_id, own in ages.items()
-            if own
-        ]
-        last = self._newest.get(("ages", _NOBODY), {"at_s": 0.0, "processes": []})
-        if processes == last["processes"] or abs(time.time() - last["at_s"]) < _AGES_EVERY_S:
+    def note_ages(self, status: Callable[[], Status], generation: int) -> None:
+        """Keep the processes' ages, names and troubles for pages, in place of the earlier ones."""
+        last = self._newest.get(("ages", _NOBODY), {"at_s": 0.0})
+        if abs(time.time() - last["at_s"]) < _AGES_EVERY_S:
+            return
+        now = status()
+        processes = [row.model_dump(include=_NOTED) for row in now.workers]
+        troubles = [trouble.model_dump() for trouble in now.troubles]
+        if not processes and "processes" not in last:
             return
         row = {"kind": "ages", "generation": generation, "at_s": time.time()}
         with self._writing() as db:
-            self._insert(db, {**row, "processes": processes})
+            self._insert(db, {**row, "processes": processes, "troubles": troubles})
             db.execute(
                 "DELETE FROM history WHERE run = ? AND kind = 'ages' "
                 "AND id < (SELECT max(id) FROM history)",

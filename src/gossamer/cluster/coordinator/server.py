@@ -136,7 +136,7 @@ from gossamer.membership.rollback import decide, end_wait
 from gossamer.membership.spec import STOPPING, EventRefused, Ping
 from gossamer.membership.state_machine import Membership
 from gossamer.membership.troubles import TroubleWatch
-from gossamer.membership.views import Notes, ages_of, note_of, status_of, view_of
+from gossamer.membership.views import Notes, note_of, status_of, view_of
 from gossamer.methods.auto_outer import outer_note
 from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.order.ledger import DataLedger, Sites
@@ -543,8 +543,7 @@ class Coordinator:
             self.membership.declaring = set(self._declarations.present)
             self.membership.tick(self._clock.now())
             self._commit()
-            ages = {r.worker: ages_of(r, self._clock.now()) for r in self.membership.seats}
-            self.history.note_ages(ages, self.membership.generation)
+            self.history.note_ages(self.status, self.membership.generation)
             if self._relaying is not None:
                 self._relaying.tick()
             self._complete_rounds()

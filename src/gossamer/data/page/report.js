@@ -49,6 +49,13 @@ for (const input of document.querySelectorAll(".choice input")) {
 }
 
 const title = document.title;
+const noNews = document.getElementById("no-news");
+let updated = new Date();
+
+function showNoNews(reason) {
+  noNews.textContent = `No news since ${updated.toLocaleString("sv")}: ${reason}`; // ISO's order
+  noNews.hidden = false;
+}
 
 async function follow() {
   let response;
@@ -56,17 +63,23 @@ async function follow() {
     response = await fetch("data" + location.search);
   } catch {
     document.title = "(ended) " + title;
+    showNoNews("gossamer watch does not answer");
     return; // the server has gone: what is shown stays
   }
   if (!response.ok) { // the run cannot be read now: it may have ended, or begin again
     document.title = "(no news) " + title;
+    showNoNews(await response.text());
     setTimeout(follow, items.pause_ms);
     return;
   }
   document.title = title;
+  noNews.hidden = true;
+  updated = new Date();
   const answer = await response.json();
   if (answer.shape !== items.shape) return location.reload();
-  document.querySelector("[data-live=results]").innerHTML = answer.results;
+  for (const part of document.querySelectorAll("[data-live]")) {
+    part.innerHTML = answer[part.dataset.live];
+  }
   items.zooms = answer.zooms;
   for (const [id, sources] of Object.entries(answer.columns)) {
     const doc = drawn.get(id);
