@@ -16,6 +16,8 @@ from gossamer.utils.limits import WHOLE_NUMBER_MAX, shortened
 
 # pydantic's messages in the terms of TOML.
 _EXPECTED = {
+    **dict.fromkeys(("int_type", "int_parsing", "int_from_float"), "give a whole number"),
+    **dict.fromkeys(("float_type", "float_parsing"), "give a number, such as 2, 0.5 or 1e-3"),
     "tuple_type": "a list expected, such as [1, 2]",
     "model_type": "a table expected, such as {key = 1}",
 }

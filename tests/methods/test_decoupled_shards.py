@@ -189,6 +189,14 @@ def test_an_answer_that_is_late_is_not_taken_for_damaged(
     assert total(result, "damaged_letters") == 0
 
 
+@pytest.mark.parametrize("codec", ["none", "int8"])
+def test_a_codec_is_advised_only_to_a_run_without_one(codec: str) -> None:
+    late = Warnings()
+    with_a_narrow_link({"inner_steps": H, "due_steps": 2, "codec": codec}, "50bit/s", listener=late)
+    (line,) = [line for line in late.said if "worker 1 was" in line]
+    assert ("codec" in line) == (codec == "none")
+
+
 @pytest.mark.parametrize("settings", [SHARDED, {"inner_steps": H}])
 def test_a_learner_that_is_always_late_for_a_fragment_names_a_remedy_that_works(
     settings: dict[str, Any],

@@ -269,7 +269,7 @@ def test_a_process_that_comes_in_the_last_round_is_told_where_the_result_is(
     run.workers[0].go()
     error = run.workers[1].wait("error")
     assert error["type"] == "TooLate"
-    assert "final.safetensors in the folder of worker 0 (at 127.0.0.1:" in error["message"]
+    assert "worker-000/final.safetensors (at 127.0.0.1:" in error["message"]
     run.workers[0].wait("end")
 
 

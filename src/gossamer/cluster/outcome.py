@@ -10,10 +10,12 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+from functools import cache
 from pathlib import Path
+from types import TracebackType
 from typing import Literal, NamedTuple, cast, get_args
 
-from gossamer.errors import ConfigError
+from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.notices import notify
 
 OUTCOME_VARIABLE = "GOSSAMER_OUTCOME"
@@ -35,6 +37,11 @@ class Outcome(NamedTuple):
 def is_supervised() -> bool:
     """Return whether `gossamer start` has started this process."""
     return bool(os.environ.get(OUTCOME_VARIABLE))
+
+
+def resuming_command() -> str:
+    """Return the words for the command that continues this process's run after a stop."""
+    return "`gossamer launch --resume`" if os.environ.get(LAUNCHED_VARIABLE) else "the same command"
 
 
 def _own_file() -> str | None:
@@ -81,12 +88,26 @@ def supervise_program() -> None:
 
     Raises `SystemExit` if its `--max-restarts` has restarted a site that was stopped or refused.
     """
+    _shorten_tracebacks()
     if not (path := _own_file()):
         return
     atexit.register(_report_refusal)
     outcome = read_outcome(Path(path))
     if outcome is not None and outcome.ending != "finished":
         raise SystemExit(f"this site does not join again: {outcome.message}")
+
+
+@cache
+def _shorten_tracebacks() -> None:
+    """Print an uncaught end of the run as one line, since no line of the program has caused it."""
+    former = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if isinstance(error, RunFailed | Interrupted) and error.__cause__ is None:
+            error.__traceback__ = trace = None
+        former(kind, error, trace)
+
+    sys.excepthook = hook
 
 
 def _report_refusal() -> None:

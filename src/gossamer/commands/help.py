@@ -10,6 +10,7 @@ from typing import Any
 from typer.core import TyperCommand, TyperGroup
 
 from gossamer.errors import ConfigError
+from gossamer.utils.limits import shortened
 from gossamer.utils.shell import gossamer_command
 
 PROGRAM = "gossamer.program"  # in a context's `meta`: the words after `--`
@@ -82,9 +83,29 @@ def _program_in(words: list[str]) -> str | None:
     return None
 
 
+def _number_refusal(error: Any) -> str | None:
+    """Return the refusal of a number with its value and range, which newer typers leave out."""
+    from pydantic import ValidationError
+
+    fault = error.__cause__.errors()[0] if isinstance(error.__cause__, ValidationError) else None
+    if fault is None or not fault["type"].startswith(("int_", "float_", "greater_", "less_")):
+        return None
+    allowed = "a whole number" if fault["type"].startswith("int_") else "a number"
+    for word, bound in ("from", error.param.min), ("up to", error.param.max):
+        allowed += "" if bound is None else f" {word} {bound}"
+    return f"{error.param.opts[0]}: give {allowed}; got {shortened(repr(fault['input']))}"
+
+
 def refusal(error: Any) -> str:
     """Return what is wrong with a command line, and how to write what was probably meant."""
     message = error.format_message() if hasattr(error, "format_message") else str(error)
+    message = _number_refusal(error) or message
+    if sizes := re.search(r"--workers'?: .*'(\d+)(?::|-|\.\.)(\d+)'", message):
+        prepare = gossamer_command("prepare", "--workers", ":".join(sizes.groups()))
+        return (
+            f"{message.rstrip('.')}. For an elastic run use `{prepare} --coordinator HOST:PORT "
+            f"--out DIR`, which prints the command for each machine"
+        )
     context = getattr(error, "ctx", None)
     parameters = [] if context is None else context.command.params
     known = {option for parameter in parameters for option in parameter.opts}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -25,8 +26,8 @@ from gossamer.notices import notify
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import PROGRAM_JSON
 from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
-from gossamer.utils.run_files import WORKER_GLOB
-from gossamer.utils.shell import gossamer_command
+from gossamer.utils.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, worker_folder
+from gossamer.utils.shell import gossamer_command, print_note
 from gossamer.utils.units import format_bytes, format_workers
 
 if TYPE_CHECKING:
@@ -213,6 +214,16 @@ def _launch_program(
     else:
         stdout_console().print(worker_table(summary["status"], {}))
     print_files(plan.folder)
+    finished = (row["worker"] for row in summary["status"]["workers"] if row["phase"] == "finished")
+    folders = (worker_folder(plan.folder, worker) for worker in finished)
+    # A worker without a summary came too late, and may hold the model of an earlier end.
+    _print_model(folder / PROGRAM_MODEL for folder in folders if (folder / SUMMARY).exists())
+
+
+def _print_model(candidates: Iterable[Path]) -> None:
+    """Print where the trained model is; a program may have named a folder of its own."""
+    elsewhere = f"worker-NNN/{PROGRAM_MODEL} of the folder that the program gave to `gm.join`"
+    print_note(f"the trained model is in {next(filter(Path.exists, candidates), elsewhere)}")
 
 
 def _plan(
@@ -256,6 +267,7 @@ def _launch_recipe(
         stdout_console().print(comparison_table([row]))
     print_files(plan.folder.path)
     check_learned(row)
+    _print_model([plan.folder.path / name for name in ("model", "model.safetensors", "")])
 
 
 def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan:

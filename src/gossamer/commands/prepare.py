@@ -164,6 +164,9 @@ def _print_steps(out: Path, done: Preparation, *, only_adds: bool, revokes: bool
         if file.is_relay:
             command = gossamer_command("relay", "relay.json", "--listen", "HOST:PORT")
         typer.echo(f"    {command}" + "    # on each machine" * bool(file.places))
+    if recipe is None and (sites := [file for file in files if file.worker is not None]):
+        attached = gossamer_command("start", f"{sites[0].name}.json", "--attach", *work)
+        typer.echo(f"For an unedited Hugging Face Trainer script, add --attach: {attached}")
     if done.is_new:
         print_note(
             f"Keep the files secret: each has a key to the run. Do not copy {out / 'certs'}."

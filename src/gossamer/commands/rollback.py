@@ -12,7 +12,7 @@ from gossamer.commands.processes import CertsOption, ProxyOption, require_cluste
 from gossamer.commands.status import ask
 from gossamer.errors import ConfigError
 from gossamer.report.event_lines import event_line
-from gossamer.utils.files import PROGRAM_JSON
+from gossamer.utils.files import is_launched_folder
 from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ def rollback(
     then = "start the coordinator again, and once it listens, the workers and any syncers"
     reply = None
     if (store := _store_of(run)) is not None:
-        if is_launched := _is_launched(store.parent):
+        if is_launched := is_launched_folder(store.parent):
             then = f"continue with: {gossamer_command('launch', '--resume', store.parent)}"
         if address_file(store).is_file() and is_in_use(store):
             address = reachable(address_file(store).read_text(encoding="utf-8"))
@@ -121,12 +121,6 @@ def _store_of(run: str) -> Path | None:
             f"of a launched run, or its HOST:PORT"
         )
     return stores[0]
-
-
-def _is_launched(folder: Path) -> bool:
-    """Return whether a launcher has made this folder; a user's may have a config.toml too."""
-    has_recipe = all((folder / name).is_file() for name in ("config.toml", "metrics.jsonl"))
-    return has_recipe or (folder / PROGRAM_JSON).is_file()
 
 
 def _print_possible(reply: RollbackReply, *, json: bool) -> None:

@@ -14,7 +14,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
-from gossamer.errors import ConfigError, RunFailed
+from gossamer.errors import SPOILT, ConfigError, RunFailed
 from gossamer.utils.files import PROGRAM_JSON
 from gossamer.utils.shell import gossamer_command, printable
 from gossamer.utils.text_files import parse_toml, read_text
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from gossamer.cluster.net.certs import Credentials
 
 PATIENCE_S = 10.0  # for an answer
+_DIAL_S = 1.5
 
 RunArgument = Annotated[
     str,
@@ -48,6 +49,7 @@ def status(
 
     It also shows the newest held-out loss and incidents, the recent throughput between each pair of
     processes, which pairs are relayed, and each site's versions, device and share of the data.
+    A finished run is read from its folder, a site's folder, or its bucket's URL.
 
     Examples:
 
@@ -57,10 +59,23 @@ def status(
 
         gossamer status 10.0.0.1:7700 --certs certs --json
     """
-    answer = ask(run, certs, lambda client: client.status(), proxy).model_dump(mode="json")
+    require_cluster_extra()
+    may_answer = _may_answer(run, certs, proxy)
+    if not may_answer and _print_if_finished(run, json=json):
+        return
+    try:
+        answer = ask(run, certs, lambda client: client.status(), proxy).model_dump(mode="json")
+    except RunFailed:  # a proxy or a load balancer accepts connections without the coordinator
+        if may_answer and _print_if_finished(run, json=json):
+            return
+        raise
     if json:
         print_json(answer)
-        return
+    else:
+        _print_status(answer)
+
+
+def _print_status(answer: dict[str, Any]) -> None:
     from gossamer.cluster.net.certs import describe_peer
     from gossamer.report.ages import age_lines, merge_interval_lines
     from gossamer.report.cluster_view import (
@@ -118,6 +133,38 @@ def _headline(answer: dict[str, Any]) -> str:
     if answer["spares"]:
         headline += f"; spare machines: {answer['spares']}"
     return headline
+
+
+def _may_answer(run: str, certs: Path | None, proxy: str | None) -> bool:
+    """Return whether a coordinator may be listening, which knows more than the run's files."""
+    from gossamer.cluster.net.addresses import dial
+
+    try:
+        address, _ = _connection(run, certs)
+        return "://" not in run and (
+            bool(proxy) or asyncio.run(dial(address, _DIAL_S)) == "accepted"
+        )
+    except ConfigError:  # `ask` reports it
+        return False
+
+
+def _print_if_finished(run: str, *, json: bool) -> bool:
+    """Print the end of a run if its files have one. Raises `RunFailed` for a spoilt run."""
+    from gossamer.commands.finished_run import finished_run
+
+    if (end := finished_run(run)) is None:
+        if "://" in run:
+            raise ConfigError(f"{run} holds no finished run; for an active one give its site file")
+        return False
+    if json:
+        print_json(end._asdict())
+    else:
+        rounds = "" if end.num_rounds is None else f" after {end.num_rounds} rounds"
+        goodput = "" if end.goodput is None else f", with a goodput of {end.goodput:.0%}"
+        typer.echo(printable(f"the run has finished{rounds}{goodput} (read from {end.source})"))
+    if end.failure:
+        raise RunFailed(f"{SPOILT}: {printable(end.failure)}")
+    return True
 
 
 def ask(

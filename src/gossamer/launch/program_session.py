@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import Field
 
 from gossamer.cluster.changes import check_changes
+from gossamer.cluster.coordinator.store import peek_state
 from gossamer.cluster.environment import WorkerEnvironment
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.cluster.storage.folder_settings import configurations_in
@@ -98,6 +99,7 @@ class ProgramPlan:
         run_id: the id of the run to resume; None: a new one.
         first_round: the round that it resumes from.
         earlier: the summary of its former end, whose failure stands unless it trains on.
+        stored: the state of its former coordinator, whose goodput continues.
     """
 
     asked: LaunchedProgram
@@ -106,6 +108,7 @@ class ProgramPlan:
     step_offsets: dict[int, int] = field(default_factory=dict)
     first_round: int = 0
     earlier: dict[str, Any] = field(default_factory=dict)
+    stored: dict[str, Any] | None = None
 
 
 def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) -> ProgramPlan:
@@ -166,12 +169,12 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     if asked.rounds is not None and asked.rounds < start[1]:
         raise ConfigError(f"--rounds {asked.rounds}: {start[1]} are done; give as many or more")
     FolderLock(folder).release()  # which refuses before anything is changed
-    earlier = read_summary(folder)
+    earlier, stored = read_summary(folder), peek_state(folder / STORE)
     clear(folder)
     (folder / SUMMARY).unlink(missing_ok=True)
     _write_settings(folder, asked)
     offsets = step_offsets(folder, asked.workers, new, None if method.num_syncers else start[1])
-    return ProgramPlan(asked, folder, start[0], offsets, start[1], earlier)
+    return ProgramPlan(asked, folder, start[0], offsets, start[1], earlier, stored)
 
 
 def _with_outer_values(asked: LaunchedProgram, kept: OuterValues | None = None) -> LaunchedProgram:
@@ -251,6 +254,7 @@ class ProgramSession(Session):
         super().__init__(
             settings, resources, view, restarts=recipe.cluster.restarts, earlier=earlier
         )
+        self._former_state = plan.stored
         self._about = {
             "method": recipe.method.name,
             "workers": settings.workers,

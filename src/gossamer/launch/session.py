@@ -23,6 +23,7 @@ from gossamer.errors import SPOILT, ConfigError, GossamerError, Interrupted, Run
 from gossamer.launch.programs import Program
 from gossamer.launch.resources import Resources
 from gossamer.launch.supervisor import DEATH_LINES, StartedProcess, Supervisor, describe_exit
+from gossamer.membership.persistence import take_accounts
 from gossamer.membership.protocol import SiteTime
 from gossamer.membership.views import note_of
 from gossamer.notices import notify
@@ -91,6 +92,7 @@ class Session(ABC):
         self._stop = asyncio.Event()
         self._fold = RunFold(settings.workers, earlier, num_syncers=settings.syncers, keeps=False)
         self._clock = RunClock(earlier)
+        self._former_state: dict[str, Any] | None = None  # see `ProgramPlan.stored`
         self._earlier_site_time = {} if earlier is None else earlier.get("site_time")
 
     # ------------------------------------------------------------------------------ what differs
@@ -119,6 +121,8 @@ class Session(ABC):
         self._coordinator = Coordinator(
             self._settings, credentials=credentials, listener=self._on_coordinator_event
         )
+        if self._former_state is not None:
+            take_accounts(self._coordinator.membership, self._former_state["membership"])
         self._coordinator.notices.enter()  # the launcher's problems are the run's too
         try:
             address = reachable(await self._coordinator.start())

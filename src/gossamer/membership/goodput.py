@@ -81,8 +81,8 @@ class Accounts:
             account.state = cause if cause in ("finished", "drained") else "lost"
 
     def retire(self, peer_id: int) -> None:
-        """Count a lost site as drained, from its last report on."""
-        if (account := self._accounts.get(peer_id)) is not None and account.state == "lost":
+        """Count a site that has left as drained, from its last report on."""
+        if (account := self._accounts.get(peer_id)) is not None and account.state != "running":
             useful_s = account.useful_s
             account.state = "drained"
             account.earlier_s += useful_s - account.useful_s  # its last steps stay lost

@@ -90,7 +90,6 @@ def load(
     membership.log = MemberLog.load(saved["log"], lead=LEAD_ROUNDS)
     membership.seats = [MemberRecord.load(record, now_s) for record in saved["seats"]]
     membership.losses = [Loss(**loss) for loss in saved["losses"]]
-    membership.accounts.load(saved.get("accounts", []))
     # The drained processes may have ended meanwhile; new ones are meant to continue the run.
     (membership.leaving if settled else membership.were_leaving).update(saved.get("leaving", ()))
     for record, lease in zip(membership.seats, saved.get("leases", ()), strict=False):
@@ -106,9 +105,10 @@ def load(
 
 
 def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) -> None:
-    """Take the places, the rollbacks, and the saved and planned rounds from a `dump`."""
+    """Take the places, the rollbacks, goodput, and the saved and planned rounds from a `dump`."""
     saved = _without_moved_places(saved, membership.plan)
     _take_places(membership, saved, now_s)
+    take_accounts(membership, saved)
     membership.attendance.trained = dict(saved.get("trained", ()))
     if "checkpoints" in saved:
         membership.checkpoints = CheckpointPlan.model_validate(saved["checkpoints"], strict=False)
@@ -119,12 +119,23 @@ def take_lineage(membership: Membership, saved: dict[str, Any], now_s: float) ->
             membership.saved.note(MemberRecord.load(record, now_s), saved["generation"])
 
 
+def take_accounts(membership: Membership, saved: dict[str, Any]) -> None:
+    """Continue the goodput of a `dump`; a site that is no longer planned stops counting."""
+    accounts = _without_moved_places(saved, membership.plan).get("accounts", [])
+    membership.accounts.load(accounts)
+    known = {record.worker for record in membership.seats if record.incarnation}
+    for peer_id in dict(accounts).keys() - known:
+        membership.accounts.end(peer_id, "lost")
+        if peer_id >= membership.plan.num_planned:
+            membership.accounts.retire(peer_id)
+
+
 def _without_moved_places(saved: dict[str, Any], plan: RunSpec) -> dict[str, Any]:
     """Return a `dump` without the peer ids that other processes have since a change of workers."""
     moved = [s["worker"] for s in saved["seats"] if s["role"] != plan.role_of(s["worker"])]
     if not moved:
         return saved
-    by_worker = saved.keys() & {"trained", "saved_rounds"}
+    by_worker = saved.keys() & {"trained", "saved_rounds", "accounts"}
     kept = {name: [pair for pair in saved[name] if pair[0] < moved[0]] for name in by_worker}
     return saved | kept | {"seats": saved["seats"][: moved[0]]}
 

@@ -20,13 +20,15 @@ def parse_interval(value: object) -> int | str:
     """Return rounds as a number, and a time or "auto" as text. Raises `ValueError`."""
     text = str(value).strip()
     with suppress(ValueError):
-        if text[-1:].isalpha() and len(text) < 64 and (text == AUTO or parse_duration(text) > 0):
+        has_unit = text[-1:].isalpha() or ":" in text
+        if has_unit and len(text) < 64 and (text == AUTO or parse_duration(text) > 0):
             return text
         number = float(value if isinstance(value, bool) else text)
         if number.is_integer() and 0 <= number < 1 << 53:
             return int(number)
     raise ValueError(
-        f'rounds (0 or more), a time such as "10min", or "auto" expected; got {value!r:.80}'
+        f'rounds (0 or more), a time such as "10min" or "00:10:00", or "auto" expected; '
+        f"got {value!r:.80}"
     )
 
 

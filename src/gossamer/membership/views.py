@@ -51,7 +51,7 @@ class Notes:
         return note
 
 
-def note_of(membership: Membership) -> str:
+def note_of(membership: Membership, *, restarts: bool = False) -> str:
     """Return what the run waits for, and what to do about it; empty if it waits for nothing."""
     plan = membership.plan
     records = membership.seats
@@ -74,7 +74,10 @@ def note_of(membership: Membership) -> str:
     if busy:
         return "; ".join(busy[:8]) + ": the other workers wait when they need a busy one"
     if membership.is_stopping:
-        note = "somebody has stopped the run; all processes end after their current round"
+        why = "restarts with new settings" if restarts else "is stopping"
+        if membership.generation < last_generation(membership.rollbacks):
+            why = f"is being rolled back to round {membership.rollbacks[-1].to_round}"
+        note = f"the run {why}; all processes end after their current round"
         return note if any(record.alive for record in records) else ""
     if membership.phase == "gathering":
         return _why_gathering(membership)

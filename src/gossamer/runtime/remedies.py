@@ -50,21 +50,22 @@ def for_straggler(method: Method, speed: float) -> str:
     """Return what spares the others a worker that has this share of their speed."""
     if getattr(method, "local_steps", None) == "equal":
         return "With local_steps=by_speed it takes fewer steps"
+    shorten = f"Shorten its steps by giving it {speed:.2g} times its batch (train.batch_sizes)"
     if merges_fragments(method):
-        return "With quorum=1,waits=false nobody waits"
-    return (
-        f"Shorten its steps by giving it {speed:.2g} times its batch (train.batch_sizes), or use "
-        f"the preset `recommended` or gasloc:local_steps=by_speed"
-    )
+        waits = {"waits": False} if getattr(method, "waits", None) else {}  # unset: by the quorum
+        changes = _changes(method, quorum=1, **waits)
+        return f"With {changes} nobody waits" if changes else shorten
+    gossip = " or gasloc:local_steps=by_speed" if _changes(method, local_steps="by_speed") else ""
+    return f"{shorten}, or use the preset `recommended`{gossip}"
 
 
 def for_slow_link(method: Method, exchange: Exchange) -> str:
     """Return what spares the others one worker's slow link."""
     prefix = "" if getattr(method, "local_steps", None) in ("equal", "by_speed") else "gasloc:"
     waiting = exchange.blocked_s / exchange.train_s
-    budget = ",round_budget=1" if waiting < 1 else ""  # the default accepts a short wait
+    budget = {"round_budget": 1} if waiting < 1 else {}  # the default accepts a short wait
     effect = "do not wait" if SHARE_MIN * waiting <= 1 else "wait less"
-    return f"With {prefix}local_steps=by_time{budget} they {effect} for it"
+    return f"With {prefix}{_changes(method, local_steps='by_time', **budget)} they {effect} for it"
 
 
 def for_exchanges(method: Method, size: ModelSize, exchange: Exchange) -> str:
@@ -191,6 +192,12 @@ def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float
             encoded.append((max(1.0, factor), ",".join(changed + [steps(factor)] * (factor > 1))))
     best = sorted(encoded, key=lambda choice: choice[0])[:1]
     return [*(written for _, written in best), steps(excess(*present.values()))]
+
+
+def _changes(method: Method, **wanted: object) -> str:
+    """Return those of the settings that the method does not have yet, as KEY=VALUE,..."""
+    new = (f"{key}={value}" for key, value in wanted.items() if getattr(method, key, None) != value)
+    return ",".join(new).lower()
 
 
 def _sentence(choices: list[str]) -> str:

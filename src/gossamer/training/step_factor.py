@@ -91,7 +91,7 @@ def describe_factor(*, cut: float, peak: float, safe: float, always: bool) -> st
             if safe
             else "it needs Adam and matrices"
         )
-        return f"no step factor, as {why} (method.step_factor=always delays the rate's decay)"
+        return f"no step factor, as {why}"
     factor = scaled_rate(peak, peak, cut=cut, peak=peak, safe=safe) / peak if peak else cut
     later = f" at the peak rate, and up to {cut:.3g} as the rate falls" * (factor < 0.99 * cut)
     return f"step factor {factor:.3g}{later} (method.step_factor=off for none)"

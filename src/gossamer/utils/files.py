@@ -74,3 +74,9 @@ def refuse_url(path: Path, given_as: str = "--out") -> None:
             f"{given_as} {without_secrets(str(path))!r}: a folder of this machine is needed; only "
             f"`gossamer start`, `gossamer worker`, `gossamer syncer` and `gossamer.join` take a URL"
         )
+
+
+def is_launched_folder(folder: Path) -> bool:
+    """Return whether a launcher has made this folder; a user's may have a config.toml too."""
+    has_recipe = all((folder / name).is_file() for name in ("config.toml", "metrics.jsonl"))
+    return has_recipe or (folder / PROGRAM_JSON).is_file()

@@ -9,6 +9,7 @@ which gives both readings of a value that has two.
 from __future__ import annotations
 
 import contextlib
+import datetime
 import math
 import re
 import reprlib
@@ -35,7 +36,7 @@ _TYPOGRAPHY = str.maketrans(
 _TERM = r"((?:\d+(?:[.,_' ]\d+)*\.?|\.\d+)(?:[eE][+-]?\d+)?) ?((?:[A-Za-z][A-Za-z/ ]*)?)"
 _PLAIN = re.compile(r"(\d+(_\d+)*\.?\d*|\.\d+)([eE].*)?")
 _GROUPED = re.compile(r"[1-9]\d{0,2}([,' ])\d{3}(\1\d{3})*(\.\d*)?")
-_CLOCK = re.compile(r"(\d+):([0-5]\d)(?::([0-5]\d))?")
+_CLOCK = re.compile(r"(?:(\d+)-(?=.*:.*:))?(\d+):([0-5]\d)(?::([0-5]\d(?:\.\d+)?))?")  # as Slurm's
 
 _DURATIONS = {
     name: seconds
@@ -153,10 +154,10 @@ def _scaled_term(text: str, factors: dict[str, float], ending: str) -> float:
 
 def _read_duration(text: str) -> float:
     if clock := _CLOCK.fullmatch(text):
-        first, second, third = clock.groups()
+        days, first, second, third = clock.groups()
         if third is None:
             raise _UnreadableError(f"ambiguous: write {first}h{second}min or {first}min{second}s")
-        return 3600.0 * int(first) + 60 * int(second) + int(third)
+        return 3600.0 * (24 * int(days or 0) + int(first)) + 60 * int(second) + float(third)
     # A term ends with its unit, which the "e" of "1e3" is not.
     terms = re.split(r"(?<=[A-Za-z])(?<![\d.][eE]),?(?: and)? ?(?=\d)", text)
     seconds = 0.0
@@ -211,8 +212,9 @@ _COUNT = _Quantity(
 
 
 def parse_duration(value: object) -> float:
-    """Return seconds from "2.355s", "30 ms", "10 minutes", "1h30m" or a number of seconds."""
-    seconds = _DURATION.parse(value)
+    """Return seconds from "2.355s", "30 ms", "10 minutes", "1h30m", "01:30:00" or a number."""
+    # TOML reads HH:MM:SS without quotes as a time of day.
+    seconds = _DURATION.parse(str(value) if isinstance(value, datetime.time) else value)
     if abs(seconds) > _DURATION_MAX_S:
         raise ValueError(f"at most {_DURATION_MAX_S:g} s expected; got {reprlib.repr(value)}")
     return seconds
@@ -229,7 +231,7 @@ def parse_latency(value: object) -> float:
     if last == "m":
         raise ValueError(f"{value!r} is ambiguous as a latency; write ms, or min for minutes")
     is_typed = _needs_units.get() or not isinstance(value, float)
-    if is_typed and not last.isalpha() and seconds >= _LATENCY_DOUBTED_S:
+    if is_typed and not (last.isalpha() or ":" in str(value)) and seconds >= _LATENCY_DOUBTED_S:
         notify_once(
             "unit_missing",
             f"latency = {seconds:g} has no unit, and is read as {seconds:g} seconds; write "

@@ -366,7 +366,7 @@ def test_who_comes_after_the_end_gets_the_model_from_files(
         seen, _ = own_worker(address, method, lambda: 9, worker=0, folder=out)
         assert torch.equal(late_weights(address, method, worker=1, folder=out), seen[2])
         with (
-            noticed("too_late", match="model in the folder of worker 0"),
+            noticed("too_late", match="model is in .*worker-000/model"),
             pytest.raises(SystemExit) as end,
         ):
             late_weights(address, method, worker=1)

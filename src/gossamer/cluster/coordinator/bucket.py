@@ -67,11 +67,16 @@ def fetch_store(url: str, path: Path, claim: Claim | None = None) -> None:
         notify("store_fetched", text, severity="info")
 
 
+def read_state(remote: UrlStore) -> dict[str, Any] | None:
+    """Return the coordinator's state in a bucket; None if it has none."""
+    return json.loads(remote.read(_STATE)) if STATE in remote.names(_FOLDER) else None
+
+
 def _fetch(remote: UrlStore, path: Path, claim: Claim) -> bool:
     claim.check(remote)
-    if STATE not in remote.names(_FOLDER):
+    theirs, ours = read_state(remote), None
+    if theirs is None:
         return False
-    theirs, ours = json.loads(remote.read(_STATE)), None
     if path.exists():
         with closing(Store(path)) as store:
             ours = store.load()

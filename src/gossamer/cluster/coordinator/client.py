@@ -566,7 +566,7 @@ class Client:
                 f"(the model is in its workers' folders), otherwise check "
                 f"the address, start the coordinator again with the same --store, and then this "
                 f"process"
-            )
+            ) from None
 
     # -------------------------------------------------------------------------------------- helpers
 

@@ -502,7 +502,8 @@ class Coordinator:
     def _waits_for(self) -> str:
         """Return what the run is waiting for; empty if for nothing."""
         if self._has_length or self._declarations.note:
-            return self._declarations.note or note_of(self.membership)
+            restarts = bool(self._restart.peers)
+            return self._declarations.note or note_of(self.membership, restarts=restarts)
         if self.membership.phase == "ended":
             return f"the run has ended; programs have {AWAY_PATIENCE_S:g} s to ask for more rounds"
         return _NO_LENGTH
@@ -963,6 +964,7 @@ class Coordinator:
             self._own_ranges.clear()
         else:  # the worker may have been away during a rollback
             membership.go_back(self.membership.rollbacks, self._clock.now())
+            stored.take_accounts(membership, stored.dump(self.membership))
         former = self.membership.revision
         self.membership = membership
         self._open_history()

@@ -12,6 +12,7 @@ import json
 import os
 import shutil
 import sqlite3
+import tempfile
 import time
 import zlib
 from collections.abc import Iterable, Iterator
@@ -89,6 +90,16 @@ def _header(path: Path) -> tuple[int, int]:
     except OSError:
         return 0, 0
     return int.from_bytes(header[60:64]), int.from_bytes(header[68:72])
+
+
+def peek_state(path: Path) -> dict[str, Any] | None:
+    """Return a store's state, if it can be read; from a copy, as opening locks and upgrades it."""
+    with suppress(OSError, CheckpointError), tempfile.TemporaryDirectory() as folder:
+        for file in filter(Path.exists, (path, Path(f"{path}-wal"))):
+            shutil.copyfile(file, Path(folder, file.name))
+        with closing(Store(Path(folder, path.name))) as store:
+            return store.load()
+    return None
 
 
 def forget_state(path: Path) -> None:

@@ -256,3 +256,14 @@ def allowance_s(at_most: float | str) -> float:
             f"{at_most!r}"
         )
     return seconds
+
+
+def run_is_over(folder: Path | str | None) -> str:
+    """Return the line for a program whose folder holds a finished run."""
+    option = (
+        "--out" if folder and folder == WorkerEnvironment.of(os.environ).folder else "`folder=`"
+    )
+    return (
+        f"the run is over, and nothing is left to train: its last round is in {str(folder)!r}; "
+        f"for a new run give another {option}"
+    )

@@ -35,7 +35,7 @@ from gossamer.cluster.join.loop_exit import (
     uncaught,
 )
 from gossamer.cluster.join.models import Models, as_module, outside_parameters, thawed, with_outside
-from gossamer.cluster.join.options import Options
+from gossamer.cluster.join.options import Options, run_is_over
 from gossamer.cluster.join.parameters import MasterWeights
 from gossamer.cluster.join.registration import Registration
 from gossamer.cluster.join.run import Run
@@ -302,11 +302,7 @@ class SiteRun(Registration):
             if not self._own.wait():
                 self._raise_failure()
                 if self._site.is_leader and not self._came_late:
-                    message = (
-                        f"the run is over, and nothing is left to train: its last round is in "
-                        f"{str(self._options.folder)!r}; for a new run give another `folder=`"
-                    )
-                    notify("run_is_over", message)
+                    notify("run_is_over", run_is_over(self._options.folder))
         except BaseException:  # without `__enter__` there is no `__exit__` to end the thread
             self._leave()
             raise

@@ -25,7 +25,7 @@ _NEAR_S = 0.001  # within one site a full window only shows that the receiver's 
 _LATE_S, _TOO_LATE_S = 0.01, 0.05  # waits for a processor: to be mentioned; to spoil the verdict
 _FAST = 125e6  # bytes per second, from which on processors may be the limit
 
-_SEND_LESS = "Only a faster link helps, or sending less: a codec, or more inner steps."
+_SEND_LESS = "Only a faster link helps, or sending less: a stronger codec, or more inner steps."
 _ADVICE = {
     "rate": f"rate: the link is full. {_SEND_LESS}",
     "fast": "rate: above 1 Gbit/s the limit may also be the processors of the two machines.",

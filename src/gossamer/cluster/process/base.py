@@ -24,7 +24,7 @@ from gossamer.cluster.job import StepEngine, Work, spec_of
 from gossamer.cluster.net.addresses import advertised, with_port_of
 from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
-from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome
+from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome, resuming_command
 from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
 from gossamer.cluster.process.keeping import Keeper
 from gossamer.cluster.process.logged import LoggedValues
@@ -71,6 +71,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.gc_tuning import light_collector
+from gossamer.utils.run_files import worker_name
 
 Events = Callable[[str, dict[str, Any]], None]
 _log = logging.getLogger(__name__)
@@ -304,7 +305,7 @@ class Process(Participant):
 
     def stop_note(self) -> str:
         """Return the line that says what a process keeps that `stop` has ended."""
-        return "stopped; the same command continues from the newest checkpoint"
+        return f"stopped; {resuming_command()} continues from the newest checkpoint"
 
     def _note_rollback(self, stop: Interrupted) -> None:
         """Name the rollback for which the run was stopped, if there is one."""
@@ -312,8 +313,8 @@ class Process(Participant):
         generation = self._entered.generation if hasattr(self, "_entered") else math.inf
         if view.rollbacks and view.rollbacks[-1].generation > generation:
             stop.__notes__ = [
-                f"the run is rolled back to round {view.rollbacks[-1].to_round}, from which the "
-                f"same command continues"
+                f"the run is rolled back to round {view.rollbacks[-1].to_round}, from which "
+                f"{resuming_command()} continues"
             ]
         if self._client.is_restarting and is_supervised():
             stop.__notes__ = [RESTARTS]
@@ -428,8 +429,8 @@ class Process(Participant):
 
     def _too_late(self) -> TooLate:
         workers = self._finished_workers()
-        names = ", ".join(f"worker {peer.worker} (at {peer.address})" for peer in workers[:8])
-        where = f"{self.job.result} in the folder of {names or 'each worker that has finished'}"
+        paths = (f"{worker_name(p.worker)}/{self.job.result} (at {p.address})" for p in workers[:8])
+        where = f"the run's folder, as {' or '.join(paths) or f'worker-NNN/{self.job.result}'}"
         if self.root is not None and (self.root / self.job.result).exists():
             rounds = read_summary(self.root).get("rounds_completed")  # it may be of an earlier end
             where = (
@@ -437,7 +438,7 @@ class Process(Participant):
             )
         return TooLate(
             f"the run has ended, and this {self.role} came too late to take part: it holds no "
-            f"result. The trained model is {where}"
+            f"result. The trained model is in {where}"
         )
 
     def _left_alone(self) -> RunFailed:
@@ -447,8 +448,8 @@ class Process(Participant):
         """
         return RunFailed(
             f"the others evicted this {self.role}, and have all ended since; nobody has come for "
-            f"{client.AWAY_PATIENCE_S:g} s. If they have finished, the trained model is "
-            f"{self.job.result} in their folders, and there is nothing left to do here; otherwise "
+            f"{client.AWAY_PATIENCE_S:g} s. If they have finished, the trained model is in their "
+            f"worker-NNN/{self.job.result}, and there is nothing left to do here; otherwise "
             f"start them again, and then this {self.role}"
         )
 

@@ -26,7 +26,7 @@ from gossamer.cluster.coordinator.collector import SiteHello
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.outcome import is_supervised
+from gossamer.cluster.outcome import is_supervised, resuming_command
 from gossamer.cluster.process import lending
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
@@ -457,8 +457,8 @@ class WorkerProcess(Process, Worker):
             if self._leaving is Leaving.AFTER_SAVING and not self._is_unsaved:
                 self.stop()
                 raise Interrupted(
-                    f"stopped after saving round {progress.rounds_completed} in {self.root}; the "
-                    f"same command continues from there"
+                    f"stopped after saving round {progress.rounds_completed} in {self.root}; "
+                    f"{resuming_command()} continues from there"
                 )
             is_held_up = progress.repeats and self._transport.unreached  # not by a slow peer
             if self._saves_and_ends and is_held_up and not self._client.connected:
@@ -965,7 +965,7 @@ class WorkerProcess(Process, Worker):
         if is_last:
             done = await self._end_in_order(state)
             if self._checkpoints is not None:
-                done.add_note(f"saved in {self.root}; the same command rejoins the run")
+                done.add_note(f"saved in {self.root}; {resuming_command()} rejoins the run")
             raise done
         if index >= ctx.num_rounds:
             await self._measure(index, is_end=True)

@@ -80,6 +80,7 @@ class Unmerged:
     def __init__(self, ctx: LetterContext, *, has_due_steps: bool = True) -> None:
         self._ctx = ctx
         self._remedy = "Leave out method.due_steps" if has_due_steps else "Set more inner steps"
+        self._or_codec = ", or set a codec" if ctx.encoding.is_exact else ""
         self._rounds = 0
         self._since_s = ctx.now()
         self._was_merged = False
@@ -101,7 +102,7 @@ class Unmerged:
             ctx.warn_once(
                 "unmerged fragment",
                 f"worker {ctx.worker} was too late for the last {count + 1} merges of fragment "
-                f"{part}, so its work on it is lost. {self._remedy}, or set a codec",
+                f"{part}, so its work on it is lost. {self._remedy}{self._or_codec}",
             )
 
     def end_round(self, round_index: int) -> None:
@@ -117,8 +118,8 @@ class Unmerged:
             ctx.warn_once(
                 "unmerged",
                 f"nothing of worker {ctx.worker} was merged for {passed_s:.3g} s: a syncer is "
-                f"away, or the link to it is broken or too slow. On slow links use a codec, or "
-                f"more inner steps",
+                f"away, or the link to it is broken or too slow. On slow links take more inner "
+                f"steps{self._or_codec}",
             )
 
 
