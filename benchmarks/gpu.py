@@ -438,7 +438,8 @@ def _model_of(run: Path, worker: int) -> dict[str, torch.Tensor]:
 
 def _has_one_model(run: Path) -> bool:
     one, other = (_model_of(run, worker) for worker in range(gpu_worker.WORKERS))
-    return all(torch.equal(own, other[name]) for name, own in one.items())
+    # Each saves in its model's type, and only worker 1 may have bf16.
+    return all(torch.equal(weight.to(other[n].dtype), other[n]) for n, weight in one.items())
 
 
 def _merges(run: Path) -> int:
