@@ -15,6 +15,7 @@ import torch
 
 import gossamer as gm
 from gossamer import cli
+from gossamer.cluster.site_name import site_name
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.errors import Interrupted
 from gossamer.membership.drain import LONG_ROUND_S
@@ -46,10 +47,9 @@ assert cli.run(["status", "run"]) == 0 and "torch" not in sys.modules
 
 
 def test_the_status_of_a_run_is_a_table_for_people_and_json_for_machines(
-    cluster: Start, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    cluster: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    name = "[/b]:smile:"
-    monkeypatch.setenv("GOSSAMER_SITE_NAME", name)
+    name = site_name()
     run = cluster(**RUN)
     run.start_all({2: [("training", 1)]})
     run.workers[2].wait("held")

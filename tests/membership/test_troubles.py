@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from test_membership import Rig
 
+from gossamer import cli
 from gossamer.cluster.progress_lines import Position, ProgressLines
 from gossamer.cluster.site_name import NAME_VARIABLE, give_name, site_name
 from gossamer.commands.stop import _index_of
@@ -60,6 +61,26 @@ def test_a_sleeping_site_is_silent_and_then_lost_until_it_is_drained() -> None:
     assert run.after(192) == [("worker 1 (gpu-1) is lost", 200)]
     drain(run.members, _index_of("gpu-1", status_of(run.members, run.now)))
     assert run.after(1) == [] and run.row()[2] == "retired"
+
+
+def test_the_speed_of_a_program_is_that_of_its_own_steps() -> None:
+    run = Watched()
+    for steps in range(4, 8):
+        run.after(1, step=10 * steps, steps_here=steps)
+    assert run.row()[4] == "1.0 steps/s"
+
+
+def test_a_name_stays_text(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = Watched()
+    run.members.seats[1].machine = "[/b]:smile:\x1b[2J"
+    run.kill(1)
+    run.after(1)
+    status = status_of(run.members, run.now, (), run.watch.troubles(run.now))
+    monkeypatch.setattr("gossamer.commands.status.ask", lambda *_, **__: status)
+    assert cli.run(["status", "127.0.0.1:9"]) == 0
+    assert capsys.readouterr().out.count(r"[/b]:smile:\x1b[2J") == 2  # the heading and the table
 
 
 def test_a_hang_keeps_its_time_through_the_eviction() -> None:

@@ -667,6 +667,7 @@ class ProgressReport(Figures):
     round_started: RoundOrNone  # index of the newest round begun, -1: none
     rounds_completed: Counter
     progress: Counter  # steps trained, transfers finished, waits begun and ended
+    steps_here: Counter | None = None  # of a program, whose `step` is that of the whole run
     waiting: bool = False  # for a peer, by a wait with a deadline of its own, and does not train
     busy: Busy | None = None
     starting: bool = False  # has a state, and has done no step on it

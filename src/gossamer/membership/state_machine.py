@@ -328,7 +328,7 @@ class Membership:
         record.saving = report.saving
         self.saved.note(record, self.generation)
         record.trains = report.trains
-        record.note_step(report.step, now_s)
+        record.note_step(report.step if report.steps_here is None else report.steps_here, now_s)
         record.waiting_for_peer = report.waiting
         record.repeats = report.repeats
         record.unreached = {peer: record.unreached.get(peer, now_s) for peer in report.unreached}

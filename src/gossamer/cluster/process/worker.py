@@ -497,6 +497,9 @@ class WorkerProcess(Process, Worker):
             ends_at_signal=self._saves_and_ends,
             loss=progress.loss,
             step=0 if progress.starting else self._replica.steps_completed,
+            steps_here=self._engine.steps_here
+            if isinstance(self._engine, StatefulEngine)
+            else None,
             effective_inner_steps=progress.mean_of(EFFECTIVE_STEPS),
             share_done=self._share_done(),
             ages=progress.ages(),
