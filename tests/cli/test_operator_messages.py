@@ -26,6 +26,7 @@ from harnesses.command_line import RECIPE
 from harnesses.relays import closed_address
 from membership.test_accounts import report
 
+pytestmark = pytest.mark.usefixtures("folder")
 FINISHED = Path(__file__).parents[1] / "releases/stored/b150a6f6/launch-default"
 
 
