@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from test_membership import Rig
 
-from gossamer import cli
 from gossamer.cluster.progress_lines import Position, ProgressLines
 from gossamer.cluster.site_name import NAME_VARIABLE, give_name, site_name
+from gossamer.commands.status import _print_status
 from gossamer.commands.stop import _index_of
 from gossamer.errors import ConfigError
 from gossamer.membership.drain import drain
@@ -70,16 +70,13 @@ def test_the_speed_of_a_program_is_that_of_its_own_steps() -> None:
     assert run.row()[4] == "1.0 steps/s"
 
 
-def test_a_name_stays_text(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_name_stays_text(capsys: pytest.CaptureFixture[str]) -> None:
     run = Watched()
     run.members.seats[1].machine = "[/b]:smile:\x1b[2J"
     run.kill(1)
     run.after(1)
     status = status_of(run.members, run.now, (), run.watch.troubles(run.now))
-    monkeypatch.setattr("gossamer.commands.status.ask", lambda *_, **__: status)
-    assert cli.run(["status", "127.0.0.1:9"]) == 0
+    _print_status(status.model_dump(mode="json"))
     assert capsys.readouterr().out.count(r"[/b]:smile:\x1b[2J") == 2  # the heading and the table
 
 

@@ -107,7 +107,7 @@ def test_all_sites_hold_and_save_the_best_checkpoint(
     is_shared = options.get("shard", True)
     lines = []
     monkeypatch.setattr(
-        server, "showing_progress", lambda at, _: showing_progress(at, lines.append)
+        server, "showing_progress", lambda at, *_: showing_progress(at, lines.append)
     )
     with (
         coordinator_and_syncers(tmp_path, method, workers=2, rounds=None) as address,
