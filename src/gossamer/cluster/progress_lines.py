@@ -14,9 +14,9 @@ from datetime import datetime
 
 from gossamer.measure.pooled import missing_note
 from gossamer.membership.protocol import Status, Trouble
-from gossamer.membership.troubles import trouble_line
 from gossamer.metrics import mean
 from gossamer.printing import bars_cleared
+from gossamer.utils.since import trouble_line
 from gossamer.utils.units import format_duration
 
 LINE_EVERY_S = 5.0

@@ -7,13 +7,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from gossamer.membership.protocol import Trouble, TroubleKind
 from gossamer.membership.records import LEFT_IN_ORDER, MemberRecord
 from gossamer.membership.state_machine import Membership
-from gossamer.utils.units import format_duration
 
 SILENT_S = 5.0  # processes report every second
 STALLED_S, STALLED_STEPS = 10.0, 5  # without progress; whichever takes longer
@@ -103,11 +101,3 @@ def _is_missed(record: MemberRecord, membership: Membership) -> bool:
     if membership.phase == "gathering" and record.cause in LEFT_IN_ORDER:  # an ordinary resume
         return False
     return not record.retired or record.worker in membership.attendance.away(membership.seats)
-
-
-def trouble_line(text: str, age_s: float) -> str:
-    """Return a trouble with the local time at which it began."""
-    now = datetime.now()
-    began = now - timedelta(seconds=age_s)
-    day = "" if began.date() == now.date() else f"{began:%Y-%m-%d} "
-    return f"{text}, since {day}{began:%H:%M:%S} ({format_duration(round(age_s))})"
