@@ -9,7 +9,6 @@ which gives both readings of a value that has two.
 from __future__ import annotations
 
 import contextlib
-import datetime
 import math
 import re
 import reprlib
@@ -214,7 +213,7 @@ _COUNT = _Quantity(
 def parse_duration(value: object) -> float:
     """Return seconds from "2.355s", "30 ms", "10 minutes", "1h30m", "01:30:00" or a number."""
     # TOML reads HH:MM:SS without quotes as a time of day.
-    seconds = _DURATION.parse(str(value) if isinstance(value, datetime.time) else value)
+    seconds = _DURATION.parse(str(value) if hasattr(value, "isoformat") else value)
     if abs(seconds) > _DURATION_MAX_S:
         raise ValueError(f"at most {_DURATION_MAX_S:g} s expected; got {reprlib.repr(value)}")
     return seconds
