@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from gossamer.errors import ConfigError
-from gossamer.membership.checkpoint_plan import first_plan
+from gossamer.membership.checkpoint_plan import first_plan, interval_line
 from gossamer.membership.lineage import Retention, possible_rounds, series_of
 from gossamer.membership.persistence import begun, dump, load, rebuild
 from gossamer.membership.protocol import Report, Saving
@@ -56,7 +56,7 @@ class Sites:
         (None, {}, 10),
         (None, {"is_large": False}, 1),
         (None, {"upload_s": 100.0}, 20),
-        (None, {"upload_s": 1920.0}, 40),
+        (None, {"upload_s": 1920.0}, 20),
         (3, {}, 3),
         ("7min", {}, 7),
     ],
@@ -65,6 +65,24 @@ def test_the_interval(given: int | str | None, times: dict[str, Any], every: int
     sites = Sites(given, **times)
     sites.train(90)
     assert {b - a for a, b in pairwise(sites.saved[0])} == {every}
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+@pytest.mark.parametrize("upload_s", [1.0, 50.0, 130.0, 1920.0])
+def test_uploads_take_a_tenth_of_the_link_at_most(is_large: bool, upload_s: float) -> None:
+    sites = Sites(is_large=is_large, upload_s=upload_s)
+    sites.train(5)
+    plan = sites.run.checkpoints
+    between_s = 60 * plan.upload_every
+    assert 10 * upload_s <= between_s <= max(20 * upload_s, 60 * plan.every)
+    assert between_s + upload_s <= plan.upload_lag_s <= 3 * between_s
+    assert "if their disks are lost too" in interval_line(plan)
+
+
+def test_a_given_interval_is_that_of_uploads_too() -> None:
+    sites = Sites(2, upload_s=500.0)
+    sites.train(5)
+    assert sites.run.checkpoints.upload_every == 1 and sites.run.checkpoints.upload_lag_s >= 1000
 
 
 def test_a_slow_learner_saves_the_same_rounds_through_changes_and_restarts() -> None:

@@ -180,6 +180,7 @@ class Fleet:
 
 def disturbed(fleet: Fleet, url: str, order: random.Random) -> tuple[float, int]:
     places = ["--workers", "2:4", "--coordinator", reserve_address(), "--bucket", url]
+    places += ["--set", "cluster.checkpoint_every=1"]  # or the link would decide what is lost
     fleet.gossamer("prepare", *fleet.settings, *places, "--out", "files")
     with fleet.event("start"):
         fleet.start("coordinator", "site", "site")

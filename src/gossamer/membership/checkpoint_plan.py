@@ -1,4 +1,4 @@
-"""Decides the rounds that all sites save, and the older checkpoints that they keep.
+"""Decides the rounds that all sites save and upload, and the older checkpoints that they keep.
 
 Workers report how long their rounds and checkpoints take, and the view has the plan. A change
 applies from a round that no worker has reached, so all save the same rounds, and continue to do so
@@ -16,6 +16,7 @@ from gossamer.membership.settings import AUTO, CHECKPOINTS_KEPT, Interval
 from gossamer.utils.units import format_duration, parse_duration
 
 SAVING_SHARE = 0.02  # of a run's time
+UPLOAD_SHARE = 0.1  # of a site's uplink
 SMALL_MODEL_BYTES = 64 * 2**20  # of trained parameters; a smaller model is saved in each round
 UNMEASURED_ROUNDS = 50  # between a large model's checkpoints, until the first one is timed
 FIRST_KEPT_S, HOUR_S, DAY_S = 300.0, 3600.0, 86400.0
@@ -47,7 +48,9 @@ def first_plan(
     elif any(site.is_large for site in sites):
         period = Period(every=UNMEASURED_ROUNDS, offset=min(rounds) + 1)
     kept = tuple(number for number in newest.stored_kept if number <= max(rounds))
-    return CheckpointPlan(given=given, periods=(period,), kept=kept)
+    return CheckpointPlan(
+        given=given, periods=(period,), kept=kept, upload_every=int(interval != AUTO)
+    )
 
 
 def revised(
@@ -84,6 +87,33 @@ def revised(
     return plan.model_copy(update={"periods": (*earlier, period), "round_s": round_s})
 
 
+def with_uploads(plan: CheckpointPlan, records: Sequence[MemberRecord]) -> CheckpointPlan:
+    """Return the plan with the interval of uploads that the slowest link affords.
+
+    If it skips checkpoints it is a power of two, so that processes share their rounds even if they
+    hear of a change at different times.
+    """
+    running = [record for record in records if record.phase == "running"]
+    sites = [record.saving for record in running if record.saving.round_s >= _ROUND_MIN_S]
+    if not plan.every or not (upload_s := max((site.upload_s for site in sites), default=0.0)):
+        return plan
+    # A syncer may be behind a site's link.
+    upload_s += max((r.saving.upload_s for r in running if r.role == "syncer"), default=0.0)
+    rounds_s = [site.round_s for site in sites]
+    every, needed = plan.upload_every, upload_s / UPLOAD_SHARE / min(rounds_s)
+    if _interval(plan.given, sites) != AUTO:
+        every = 1
+    elif needed <= plan.every:
+        every = plan.every
+    elif not needed <= every <= 2.5 * needed:
+        every = 2 ** math.ceil(math.log2(needed))
+    between_s = math.ceil(every / plan.every) * plan.every * max(rounds_s)
+    lag_s = max(between_s, upload_s) + upload_s
+    is_covered = lag_s <= plan.upload_lag_s <= 3 * lag_s  # so that the user is seldom told anew
+    lag_s = plan.upload_lag_s if is_covered else 1.25 * lag_s
+    return plan.model_copy(update={"upload_every": every, "upload_lag_s": lag_s})
+
+
 def _interval(given: Interval | None, sites: Sequence[Saving]) -> Interval:
     """Return the run's interval, or else that of all sites, or else any site's time."""
     if given is not None:
@@ -99,8 +129,7 @@ def _rounds_by_cost(site: Saving) -> int:
         return int(not site.is_large)
     # An upload mostly waits for the network: it costs training no more than writing the same bytes.
     cost_s = site.save_s + min(site.upload_s, site.save_s)
-    affordable = rounds_between(AUTO, save_s=cost_s, round_s=site.round_s, is_large=True)
-    return max(affordable, math.ceil(1.25 * site.upload_s / site.round_s))  # all reach the URL
+    return rounds_between(AUTO, save_s=cost_s, round_s=site.round_s, is_large=True)
 
 
 def _spread(
@@ -134,7 +163,12 @@ def interval_line(plan: CheckpointPlan) -> str:
     if not (every := plan.every):
         return "checkpoints are saved only at a stop: an outage of all sites loses all rounds since"
     rounds = "round" if every == 1 else f"{every} rounds"
+    lost = f"{format_duration(every * plan.round_s)} of training"
+    if plan.upload_lag_s:
+        if plan.upload_every > every:
+            rounds += f", and uploaded every {plan.upload_every} rounds to spare the links"
+        lost += f", or {format_duration(plan.upload_lag_s)} if their disks are lost too"
     return (
         f"checkpoints are saved every {rounds}: an outage of all sites loses up to "
-        f"{format_duration(every * plan.round_s)} of training (cluster.checkpoint_every sets this)"
+        f"{lost} (cluster.checkpoint_every sets this)"
     )

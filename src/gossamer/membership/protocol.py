@@ -173,6 +173,8 @@ class CheckpointPlan(Message):
     kept: tuple[Counter, ...] = ()  # beside the newest ones and milestones
     verdict: BestVerdict | None = None
     round_s: Seconds = 0.0  # when the interval was chosen; 0: nothing is timed yet
+    upload_every: Counter = 1  # the first checkpoint in so many rounds is uploaded; 0: not timed
+    upload_lag_s: Seconds = 0.0  # the most that the uploads are behind the training; 0: unknown
 
     @property
     def every(self) -> int:

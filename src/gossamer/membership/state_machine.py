@@ -36,7 +36,7 @@ from dataclasses import replace
 from typing import Any
 
 from gossamer.events import Declined
-from gossamer.membership.checkpoint_plan import first_plan, revised
+from gossamer.membership.checkpoint_plan import first_plan, revised, with_uploads
 from gossamer.membership.eviction import (
     choose_eviction,
     cut_from,
@@ -557,7 +557,7 @@ class Membership:
         workers = [record for record in workers_of(self.seats) if record.phase == "running"]
         if all(record.figures for record in workers):
             given, lead = self.plan.founding.checkpoint_every, LEAD_ROUNDS + self.unheard_rounds
-            plan = revised(self.checkpoints, given, workers, lead)
+            plan = with_uploads(revised(self.checkpoints, given, workers, lead), self.seats)
             self.revision += plan != self.checkpoints
             self.checkpoints = plan
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import shutil
 import subprocess
@@ -21,6 +22,7 @@ from gossamer.cluster.storage import remote
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.errors import CheckpointError, ConfigError, UnknownVersion
+from gossamer.membership.lineage import Retention
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import complete, partial_of, read_sealed, seal
 from gossamer.utils.files import refuse_url
@@ -161,6 +163,46 @@ def test_a_damaged_checkpoint_is_replaced_by_its_copy(notices: Notices, tmp_path
     copy_of(here, there).bring_back(is_needed=True, damaged=checkpoints.damaged())
     assert checkpoints.numbers() == (5,)
     assert len(notices.problems) == 1 and "damaged" in notices.problems[0]
+
+
+@pytest.mark.parametrize(("every", "copied"), [(4, [1, 4, 7, 8, 10]), (0, [1, 7, 10])])
+def test_only_planned_rounds_milestones_and_the_last_are_copied(
+    tmp_path: Path, save: Save, every: int, copied: list[int]
+) -> None:
+    copy = copy_of(tmp_path / "here", f"file://{tmp_path}/there")
+    copy.retention, copy.rate = Retention(None, milestone_every=7), 0.01
+    for number in range(1, 11):
+        save(number)
+        copy.note_saved(number, every)
+        copy.note_best()
+        copy._thread.submit(int).result()
+    asyncio.run(copy.settle())
+    there = complete(tmp_path / "there")
+    assert sorted(there) == copied
+    assert copy.upload_s >= sum(path.stat().st_size for path in there[10].iterdir()) / 0.011
+
+
+def test_a_slow_copy_has_the_best_round_that_its_record_names(
+    tmp_path: Path, save: Save, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    here, there = tmp_path / "here", tmp_path / "there"
+    copy = copy_of(here, f"file://{there}")
+
+    def make_best(number: int) -> None:
+        save(number)
+        save(number + 1)
+        copy.retention = Retention(1, best=(number,))
+        (here / "best.json").write_text(str(number))
+
+    def train_on() -> None:
+        for folder in complete(here).values():
+            shutil.rmtree(folder)
+        make_best(3)
+
+    make_best(1)
+    monkeypatch.setattr(copy, "_check_owner", train_on)
+    copy_now(copy)
+    assert sorted(complete(there)) == [1, 2] and (there / "best.json").read_text() == "1"
 
 
 def test_the_last_copy_is_tried_again(

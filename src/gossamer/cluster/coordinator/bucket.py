@@ -1,6 +1,6 @@
 """The copy of the coordinator's store in the run's bucket, from which an empty machine continues.
 
-URL/coordinator/state.json        the stored state, a second or two after each change
+URL/coordinator/state.json        the stored state, soon after each change
 URL/coordinator/store.sqlite      the history too, as often as that is cheap
 URL/coordinator/states/           see `state_copies`
 URL/owner.json                    see `storage.owner`
@@ -38,6 +38,7 @@ EVERY_S = 1.0
 PATIENCE_S = 20.0  # for a bucket that does not answer, where a user waits
 _CLAIM_S = 5.0  # likewise at the start, where workers wait
 _HISTORY_SHARE = 0.02  # of the time, for copies of the whole store
+_STATE_SHARE, _PAUSE_MAX_S = 0.03, 60.0  # likewise for the other files
 _FOLDER = "coordinator"
 _STATE, _STORE, _COPIES = (f"{_FOLDER}/{name}" for name in (STATE, "store.sqlite", "states"))
 
@@ -109,6 +110,7 @@ class RunBucket:
         self._state: dict[str, Any] | None = None  # as last copied
         self._stamps: dict[str, int] | None = None  # likewise, the times of the other files
         self._history_due_s = 0.0
+        self._state_s = 0.0  # of the last copy, without the history
 
     async def claim(self) -> None:
         """Become the bucket's owner; if it does not answer, the first copy does so."""
@@ -120,7 +122,7 @@ class RunBucket:
         """Copy what has changed, until cancelled."""
         while True:
             await self._copy(with_history=time.monotonic() >= self._history_due_s)
-            await asyncio.sleep(EVERY_S)
+            await asyncio.sleep(min(max(EVERY_S, self._state_s / _STATE_SHARE), _PAUSE_MAX_S))
 
     async def flush(self, *, with_history: bool = False) -> None:
         """Copy the present state, and wait for that."""
@@ -144,6 +146,7 @@ class RunBucket:
         self._claim.hold(remote)
         if whole is not None:
             remote.write(_STORE, whole)
+        began_s = time.monotonic()
         if state != self._state:
             remote.write(_STATE, json.dumps(state).encode())
             self._state = state
@@ -156,6 +159,7 @@ class RunBucket:
                 if self._stamps.get(name) != (stamp := path.stat().st_mtime_ns):
                     remote.write(name, path.read_bytes())
                     self._stamps[name] = stamp
+        self._state_s = time.monotonic() - began_s
         for name in self._stamps.keys() - files.keys():
             remote.remove(name)
             del self._stamps[name]

@@ -177,6 +177,7 @@ class Coordinator:
 
     _began_before_0_6 = False
     _told_interval = -1  # rounds between checkpoints, as last printed
+    _told_lag_s = 0.0  # of the uploads, likewise
     _places: PlaceLeases | None = None  # from the start on
     _best_score = ""  # see `Status`
 
@@ -1001,8 +1002,9 @@ class Coordinator:
     def _tell_interval(self) -> None:
         """Print the interval of checkpoints once it is known, and when it has changed by half."""
         plan, told = self.membership.checkpoints, self._told_interval
-        if plan.round_s and not told / 1.5 <= plan.every <= 1.5 * told:
-            self._told_interval = plan.every
+        is_told = told / 1.5 <= plan.every <= 1.5 * told and plan.upload_lag_s == self._told_lag_s
+        if plan.round_s and not is_told:
+            self._told_interval, self._told_lag_s = plan.every, plan.upload_lag_s
             notify("checkpoint_interval", interval_line(plan), severity="info")
 
     async def _sketch(self, request: Sketch, context: Any) -> Accepted:

@@ -514,6 +514,7 @@ class Process(Participant):
         self._copies = None if own.url is None else UrlCopy(own, stem=stem, claim=claim)
         if self._copies is not None:
             self._copies.on_copied = partial(self.progress.mark, "upload")
+            self._copies.rate = self._link.rate
         return own.folder
 
     def _keep(self, checkpoints: Checkpoints) -> None:

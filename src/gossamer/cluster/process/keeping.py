@@ -86,7 +86,7 @@ class Keeper:
         self._retain(self._checkpoints.retention)
         self.best.write(self._checkpoints.root)
         if self._copies is not None:
-            self._copies.push()
+            self._copies.note_best()
 
     def _retain(self, retention: Retention) -> None:
         retention = retention._replace(best=self.best.rounds)

@@ -273,6 +273,9 @@ class SyncerProcess(Process):
                 gpus=self._gpus,
                 **self._rates.for_report(),
             )
+            if self._copies is not None:
+                timed = {"upload_s": self._copies.upload_s}
+                self._client.saving = self._client.saving.model_copy(update=timed)
             await self._send(report)
             if self.show_progress is not None and self._client.connected:
                 with suppress(TimeoutError):  # the next report must not wait for it
@@ -547,7 +550,8 @@ class SyncerProcess(Process):
 
     def _on_kept(self) -> None:
         if self._copies is not None:
-            self._copies.push()
+            every = self._newest_view().checkpoints.upload_every
+            self._copies.note_saved(max(self._rounds.labels()), every)
         if self._keeper is not None:
             self._keeper.tell_need(self.job.training.rounds, beside=self._checkpoints.kept)
 

@@ -367,11 +367,18 @@ class WorkerProcess(Process, Worker):
                 self._checkpoints,
                 self.progress,
                 in_thread=self._in_thread,
-                on_saved=(lambda: None) if self._copies is None else self._copies.push,
+                on_saved=self._upload,
             )
             if self._keeps_journal:
                 self._journal = self._new_journal(root, parameters=self._replica.layout.numel)
         self._donor = Donor(self.peer_id, self._pack_in_thread, self._reassign)
+
+    def _upload(self) -> None:
+        """Upload the new checkpoint if the plan says so, or if it may be this worker's last."""
+        if self._copies is not None and self._saver is not None:
+            is_planned = self._leaving is Leaving.NO and self._schedule.own_rounds is None
+            every = self._checkpoint_plan.upload_every if is_planned else 1
+            self._copies.note_saved(self._saver.saved_round, every)
 
     def _offer(self) -> Offer:
         if self._checkpoints is None:

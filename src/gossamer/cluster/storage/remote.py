@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import re
 import shutil
@@ -24,6 +25,7 @@ from gossamer.cluster.storage.checkpoint import VERSIONS, SyncerCheckpoints
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.membership.checkpoint_plan import UPLOAD_SHARE
 from gossamer.membership.lineage import Retention, is_abandoned, last_generation
 from gossamer.membership.protocol import Rollback
 from gossamer.notices import channel_initializer, notify
@@ -80,6 +82,14 @@ class Home(NamedTuple):
         return f"Home({self.folder!r}, {self.url and without_secrets(self.url)!r})"
 
 
+class _Order(NamedTuple):
+    """The content of a copy, fixed when it is asked for: training continues while it is made."""
+
+    last: float = math.inf  # later checkpoints are left out
+    best: tuple[int, ...] = ()  # see `Retention`
+    best_record: bytes | None = None  # which names them
+
+
 class UrlCopy:
     """Copies a process's folder to a URL in a separate thread, and fetches checkpoints from there.
 
@@ -105,7 +115,13 @@ class UrlCopy:
         self._store = UrlStore(home.url)
         self.url = self._store.shown
         self.retention = Retention(2)
-        self.upload_s = 0.0  # of the newest checkpoint
+        self.rate: float | None = None  # of the uplink in bytes per second, if it is given
+        self.upload_s = 0.0  # the link's time for the newest checkpoint, and all that went with it
+        self._link_s = 0.0  # likewise, for the copy under way
+        self._affordable_at_s = 0.0  # the next copy
+        self._saved: int | None = None  # the round of the last `note_saved`
+        self._is_behind = False  # that round was skipped
+        self._order = _Order()
         self.on_copied: Callable[[], None] = lambda: None  # called in the thread, per checkpoint
         self.labels: dict[int, dict[str, Any]] = {}  # of the URL's checkpoints, as last seen
         self._milestones: dict[str, bytes] = {}  # their `state.json`, which is read only once
@@ -120,8 +136,35 @@ class UrlCopy:
 
     # ------------------------------------------------------------------------------------ uploading
 
-    def push(self) -> None:
-        """Start copying the folder as it is now, and return at once."""
+    def note_saved(self, number: int, every: int) -> None:
+        """Copy a new checkpoint if it is the first since a multiple of `every` rounds.
+
+        Args:
+            every: see `CheckpointPlan.upload_every`; while it is 0, this process's times decide.
+        """
+        before, self._saved = self._saved, number
+        is_idle = self._next is None or self._next.done()
+        if before is None or every == 1 or (is_idle and not self.is_complete):
+            is_due = True
+        elif every:
+            is_due = number // every != before // every
+        else:
+            is_due = is_idle and time.monotonic() >= self._affordable_at_s
+        self._is_behind = True
+        if is_due or self.retention.is_milestone(number):
+            self.push(number)
+
+    def note_best(self) -> None:
+        """Copy a new record of the best round, unless it may name one that was skipped."""
+        if not self._is_behind:
+            self.push(self._order.last)
+
+    def push(self, last: float = math.inf) -> None:
+        """Start copying the folder, with its checkpoints up to `last`, and return at once."""
+        record = None
+        with suppress(OSError):
+            record = (self._folder / BEST_RECORD).read_bytes()
+        self._order, self._is_behind = _Order(last, self.retention.best, record), False
         waits = self._next is not None and not (self._next.running() or self._next.done())
         if not waits:  # a copy that has not started yet will include the new files
             self._next = self._thread.submit(self._store.attempt, self._copy)
@@ -134,7 +177,7 @@ class UrlCopy:
 
     def abandon(self, rollbacks: Sequence[Rollback]) -> None:
         """Start a copy as `push` does, which first moves aside what the run has gone back from."""
-        self._rollbacks = rollbacks
+        self._rollbacks, self._saved = rollbacks, None
         self.push()
 
     def _move_abandoned(self, rollbacks: Sequence[Rollback]) -> None:
@@ -153,7 +196,9 @@ class UrlCopy:
             self._store.move(name, abandoned_name(rollbacks))
 
     async def settle(self) -> None:
-        """Wait until all pushed files are copied, or the last copy has failed repeatedly."""
+        """Wait until all that is saved is copied, or the last copy has failed repeatedly."""
+        if self._is_behind:
+            self.push()
         ended = asyncio.get_running_loop().run_in_executor(None, self._finish)
         while not (await asyncio.wait([ended], timeout=WARN_EVERY_S))[0]:
             notify(
@@ -189,6 +234,15 @@ class UrlCopy:
             self.claim.check(self._store.parent())
 
     def _copy(self) -> None:
+        order, began_s, self._link_s = self._order, time.monotonic(), 0.0
+        local = complete(self._folder, self._stem)
+        newest = max((n for n in local if n <= order.last), default=max(local, default=0))
+        if order.last in self.labels.keys() - local.keys():  # copied, and since removed here
+            newest = int(order.last)
+        # Before the first request, as a few short rounds suffice to remove them.
+        remove(self._held)
+        urgent = {newest, *(order.best - self.labels.keys())} & local.keys()
+        held = {number: self._hold_if_new(local[number]) for number in urgent}
         self._check_owner()
         if rollbacks := self._rollbacks:
             self._move_abandoned(rollbacks)
@@ -197,29 +251,32 @@ class UrlCopy:
         if self._may_have_uploads:
             self._abort_uploads()
         self._may_have_uploads = True
-        local = complete(self._folder, self._stem)
-        if local:
-            newest = max(local)
-            self._copy_checkpoint(newest, local[newest], names)
-            for number in sorted(local.keys() - {newest}):
-                with suppress(FileNotFoundError):
-                    if self._is_owed(number, local[number]):
-                        self._copy_checkpoint(number, local[number], self._store.names())
-            if newest in self.labels:
-                self._prune(newest)
-            remove(self._held)
+        has_news = self._copy_checkpoint(newest, held.get(newest))
+        for number in sorted(n for n in local if n < newest):
+            with suppress(FileNotFoundError):
+                if number in held or self._is_owed(number, local[number]):
+                    files = held.get(number) or self._hold_if_new(local[number])
+                    self._copy_checkpoint(number, files)
+        if order.best_record is not None:
+            self._store.write(BEST_RECORD, order.best_record)
+        if newest in self.labels:
+            self._prune(newest, order.best)
+        remove(self._held)
         for name in self._withdrawn:
             if name in names:
                 self._store.remove(name)
         for path in self._other_files() if self._has_other_files else ():
             self._put(path, path.relative_to(self._folder).as_posix())
         self._may_have_uploads = False
+        if has_news:
+            self.upload_s = self._link_s
+            self._affordable_at_s = began_s + self.upload_s / UPLOAD_SHARE
 
     def _is_owed(self, number: int, folder: Path) -> bool:
         """Return whether an older checkpoint is skipped yet to stay, or changed after its copy."""
         if number not in self.labels:
             is_milestone = _label((folder / STATE).read_bytes()).get("milestone")
-            return bool(is_milestone) or number in (*self.retention.older, *self.retention.best)
+            return bool(is_milestone) or number in self.retention.older
         return f"{folder.name}/{STATE}" in self._copied and not self._is_copied(folder / STATE)
 
     def _abort_uploads(self) -> None:
@@ -233,33 +290,36 @@ class UrlCopy:
                 f"bucket a lifecycle rule for them",
             )
 
-    def _copy_checkpoint(self, number: int, folder: Path, names: Sequence[str]) -> None:
-        """Upload a checkpoint, and remove incomplete ones from the URL."""
-        try:
-            held = None if self._is_copied(folder / STATE) else self._hold(folder)
-        except FileNotFoundError:
-            held = None
+    def _hold_if_new(self, folder: Path) -> Path | None:
+        """Return `_hold` of a checkpoint; None if it is copied, or replaced by a newer one."""
+        with suppress(FileNotFoundError):
+            return None if self._is_copied(folder / STATE) else self._hold(folder)
+        return None
+
+    def _copy_checkpoint(self, number: int, held: Path | None) -> bool:
+        """Upload a checkpoint, and remove incomplete ones; return whether the URL lacked it."""
         if held is None:
-            return  # already copied, or replaced by a newer one, which is copied next
+            return False
+        names = self._store.names()
         remote = self._checkpoints(names)
         for name in self._numbered(names).keys() - remote.keys():
             is_begun_here = any(copied.startswith(f"{name}/") for copied in self._copied)
-            if not (name == folder.name and is_begun_here):
+            if not (name == held.name and is_begun_here):
                 self._remove(name)
-        if remote.get(folder.name) == (held / STATE).read_bytes():
-            return  # it was fetched from there
-        if remote.pop(folder.name, None) is not None:
-            self._remove(folder.name)  # its round was repeated
-        began_s = time.monotonic()
+        if remote.get(held.name) == (held / STATE).read_bytes():
+            return False  # it was fetched from there
+        if remote.pop(held.name, None) is not None:
+            self._remove(held.name)  # its round was repeated
         for path in sorted(held.iterdir(), key=lambda path: path.name == STATE):
-            self._put(path, f"{folder.name}/{path.name}")
+            self._put(path, f"{held.name}/{path.name}")
         self.labels = self.labels | {number: _label((held / STATE).read_bytes())}
-        self.upload_s = time.monotonic() - began_s
         self.on_copied()
+        return True
 
-    def _prune(self, newest: int) -> None:
+    def _prune(self, newest: int, best: tuple[int, ...]) -> None:
         """Remove the checkpoints that are not to be kept, and those of rounds that are repeated."""
-        kept = self.retention.kept({n: label for n, label in self.labels.items() if n <= newest})
+        retention = self.retention._replace(best=best)
+        kept = retention.kept({n: label for n, label in self.labels.items() if n <= newest})
         if self.labels.keys() - kept and self.retention.newest is not None:
             for name, number in self._numbered(self._store.names()).items():
                 if number not in kept:
@@ -270,7 +330,7 @@ class UrlCopy:
 
         Raises `FileNotFoundError` if that has happened already.
         """
-        held = self._held
+        held = self._held / folder.name
         remove(held)
         stamp = _file_stamp(folder / STATE)
         try:
@@ -301,7 +361,7 @@ class UrlCopy:
     def _other_files(self) -> Iterator[Path]:
         """Yield the files that are not part of a checkpoint."""
         # Checkpoints and hidden folders are not entered, as they vanish at any time.
-        skipped = (self._stem, SyncerCheckpoints.stem, "abandoned-", ".")
+        skipped = (self._stem, SyncerCheckpoints.stem, "abandoned-", ".", BEST_RECORD)
         tops = (top for top in self._folder.glob("*") if not top.name.startswith(skipped))
         for path in sorted(path for top in tops for path in (top, *top.rglob("*"))):
             parts = path.relative_to(self._folder).parts
@@ -315,7 +375,9 @@ class UrlCopy:
         """Copy a file if it has changed since the last copy."""
         stamp = _file_stamp(path)
         if self._copied.get(name) != stamp:
+            began_s = time.monotonic()
             self._store.put(path, name)
+            self._link_s += max(time.monotonic() - began_s, stamp[0] / (self.rate or math.inf))
             self._copied[name] = stamp
 
     # ------------------------------------------------------------------------------------- fetching
