@@ -15,7 +15,7 @@ from gossamer.methods.base import Method
 from gossamer.plan.question import Question
 from gossamer.plan.rank_costs import SYNCER_DISK_COPIES, StateBytes, syncer_cpu_s
 from gossamer.plan.syncer import num_fragments, syncer_shares
-from gossamer.runtime.memory import plan_memory, syncer_state_bytes
+from gossamer.runtime.memory import plan_memory, syncer_peak_bytes, syncer_state_bytes
 from gossamer.runtime.remedies import merges_fragments
 from gossamer.training.settings import Training
 
@@ -107,13 +107,18 @@ def syncer_needs(question: Question, method: Method, cycle_s: float) -> SyncerNe
     share = max(syncer_shares(question, method))
     values = share * question.num_trained
     held = syncer_state_bytes(layout, method, sites) * values / layout.numel
-    # A merge holds each learner's encoded answer, and two fragments in fp32.
-    fragments = num_fragments(question, method)
-    merging = (sites * question.payload_bytes + 2 * 4 * question.num_trained) / fragments
+    encoded = question.payload_bytes / (4 * question.num_trained)
+    memory = syncer_peak_bytes(
+        held,
+        share=4 * values,
+        fragment=4 * question.num_trained / num_fragments(question, method),
+        encoded=encoded if encoded < 0.5 else 1.0,  # floats are decoded whole
+        num_workers=sites,
+    )
     remote = sites - (method.spreads_syncers or question.syncer_site() is not None)
     return SyncerNeeds(
         cores=max(1, math.ceil(round(syncer_cpu_s(values, sites) / cycle_s, 3))),
-        memory=StateBytes(held, saved=0).host_memory(1) + merging,  # a copy to save is optional
+        memory=memory,
         disk=SYNCER_DISK_COPIES * held,
         rate=remote * share * question.payload_bytes / cycle_s,
         is_spread=method.spreads_syncers,

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state, state_tensors
+from gossamer.comm.syncers.overlap import OPEN_VALUES_MAX
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.updates import needs_copy
@@ -27,6 +28,11 @@ from gossamer.utils.units import format_bytes, format_count
 LARGE_BYTES = 1 << 30
 """The size from which a memory plan is shown, and includes an estimate of the activations."""
 
+PROCESS_BYTES = 400e6
+"""The memory of Python, PyTorch and gRPC in a syncer's process."""
+
+_FRAGMENT_COPIES = 4  # two for a merge, and two on their way to learners or joiners
+_REUSED_BYTES_MAX = 640e6  # of freed blocks that a syncer keeps for its next merges
 _BATCHED_VECTORS = 4  # a worker's parameters before, in and after the pass, and its gradient
 
 
@@ -187,6 +193,20 @@ def syncer_state_bytes(layout: ParameterLayout, method: Method, num_workers: int
     """Return the bytes of the state of a syncer that holds the whole model."""
     errors = method.encoding(MethodState()).feeds_back_down * layout.numel * layout.dtype.itemsize
     return errors + _state_bytes(lambda replica: method.init_syncer(replica, num_workers), layout)
+
+
+def syncer_peak_bytes(
+    state: float, *, share: float, fragment: float, encoded: float, num_workers: int
+) -> float:
+    """Return the memory that a syncer's process needs; a copy for checkpoints is optional.
+
+    Args:
+        state, share, fragment: the bytes of its state, its weights, and their largest fragment.
+        encoded: the size of a learner's answer, relative to its fragment.
+    """
+    answers = num_workers * fragment + min(num_workers * (share - fragment), 4 * OPEN_VALUES_MAX)
+    reused = min(2 * fragment * (1 + (num_workers + 1) * encoded), _REUSED_BYTES_MAX)
+    return PROCESS_BYTES + state + _FRAGMENT_COPIES * fragment + answers * encoded + reused
 
 
 def _state_bytes(init: Callable[[Replica], MethodState], layout: ParameterLayout) -> int:

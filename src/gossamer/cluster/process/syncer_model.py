@@ -7,16 +7,16 @@ from typing import NoReturn
 import torch
 from torch import Tensor, nn
 
+from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.state import state_tensors
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method
+from gossamer.runtime.memory import PROCESS_BYTES, syncer_peak_bytes
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
 from gossamer.utils.units import format_bytes, format_count
-
-PARTS_IN_FLIGHT_MIN = 3  # a learner's, the merged one, and the one that is sent back
 
 _UNKNOWN = ParameterLayout((Slot("unknown", (1,), 0, torch.float32, decay=False),))
 
@@ -68,13 +68,21 @@ def check_room(
     state = method.init_syncer(replica_of(layout, values), num_workers)
     parts = filter(share.holds, method.syncer_parts(state, layout).values())
     largest = max((sum(s.stop - s.start for s in part) for part in parts), default=share.numel)
-    need = sum(tensor.nbytes for tensor in state_tensors(state).values())
-    need += PARTS_IN_FLIGHT_MIN * largest * layout.dtype.itemsize
-    if need > free:
+    encoding, fragment = method.encoding(state), largest * layout.dtype.itemsize
+    codec = block_codec_of(encoding.codec)  # other answers are decoded whole
+    held = sum(tensor.nbytes for tensor in state_tensors(state).values())
+    need = syncer_peak_bytes(
+        held + encoding.feeds_back_down * values.nbytes,
+        share=values.nbytes,
+        fragment=fragment,
+        encoded=codec.num_bytes(largest) / fragment if codec and fragment else 1.0,
+        num_workers=num_workers,
+    )
+    if need > (room := free + PROCESS_BYTES):  # which it has already
         raise ConfigError(
             f"syncer {index} needs at least {format_bytes(need)} for {format_count(share.numel)} "
             f"of the model's {format_count(layout.numel)} parameters, and its host has "
-            f"{format_bytes(free)} free; begin a new run without a syncer, by --method "
+            f"{format_bytes(room)} for it; begin a new run without a syncer, by --method "
             f"{WITHOUT_SYNCER} (in a recipe: [method]), or with more `syncers` on other machines "
             f"(`gossamer prepare --spread-syncers`)"
         )
