@@ -1,4 +1,4 @@
-# The coordinator, and the default method's syncer: over 8 bytes of memory per trained parameter.
+# The coordinator, and the default method's syncer: about 10 bytes per trained parameter, plus 1 GB.
 apiVersion: v1
 kind: Service
 metadata: {name: coordinator}

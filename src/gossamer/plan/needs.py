@@ -108,10 +108,11 @@ def syncer_needs(question: Question, method: Method, cycle_s: float) -> SyncerNe
     values = share * question.num_trained
     held = syncer_state_bytes(layout, method, sites) * values / layout.numel
     encoded = question.payload_bytes / (4 * question.num_trained)
+    largest = min(share, 2 / num_fragments(question, method))  # an embedding is not split
     memory = syncer_peak_bytes(
         held,
         share=4 * values,
-        fragment=4 * question.num_trained / num_fragments(question, method),
+        fragment=4 * question.num_trained * largest,
         encoded=encoded if encoded < 0.5 else 1.0,  # floats are decoded whole
         num_workers=sites,
     )
