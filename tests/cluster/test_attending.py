@@ -167,7 +167,7 @@ def test_a_launched_run_is_stopped_from_elsewhere(
         )
         subprocess.run([COLD_PYTHON, "-c", STATUS_WITHOUT_TORCH], check=True, capture_output=True)
         assert cli.run(["drain", "run", "1"]) == 0
-        wait_for("worker 1 has shut down")
+        wait_for(f"worker 1 ({site_name()}) has shut down")
         assert cli.run(["stop", "run", "--json"]) == 0
         last = json.loads(capsys.readouterr().out)["round"]
         assert launcher.wait(PATIENCE_S) == 130

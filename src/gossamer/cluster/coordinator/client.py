@@ -215,6 +215,8 @@ class Client:
             text = f"the coordinator ({self.address}) does not answer"
             return (Trouble(kind="silent", text=text, age_s=passed_s),)
         told = self.answer.troubles
+        if self._view and not (self._view.note or self.answer.expiry):  # views come sooner
+            told = tuple(each for each in told if each.kind != "waiting")
         if self.me and passed_s > SILENT_S:  # an evicted process gets no news of the others
             told = tuple(each for each in told if each.worker == self.me.worker)
         return tuple(each.model_copy(update={"age_s": each.age_s + passed_s}) for each in told)
