@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +30,7 @@ def test_a_store_gives_troubles_and_sites_as_text_without_empty_columns() -> Non
     troubles = [{"text": f"worker 0 ({NAME}) is silent", "age_s": 20.0}]
     noted = {"processes": [{**SITE, "trouble": "silent"}], "troubles": troubles}
     live, ended = parts_of("running", 2.0, **noted), parts_of("ended", 99.0, **noted)
-    assert re.search(rf"{re.escape(ESCAPED)}\) is silent, since .*\(22", live["heading"])
+    assert f"{ESCAPED}) is silent, since {datetime.fromtimestamp(-20):%F %R}" in live["heading"]
     *cells, age = re.findall("<td>(.*?)</td>", live["sites"])
     assert cells == [ESCAPED, "worker 0", "silent", "8 x H100"] and age.startswith("32")
     assert "trouble" in live["sites"] and "trouble" not in ended["heading"] + ended["sites"]

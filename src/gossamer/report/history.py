@@ -111,7 +111,7 @@ class RunHistory:
         passed_s = max(0.0, self.read_s - noted["at_s"])
         for age in (age for row in noted["processes"] for age in row["ages"].values()):
             age["seconds"] += passed_s
-        troubles = [{**t, "age_s": t["age_s"] + passed_s} for t in noted.get("troubles", ())]
+        troubles = _aged(noted.get("troubles", ()), passed_s)
         if passed_s > _STALE_S:
             troubles.insert(0, {"text": "the coordinator stores no news", "age_s": passed_s})
         num_workers = self._start["workers"]
@@ -125,7 +125,9 @@ class RunHistory:
 
     def troubles(self) -> list[str]:
         """Return a line for each thing that is wrong with a running run."""
-        return trouble_lines(self._newest_status) if self.phase == "running" else []
+        troubles = self._newest_status.get("troubles", ()) if self.phase == "running" else ()
+        # Drawing a page takes seconds, which must not shift the time at which a trouble began.
+        return trouble_lines({"troubles": _aged(troubles, time.time() - self.read_s)})
 
     def sites(self) -> list[tuple[bool, list[str]]]:
         """Return whether each process is in trouble, and its cells under `SITE_HEADINGS`."""
@@ -216,3 +218,7 @@ class RunHistory:
         if self.phase == "stopped":
             return f"stopped after round {row['rounds_done']}"
         return "finished" if self.phase == "ended" else (self.status or {}).get("note") or "running"
+
+
+def _aged(troubles: Sequence[Event], passed_s: float) -> list[Event]:
+    return [{**trouble, "age_s": trouble["age_s"] + passed_s} for trouble in troubles]

@@ -76,10 +76,10 @@ async function follow() {
   noNews.hidden = true;
   updated = new Date();
   const answer = await response.json();
-  if (answer.shape !== items.shape) return location.reload();
   for (const part of document.querySelectorAll("[data-live]")) {
     part.innerHTML = answer[part.dataset.live];
   }
+  if (answer.shape !== items.shape) return location.reload();
   items.zooms = answer.zooms;
   for (const [id, sources] of Object.entries(answer.columns)) {
     const doc = drawn.get(id);
