@@ -10,13 +10,12 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from gossamer.measure.pooled import missing_note
 from gossamer.membership.protocol import Status, Trouble
 from gossamer.metrics import mean
 from gossamer.printing import bars_cleared
-from gossamer.utils.since import trouble_line
 from gossamer.utils.units import format_duration
 
 LINE_EVERY_S = 5.0
@@ -175,3 +174,11 @@ def print_progress(line: str) -> None:
     """Write a line to stderr, after the time."""
     with bars_cleared(), suppress(BrokenPipeError):  # the end of `| tee log` must not end a run
         sys.stderr.write(f"{datetime.now():%Y-%m-%d %H:%M:%S} {line}\n")
+
+
+def trouble_line(text: str, age_s: float) -> str:
+    """Return a trouble with the local time at which it began."""
+    now = datetime.now()
+    began = now - timedelta(seconds=age_s)
+    day = "" if began.date() == now.date() else f"{began:%Y-%m-%d} "
+    return f"{text}, since {day}{began:%H:%M:%S} ({format_duration(round(age_s))})"

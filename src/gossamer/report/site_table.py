@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from gossamer.cluster.progress_lines import trouble_line
 from gossamer.printing import printable
-from gossamer.utils.since import trouble_line
 from gossamer.utils.units import format_duration
 
 SITE_HEADINGS = ("site", "process", "state", "GPUs", "speed", "last merge")
