@@ -141,6 +141,7 @@ def test_the_time_axis_names_both_kinds_of_time(crashed: Record) -> None:
         ([real, crashed], "against time, virtual or real ("),
     ):
         assert named in loss_plots(records)["time"].about
+    assert f"{crashed.label} is virtual" in Page("x", [real, crashed]).news()
     assert "time, virtual or real (" in picture_of([real, crashed], "svg").decode()
 
 

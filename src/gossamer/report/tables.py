@@ -152,7 +152,14 @@ def remarks(rows: Sequence[Row]) -> list[str]:
         for row in rows
         if row.get("missing")
     ]
-    return [*failed, *plain_words(rows), *_unequal_training(rows)]
+    return [*failed, *plain_words(rows), *_unequal_training(rows), *_mixed_clocks(rows)]
+
+
+def _mixed_clocks(rows: Sequence[Row]) -> list[str]:
+    """Return a line that names the simulated runs among real ones."""
+    simulated = [_name(row) for row in rows if row.get("world") == "sim"]
+    is_mixed = simulated and any(row.get("world") == "cluster" for row in rows)
+    return [f"The time of {', '.join(simulated)} is virtual, not real."] if is_mixed else []
 
 
 def _unequal_training(rows: Sequence[Row]) -> list[str]:
