@@ -15,9 +15,9 @@ import torch
 from safetensors.torch import load_file
 
 import gossamer as gm
-from gossamer.cluster.process import worker
+from gossamer.cluster.process import shutdown
+from gossamer.cluster.process.final_model import FinalModel
 from gossamer.cluster.process.late_sites import waiting_in
-from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.errors import Interrupted
 from gossamer.exporting import export_run
 from gossamer.utils.checkpoint_folders import complete
@@ -85,7 +85,7 @@ def test_a_learner_saves_in_time_although_its_syncer_is_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gm.DecoupledDiLoCo, "run_syncer", lambda *_: asyncio.Event().wait())
-    monkeypatch.setattr(worker, "MERGE_SHARE", 0.02)
+    monkeypatch.setattr(shutdown, "MERGE_SHARE", 0.02)
     method, model = gm.DecoupledDiLoCo(inner_steps=2), torch.nn.Linear(2, 1)
     with (
         pytest.raises(Interrupted, match="gracefully"),
@@ -101,13 +101,13 @@ def test_a_learner_saves_in_time_although_its_syncer_is_silent(
 def test_a_site_that_is_restarted_after_the_last_step_gets_the_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_done, average = threading.Event(), UserWorkerProcess._average_models
+    is_done, average = threading.Event(), FinalModel.average
 
-    async def when_it_is_back(process, state):
+    async def when_it_is_back(final, *args, **options):
         is_done.set()
-        while not waiting_in(process._newest_view()):
+        while not waiting_in(final._member.view()):
             await asyncio.sleep(0.01)
-        await average(process, state)
+        await average(final, *args, **options)
 
     def train(index: int, *, fails: bool = False) -> dict[str, torch.Tensor]:
         model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2))
@@ -127,7 +127,7 @@ def test_a_site_that_is_restarted_after_the_last_step_gets_the_model(
                 run.step(loss)
         return model.state_dict()
 
-    monkeypatch.setattr(UserWorkerProcess, "_average_models", when_it_is_back)
+    monkeypatch.setattr(FinalModel, "average", when_it_is_back)
     data, method = torch.randn(48, 2), gm.DecoupledDiLoCo(inner_steps=4)
     with ThreadPoolExecutor(1) as thread, with_syncers(tmp_path, method, 2, None) as (address, _):
         other = thread.submit(train, 0)

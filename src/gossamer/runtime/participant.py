@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from enum import Enum, auto
 from typing import Any, ClassVar
 
 from gossamer.comm.context import MethodState
@@ -26,16 +25,6 @@ class Stopped(Exception):
     """Raised by training that was told to stop, before its next step."""
 
 
-class Leaving(Enum):
-    """The way in which a process leaves before the run's end."""
-
-    NO = auto()
-    DRAINED = auto()  # by the coordinator; the others follow a signal
-    AFTER_ROUND = auto()  # which it completes and saves
-    AFTER_SAVING = auto()  # its newest round is being written
-    CUT_SHORT = auto()  # its round does not fit into the grace period
-
-
 class Participant(ABC):
     """Base of workers and syncers in every runtime."""
 
@@ -47,7 +36,6 @@ class Participant(ABC):
     mixing = Mixing()  # after the last round
     _transport: ParticipantTransport
     _peers: Peers
-    _leaving = Leaving.NO
 
     def __init__(self) -> None:
         self._view: View | None = None
@@ -153,7 +141,7 @@ class Participant(ABC):
 
     @property
     def _saves_and_ends(self) -> bool:
-        return self._leaving in (Leaving.AFTER_ROUND, Leaving.AFTER_SAVING)
+        return False
 
     def end_after_round(self) -> bool:
         """Save and end at the next boundary, if ending now would lose completed rounds.

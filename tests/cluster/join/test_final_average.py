@@ -16,7 +16,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.export import read_vectors, worker_folder
-from gossamer.cluster.process import user_worker as worker_module
+from gossamer.cluster.process import final_model
 from gossamer.comm.context import Context
 from gossamer.comm.final_average import average_replicas
 from gossamer.comm.tags import STATE_KINDS, Tag
@@ -143,7 +143,7 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
             monkeypatch.setattr(ctx, "send", send_until_means)
         return await average_replicas(ctx, *more)
 
-    monkeypatch.setattr(worker_module, "average_replicas", dying)
+    monkeypatch.setattr(final_model, "average_replicas", dying)
     *others, lost = run_all(tmp_path, STREAMING)
     assert isinstance(lost.exception(), RunFailed)
     check_is_mean(tmp_path, [done.result() for done in others])

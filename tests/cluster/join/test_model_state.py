@@ -22,7 +22,7 @@ from gossamer.cluster.join.engine import UserEngine
 from gossamer.cluster.join.kept_state import KeptState
 from gossamer.cluster.join.optimizer import UserOptimizer
 from gossamer.cluster.join.site import ALONE
-from gossamer.cluster.process.worker import WorkerProcess
+from gossamer.cluster.process import worker as worker_module
 from gossamer.errors import ConfigError
 from gossamer.exporting import export_run
 from harnesses.joining import coordinator
@@ -132,7 +132,7 @@ def test_a_joiner_gets_the_moving_average_though_its_donor_fails_once(
     donor, joiner = Taught(), Taught()
     averages: dict[int, Tensor] = {}
     has_trained, has_joined = threading.Event(), threading.Event()
-    pack, failures = WorkerProcess._pack, [NotImplementedError("no such copy")]
+    pack, failures = worker_module.pack_for_joiner, [NotImplementedError("no such copy")]
 
     def fail_once(*arguments: Any) -> Any:
         if failures:
@@ -144,7 +144,7 @@ def test_a_joiner_gets_the_moving_average_though_its_donor_fails_once(
         averages[run.steps_completed + 1] = donor.teacher[0].weight.clone()
         has_trained.set()
 
-    monkeypatch.setattr(WorkerProcess, "_pack", fail_once)
+    monkeypatch.setattr(worker_module, "pack_for_joiner", fail_once)
     alone = {"min_workers": 1, "start_timeout": 0.0, "linger_s": 0.0}
     with (
         coordinator(tmp_path, LOCAL_SGD, workers=2, rounds=10**6, **alone) as address,

@@ -15,7 +15,7 @@ from torch import nn
 
 import gossamer as gm
 from gossamer.cluster.join import parameters
-from gossamer.cluster.process import save_schedule, saving, worker
+from gossamer.cluster.process import save_schedule, saving, shutdown
 from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.errors import Interrupted
 from gossamer.membership.protocol import CheckpointPlan
@@ -70,7 +70,7 @@ def test_dear_checkpoints_are_saved_at_the_start_and_the_end(
 def test_sigterm_within_a_long_round_saves_the_one_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "GRACE_SHARE", 0.0)
+    monkeypatch.setattr(shutdown, "GRACE_SHARE", 0.0)
     monkeypatch.setattr(saving, "HOLDING_SHARE", math.inf)
     with pytest.raises(Interrupted), joined(tmp_path, 9, checkpoint_every=5) as (run, model):
         for _ in range(3):

@@ -151,8 +151,8 @@ def test_a_round_that_would_outlast_the_grace_period_is_not_awaited(worker: Work
     left = threading.Event()
     with worker.joined(rounds=2, every=5) as run:
         worker.train(run, 1)
-        assert run._process._round_s > 0
-        run._process._round_s = 7200.0
+        assert run._process.shutdown.round_s > 0
+        run._process.shutdown.round_s = 7200.0
         run._loop.call_soon_threadsafe(run._process.end_within, 3600.0, left.set)
         assert left.wait(PATIENCE_S)
         worker.train(run, 2)

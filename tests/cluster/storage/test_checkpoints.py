@@ -9,12 +9,14 @@ import threading
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from gossamer.cluster.export import export_averaged, syncer_folder, worker_folder
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.state_source import SavedStates, StateSource
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.tensor_file import read_tensors, write_tensors
@@ -256,11 +258,12 @@ async def test_a_worker_answers_while_it_reads_its_checkpoints(
     monkeypatch.setattr("gossamer.cluster.storage.checkpoint.read_sealed", read)
     process = WorkerProcess(JOB, ProcessLink("127.0.0.1:1"))
 
-    process._checkpoints = WorkerCheckpoints(tmp_path)
-    entry = Entry(worker=0, incarnation=1, start="donor", donor=1, round=1)
-    await process._joined(entry, trained(1)[1], 0.0)
-    process._entered = Entry(worker=0, incarnation=1, start="checkpoint", round=1)
-    await process._resume(1)
+    member = Mock(job=JOB, in_thread=process._in_thread)
+    saved = SavedStates(Mock(), WorkerCheckpoints(tmp_path), Mock(), None)
+    entry = Entry(worker=0, incarnation=1, start="checkpoint", round=1)
+    source = StateSource(member, entry, saved, process._engine)
+    await source.complete_donation(process._replica, 1)
+    await source.load_checkpoint(process._replica)
     assert names(tmp_path) == ["abandoned-000002", "round-000001"]
     assert len(readers) > 2 and threading.main_thread() not in readers
 

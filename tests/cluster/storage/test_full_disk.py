@@ -14,6 +14,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -192,7 +193,8 @@ async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path:
     _, replica, state = trained(job)
     for is_full in (True, False):
         process = WorkerProcess(job, ProcessLink("127.0.0.1:1"))
-        process._saver = saver_in(tmp_path)
+        process._syncers = Mock()
+        process._saver = process.shutdown.saver = saver_in(tmp_path)
         process._replica, process._in_method = replica, True
         state.rounds_completed = process.progress.rounds_completed = 1
         with no_room_beyond(100) if is_full else nullcontext():

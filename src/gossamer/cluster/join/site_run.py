@@ -48,6 +48,7 @@ from gossamer.cluster.join.zero.engines import optimizer_and_scheduler
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.evaluation import DELIVERY_S
 from gossamer.cluster.process.position import Position, reads_by_cursor
+from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.measure.pooled import Sums
@@ -773,15 +774,17 @@ class SiteRun(Registration):
                 digests=False,
                 journal=True,
                 evaluates=True,
+                program=ProgramHooks(
+                    notices=options.events.notices,
+                    position=self._own.position,
+                    loader_length=self._state.loader_length(),
+                    used_rates=lambda: self._own.rates.used,
+                    on_step_offset=self._set_step_offset,
+                    write_template=work.write_template,
+                    await_conclusion=self._own.await_conclusion if self._concludes else None,
+                ),
             )
-            self._process.notices = options.events.notices
             self._watchdog.watch_worker(self._process, self._in_network_thread, self._stop)
-            self._process.await_conclusion = self._own.await_conclusion if self._concludes else None
-            self._process.write_template = work.write_template
-            self._process.position = self._own.position
-            self._process.used_rates = lambda: self._own.rates.used
-            self._process.loader_length = self._state.loader_length()
-            self._process.on_step_offset = self._set_step_offset
             announce: Callable[..., None] = self._process.announce
             self._own.on_changes = partial(self._loop.call_soon_threadsafe, announce)
             progress = self._process.progress

@@ -171,7 +171,7 @@ class RankWatchdog:
     def _is_unsaved(self) -> bool:
         if self._network is None:
             return self._trains and self._beats.heard.get(0, Heartbeat()).is_unsaved
-        return self._trains and self._network.process._is_unsaved
+        return self._trains and self._network.process.shutdown.is_unsaved
 
     def _save_at_interrupt(self, process: UserWorkerProcess) -> None:
         if process.end_after_round():

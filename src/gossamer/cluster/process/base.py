@@ -30,6 +30,7 @@ from gossamer.cluster.process.keeping import Keeper
 from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
+from gossamer.cluster.process.run_end import left_alone, too_late
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.process.versions import gpus_of, platform_of
 from gossamer.cluster.process.wait_log import WaitLog
@@ -41,7 +42,7 @@ from gossamer.cluster.storage.folder_settings import restart_warning
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.remote import Home, UrlCopy
-from gossamer.cluster.storage.results import read_summary, supersede_results
+from gossamer.cluster.storage.results import supersede_results
 from gossamer.cluster.storage.tape import TAPE, Tape
 from gossamer.cluster.transport.copier import Copier
 from gossamer.cluster.transport.endpoint import GrpcTransport
@@ -52,7 +53,7 @@ from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
 from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate
 from gossamer.events import Lost, ProcessTotals
-from gossamer.membership.protocol import Entry, Peer, ProgressReport, Status, View
+from gossamer.membership.protocol import Entry, ProgressReport, Status, View
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import FIRST_STEP_S
 from gossamer.membership.spec import NEWCOMERS_MAX
@@ -71,7 +72,6 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.utils.cores import use_share_of_cores
 from gossamer.utils.gc_tuning import light_collector
-from gossamer.utils.run_files import worker_name
 
 Events = Callable[[str, dict[str, Any]], None]
 _log = logging.getLogger(__name__)
@@ -352,7 +352,7 @@ class Process(Participant):
                 task.result()  # an error in the background ends the process
             state = main.result()
             if state is None:
-                raise self._too_late()
+                raise too_late(self._newest_view(), self.job, self.role, self.root)
             self._rates.emit(always=True)
             summary = await self._write_results(state)
             await self._report_finished(summary.get("failure") or "")
@@ -419,39 +419,6 @@ class Process(Participant):
             if task is None or not self.stopped:
                 raise
             task.uncancel()
-
-    def _finished_workers(self) -> list[Peer]:
-        """Return the workers that have ended with the run's model."""
-        view = self._newest_view()
-        late = {entry.worker for entry in view.entries if entry.start == "over"}
-        done = [peer for peer in view.peers if peer.phase == "finished" and peer.worker not in late]
-        return [peer for peer in done if peer.role == "worker"]
-
-    def _too_late(self) -> TooLate:
-        workers = self._finished_workers()
-        paths = (f"{worker_name(p.worker)}/{self.job.result} (at {p.address})" for p in workers[:8])
-        where = f"the run's folder, as {' or '.join(paths) or f'worker-NNN/{self.job.result}'}"
-        if self.root is not None and (self.root / self.job.result).exists():
-            rounds = read_summary(self.root).get("rounds_completed")  # it may be of an earlier end
-            where = (
-                str(self.root / self.job.result) if rounds == self.job.training.rounds else where
-            )
-        return TooLate(
-            f"the run has ended, and this {self.role} came too late to take part: it holds no "
-            f"result. The trained model is in {where}"
-        )
-
-    def _left_alone(self) -> RunFailed:
-        """Return the error of an evicted process whose peers have all ended.
-
-        The others may have finished, which a coordinator without its store does not know.
-        """
-        return RunFailed(
-            f"the others evicted this {self.role}, and have all ended since; nobody has come for "
-            f"{client.AWAY_PATIENCE_S:g} s. If they have finished, the trained model is in their "
-            f"worker-NNN/{self.job.result}, and there is nothing left to do here; otherwise "
-            f"start them again, and then this {self.role}"
-        )
 
     async def _open(self, stack: AsyncExitStack) -> None:
         """Ask the coordinator for the run, and start listening; `stack` takes the clean-up."""
@@ -759,7 +726,7 @@ class Process(Participant):
             if self._in_method or not self._was_evicted or view.phase != "gathering":
                 had_company_s = loop.time()
             elif loop.time() - had_company_s >= client.AWAY_PATIENCE_S:
-                raise self._left_alone()
+                raise left_alone(self.job, self.role)
             trains = self._in_method and bool(view.running_workers())
             if self.peer_id in view.leaving and not trains:
                 self.stop()

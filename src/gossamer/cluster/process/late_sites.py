@@ -6,9 +6,10 @@ A later one reads a finished worker's files, beside its own folder or in the buc
 
 from __future__ import annotations
 
+import asyncio
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,6 +17,8 @@ from pathlib import Path
 from torch import Tensor
 
 from gossamer.cluster.process import lending
+from gossamer.cluster.process.member import Member
+from gossamer.cluster.process.run_end import finished_workers
 from gossamer.cluster.process.user_learners import REPEAT_S
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.mirror import BucketMirror
@@ -38,6 +41,39 @@ from gossamer.utils.run_files import FINAL, SUMMARY, round_name, worker_name
 from gossamer.utils.stored_tensors import StoredTensors
 
 _WEIGHTS, _REST, _RECEIPT = "final_weights", "final_rest", "final_receipt"
+
+
+class LateArrival:
+    """The ways of one worker to the final model, should it come too late."""
+
+    _handed: tuple[Tensor, Tensor] | None = None  # while it waited
+
+    async def receive_during(
+        self, entering: Awaitable[MethodState | None], member: Member
+    ) -> MethodState | None:
+        """Return the result of `entering`, and keep a model that is handed out meanwhile."""
+        receiving = asyncio.create_task(receive(member.transport))
+        try:
+            state = await entering
+        finally:
+            handed = None if receiving.cancel() else receiving.result()
+        trains = state is not None and state.rounds_completed < member.last_round
+        self._handed = None if trains else handed
+        return state
+
+    def load(
+        self, member: Member, replica: Replica, home: Home | None, *, is_averaged: bool
+    ) -> bool:
+        """Give the replica the others' result, and return whether that was to be had."""
+        if self._handed is not None:
+            load_received(replica, *self._handed)
+            self._handed = None
+            return True
+        workers = [peer.worker for peer in finished_workers(member.view())]
+        rounds = 0 if member.view().early_end else member.last_round
+        return home is not None and load_saved(
+            replica, home, member.run_id, rounds, workers, is_averaged=is_averaged
+        )
 
 
 def waiting_in(view: View) -> set[int]:

@@ -31,6 +31,7 @@ from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.lending import REMAINDER, lend
+from gossamer.cluster.process.shutdown import MERGE_SHARE
 from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_room, copy_share
 from gossamer.cluster.process.syncer_saving import MergeSaver
 from gossamer.cluster.process.user_learners import (
@@ -42,7 +43,6 @@ from gossamer.cluster.process.user_learners import (
     decode_layout,
     pieces_of,
 )
-from gossamer.cluster.process.worker import MERGE_SHARE
 from gossamer.cluster.progress_lines import Position, position_of
 from gossamer.cluster.storage.checkpoint import REMAINDER_STEM, Remainder, SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home

@@ -1,20 +1,16 @@
 """A worker process: it joins a run, gets a state, runs the method, and rejoins if necessary.
 
-A worker with a large model writes its checkpoints while it trains (`cluster.process.saving`). On a
-signal it ends when the newest one is written. If it has rounds that no checkpoint has, it completes
-its round and saves it, which needs no coordinator, unless that takes longer than SIGTERM allows:
-then it writes the copy that it holds of a recent boundary.
+A worker with a large model writes its checkpoints while it trains (`cluster.process.saving`).
+Its parts are in `state_source`, `syncer_link`, `shutdown` and `run_end`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
-import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,33 +18,36 @@ from typing import Any
 from torch import Tensor
 
 from gossamer.cluster.changes import Changes, step_offset
-from gossamer.cluster.coordinator.collector import SiteHello
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.outcome import is_supervised, resuming_command
-from gossamer.cluster.process import lending
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
-from gossamer.cluster.process.delivery import ModelDelivery
 from gossamer.cluster.process.early_ending import EarlyEnding
 from gossamer.cluster.process.evaluation import Evaluator
+from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.norm_board import StatusNormBoard
+from gossamer.cluster.process.program_hooks import ProgramHooks
+from gossamer.cluster.process.run_end import Results
 from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.cluster.process.saving import Saver
-from gossamer.cluster.process.user_learners import ENDING, REPEAT_S, answer_syncers
+from gossamer.cluster.process.shutdown import (
+    GRACE_SHARE,  # noqa: F401 (released here)
+    LEARNER_GRACE_S,  # noqa: F401
+    Leaving,
+    Shutdown,
+)
+from gossamer.cluster.process.state_source import SavedStates, StateSource, pack_for_joiner
+from gossamer.cluster.process.syncer_link import SyncerLink
 from gossamer.cluster.progress_lines import Position, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
-from gossamer.cluster.storage.results import read_summary, write_summary
-from gossamer.cluster.storage.syncer_rounds import PASSED
-from gossamer.cluster.storage.tensor_file import TemporaryTensors
+from gossamer.cluster.storage.results import write_summary
 from gossamer.comm.context import MethodState
 from gossamer.comm.segments import EQUAL_WORK
-from gossamer.comm.state import settle, shared_tensors, state_tensors
-from gossamer.comm.syncers.letters import NOTHING, Letter
-from gossamer.comm.traffic import CONTROL
-from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed
+from gossamer.comm.state import shared_tensors, state_tensors
+from gossamer.errors import Interrupted, OutOfSync
 from gossamer.events import Boundary, Joined, SettingsChanged
 from gossamer.membership.lineage import ALL_SITES, whole_round
 from gossamer.membership.protocol import (
@@ -60,10 +59,8 @@ from gossamer.membership.protocol import (
     ModelSize,
     OwnData,
     ProgressReport,
-    Rollback,
     SiteTime,
     Status,
-    UsedRate,
 )
 from gossamer.membership.records import Offer
 from gossamer.metrics import EFFECTIVE_STEPS
@@ -74,23 +71,17 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.data_balance import DatasetSize, activity_with_work
 from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard.judge import is_guarded
-from gossamer.runtime.participant import Leaving
 from gossamer.runtime.patience import Patience
-from gossamer.runtime.state_transfer import Donation, Keep, digest, in_memory, pack, share_start
+from gossamer.runtime.state_transfer import Donation, digest, share_start
 from gossamer.runtime.worker import Worker
 from gossamer.training.engine import Engine
 from gossamer.training.layout import gather
 from gossamer.training.trial_export import check_export
 from gossamer.utils.fingerprint import changes_line
-from gossamer.utils.run_files import FINAL, round_name, worker_name
-from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
+from gossamer.utils.run_files import FINAL, worker_name
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
-LEARNER_GRACE_S = 10.0  # beyond two rounds, where a signal sets no limit
-MERGE_SHARE = 0.6  # of the grace period, after which no last merge is awaited
-GRACE_SHARE = 0.8  # of the grace period that a round may take; the rest is for saving and leaving
-_BORROWING = "taking the syncers' state"
 
 
 class WorkerProcess(Process, Worker):
@@ -105,6 +96,7 @@ class WorkerProcess(Process, Worker):
         digests: add a digest of the state to these events.
         journal: record the events in `folder`.
         evaluates: measure as often as the coordinator says, as there is no launcher that does.
+        program: the user's program that trains; None: a recipe does.
     """
 
     finished = "did the last round"
@@ -112,17 +104,15 @@ class WorkerProcess(Process, Worker):
     _second_signal_note = " (Ctrl-C again: at once)"
 
     _checkpoints: WorkerCheckpoints | None = None
-    _rollbacks: tuple[Rollback, ...] = ()  # that have led to its generation
     _saver: Saver | None = None  # of those checkpoints
-    _delivery: ModelDelivery | None = None  # of the models in its folder
     _evaluator: Evaluator  # of the method's present run
     _running_state: MethodState | None = None  # while the method runs
     _boundary_step = 0  # steps completed at the last boundary
     _held_out: float | None = None  # the newest loss
     _held_out_round = 0
-    _loan: lending.Loan | None = None  # with which it has joined
-    _remainder_bytes = 0  # as last sent to the syncers
-    loader_length: int | None = None  # of a program's loader in `state=`
+    _member: Member  # since its last join
+    _syncers: SyncerLink  # of that member
+    _source: StateSource  # of its newest entry
 
     def __init__(
         self,
@@ -135,6 +125,7 @@ class WorkerProcess(Process, Worker):
         digests: bool = True,
         evaluates: bool = False,
         journal: bool = False,
+        program: ProgramHooks | None = None,
     ) -> None:
         Process.__init__(self, job, link, events)
         self._home = None if folder is None else Home.of(folder)
@@ -142,6 +133,16 @@ class WorkerProcess(Process, Worker):
             check_export(self._engine)
         self.show_progress = print_progress if is_supervised() else None
         self.ending = EarlyEnding(self.progress, self._newest_view)
+        self._program = program = program or ProgramHooks()
+        self.notices = program.notices or self.notices
+        self.shutdown = Shutdown(
+            self.progress,
+            self.notices,
+            is_training=lambda: self._in_method,
+            syncers=lambda: self._syncers,
+            second_signal_note=self._second_signal_note,
+        )
+        self._results = Results()
         self._requested_index = worker
         self._reserved_index = 0
         self._digests = digests
@@ -152,16 +153,12 @@ class WorkerProcess(Process, Worker):
         self._schedule = SaveSchedule(job.checkpoint_every, self._model_bytes)
         self._changes: Changes = {}  # since the checkpoint that it resumes from; to be announced
         self._step_offset: int | None = None
-        self.on_step_offset: Callable[[int], None] = lambda _: None
-        self.used_rates: Callable[[], tuple[UsedRate, ...]] = tuple
+        self.on_step_offset = program.on_step_offset
+        self.used_rates = program.used_rates
+        self.loader_length = program.loader_length
         self._advised = set[str]()
         self._warned_of_equal_work = False
         self._equal_works = 0.0, 0.0  # counts of EQUAL_WORK at the last two boundaries
-        self._moments_of: int | None = None  # round of its optimizer state's checkpoint
-        self._grace_s = math.inf  # since SIGTERM
-        self._merges_until_s = math.inf  # then it has to save, with or without its last merge
-        self._boundary_s = math.inf  # when it came to its last boundary
-        self._round_s = 0.0  # from the one before; 0: unknown
 
     @property
     def worker(self) -> int:
@@ -179,111 +176,32 @@ class WorkerProcess(Process, Worker):
     # -------------------------------------------------------------------------------- start and end
 
     @property
-    def _is_unsaved(self) -> bool:
-        """Return whether ending now would lose completed rounds that it can save."""
-        if self._saver is None:
-            return False
-        is_new = self.progress.rounds_completed not in (0, self._saver.saved_round)
-        return is_new and self._in_method
+    def _saves_and_ends(self) -> bool:
+        return self.shutdown.saves_and_ends
 
     def end_after_round(self) -> bool:
-        if self._saver is not None and self._is_unsaved and not self._saves_and_ends:
-            completed = self.progress.rounds_completed
-            is_writing = self._saver.writing_round == completed
-            self._leaving = Leaving.AFTER_SAVING if is_writing else Leaving.AFTER_ROUND
-            self._tell_syncers(needs_merge=True)
-            self.progress.report_now.set()  # a launcher waits for a worker that reports this
-            again = self._second_signal_note
-            if is_writing:
-                self.notices.notify(
-                    "ends_after_saving",
-                    f"round {completed} is being saved: ending when that is done{again}",
-                )
-                self._saver.when_written(self.progress.report_now.set)
-            else:
-                self.notices.notify(
-                    "ends_after_round",
-                    f"round {completed} is not saved: ending after this round{again}",
-                )
-        return self._saves_and_ends
+        return self.shutdown.end_after_round()
 
     @property
     def is_saving(self) -> bool:
-        """Return whether it is at a boundary, or writes a checkpoint in the background."""
-        progress = self.progress
-        is_writing = self._saver is not None and self._saver.writing_round is not None
-        return is_writing or (
-            self._in_method and progress.round_started < progress.rounds_completed
-        )
+        """See `Shutdown.is_saving`."""
+        return self.shutdown.is_saving
 
     def end_within(self, grace_s: float, stop: Callable[[], None]) -> None:
-        def cut_short() -> None:
-            if self.is_saving:
-                loop.call_later(REPORT_PAUSE_S, cut_short)
-            elif self._saver is not None and self._is_unsaved:
-                self._saver.write_held()
-                self._saver.when_written(end)
-
-        def end() -> None:
-            if self._is_unsaved:
-                self._leaving = Leaving.CUT_SHORT
-            stop()
-
-        if self.stopped or math.isfinite(self._grace_s):  # a repeated signal
-            return
-        loop = asyncio.get_running_loop()
-        if self._method.num_syncers and math.isinf(grace_s):  # it may wait for an ended syncer
-            grace_s = LEARNER_GRACE_S + 2 * self._round_s
-        self._grace_s = grace_s
-        allowed_s = GRACE_SHARE * grace_s
-        left_s = self._round_s and self._boundary_s + self._round_s - time.monotonic()
-        if self._is_unsaved and left_s > allowed_s and not self.is_saving:
-            cut_short()
-        elif not self.end_after_round():
-            stop()
-        elif math.isfinite(allowed_s):
-            self._merges_until_s = time.monotonic() + MERGE_SHARE * grace_s
-            loop.call_later(MERGE_SHARE * grace_s + REPORT_PAUSE_S, self._transport.notify)
-            loop.call_later(allowed_s, cut_short)
-
-    def _end_signalled_round(self) -> None:
-        if self._saves_and_ends:
-            self._leaving = Leaving.AFTER_ROUND  # there is a newer round to save
-            self._tell_syncers(needs_merge=False)
-
-    def _tell_syncers(self, *, needs_merge: bool) -> None:
-        """Keep the syncers that have got the same signal from ending, or release them."""
-        for syncer in () if self._ctx is None else self._ctx.syncers:
-            note = (self.incarnation,) if needs_merge else ()
-            self._transport.post(
-                syncer, ENDING, NOTHING, step=time.monotonic_ns(), note=note, traffic=CONTROL
-            )
+        if not self.stopped:
+            self.shutdown.end_within(grace_s, stop, is_learner=self._method.num_syncers > 0)
 
     def _present_syncers(self) -> tuple[int, ...]:
-        return () if time.monotonic() >= self._merges_until_s else super()._present_syncers()
+        return super()._present_syncers() if self.shutdown.awaits_merges else ()
 
     def stop_note(self) -> str:
-        completed = self.progress.rounds_completed
-        saved = 0 if self._saver is None else self._saver.saved_round
-        note = super().stop_note()
         if self._home is None:
+            completed = self.progress.rounds_completed
             return f"stopped after {completed} rounds; without a folder it keeps nothing"
-        if saved:
-            note += f", of round {saved} in {self.root}"
-        elif completed:
-            note = "stopped before this process has saved a round"
-        if self._leaving is Leaving.CUT_SHORT:
-            note += (
-                f". It had done {completed} rounds, but the next would not end within the "
-                f"{self._grace_s:g} s after SIGTERM: lower `checkpoint_every`, or set "
-                f"{GRACE_VARIABLE} if your scheduler allows more"
-            )
-        return note
+        return self.shutdown.stop_note(super().stop_note(), self.root)
 
     def cause_of(self, error: BaseException) -> LeaveCause:
-        is_within_round = self._leaving is Leaving.AFTER_SAVING and isinstance(error, Interrupted)
-        if isinstance(error, Interrupted) and self._leaving is Leaving.NO:
-            self._leaving = Leaving.DRAINED
+        is_within_round = isinstance(error, Interrupted) and self.shutdown.note_interruption()
         return "stopped" if is_within_round else super().cause_of(error)
 
     async def _leave_folder(self) -> None:
@@ -292,36 +210,30 @@ class WorkerProcess(Process, Worker):
                 await self._saver.close()
         finally:
             await super()._leave_folder()
-            await self._deliver()
+            is_drained = self.shutdown.leaving is Leaving.DRAINED
+            await self._results.deliver(self.summary, is_drained=is_drained)
 
     async def _join(self) -> None:
         await super()._join()
-        if self._delivery is None and self.root and self._link.credentials and is_supervised():
+        self._member = Member(
+            job=self.job,
+            run_id=self.run_id,
+            worker=self.peer_id,
+            incarnation=self.incarnation,
+            report_every_s=self._report_every_s,
+            client=self._client,
+            transport=self._transport,
+            progress=self.progress,
+            in_thread=self._in_thread,
+            view=self._newest_view,
+            eviction=lambda: self._out_of_sync,
+        )
+        sent_bytes = self._syncers.remainder_bytes if hasattr(self, "_syncers") else 0
+        self._syncers = SyncerLink(self._member, sent_bytes)
+        if self._link.credentials and is_supervised():
             differ = self.has_own_replica and not self._ends_with_average
-            need = self._model_bytes * (self.job.training.workers if differ else 1)
-            url = "" if self._copies is None else self._copies.url.replace(f"/{self.root.name}", "")
-            hello = SiteHello(need_bytes=need, url=url)
-            self._delivery = ModelDelivery(self.root, self._link, hello)
-
-    async def _deliver(self) -> None:
-        """Let the coordinator fetch the model after the run's end or stop, but not at a signal.
-
-        Raises `RunFailed` if the final model is not where the user expects it.
-        """
-        delivery, self._delivery = self._delivery, None
-        is_copied, failure = bool(self._copies and self._copies.is_complete), ""
-        if delivery is not None:
-            async with aclosing(delivery):
-                if self.summary is not None or self._leaving is Leaving.DRAINED:
-                    failure = await delivery.finish(is_copied=is_copied)
-        if self.summary is None or self.summary.get("failure"):
-            return
-        if failure or (self._copies is not None and not is_copied):
-            place = "the coordinator" if self._copies is None else self._copies.url
-            raise RunFailed(
-                f"training has finished, but the model has not reached {place}; keep {self.root}, "
-                f"from which `gossamer export` writes it"
-            )
+            models = self.job.training.workers if differ else 1
+            self._results.serve(self._link, models * self._model_bytes)
 
     async def _close(self) -> None:
         self._end_training()
@@ -363,7 +275,8 @@ class WorkerProcess(Process, Worker):
             root = self._use_folder(self._home, name, stem=stem)
             self._checkpoints = WorkerCheckpoints(root, self.run_id)
             self._keep(self._checkpoints)
-            self._saver = Saver(
+            self._results = Results(root, self._copies)
+            self._saver = self.shutdown.saver = Saver(
                 self._checkpoints,
                 self.progress,
                 in_thread=self._in_thread,
@@ -376,7 +289,7 @@ class WorkerProcess(Process, Worker):
     def _upload(self) -> None:
         """Upload the new checkpoint if the plan says so, or if it may be this worker's last."""
         if self._copies is not None and self._saver is not None:
-            is_planned = self._leaving is Leaving.NO and self._schedule.own_rounds is None
+            is_planned = self.shutdown.leaving is Leaving.NO and self._schedule.own_rounds is None
             every = self._checkpoint_plan.upload_every if is_planned else 1
             self._copies.note_saved(self._saver.saved_round, every)
 
@@ -393,9 +306,11 @@ class WorkerProcess(Process, Worker):
         super()._settle_job(offer)
         self._method = self.job.method
         if offer.numbers:
-            check_fragments(self.job, self._changes_since(max(offer.numbers)), self._replica.layout)
             assert self._checkpoints is not None
-            self._schedule.resume(self._checkpoints.about(max(offer.numbers)))
+            newest = self._checkpoints.about(max(offer.numbers))
+            changes = changes_since(newest, self._checkpoints.root, self.job)
+            check_fragments(self.job, changes, self._replica.layout)
+            self._schedule.resume(newest)
         self._update_saving()
 
     def _update_saving(self) -> None:
@@ -410,10 +325,6 @@ class WorkerProcess(Process, Worker):
         if self._method.starts_from_syncers(self.job.training.workers):
             borrows = not self.job.settings.needs_donor
             self._client.saving = self._client.saving.model_copy(update={"borrows": borrows})
-
-    def _changes_since(self, round_index: int) -> Changes:
-        assert self._checkpoints is not None
-        return changes_since(self._checkpoints.about(round_index), self._checkpoints.root, self.job)
 
     def announce(self, changes: Changes, *, are_shared: bool = False) -> None:
         """Report settings that apply since this worker's entry; one worker records shared ones."""
@@ -437,12 +348,16 @@ class WorkerProcess(Process, Worker):
 
     async def _entry(self) -> Entry:
         entry = await super()._entry()
-        self._loan = self._moments_of = None
+        saved = None
+        if self._home is not None:
+            assert self._checkpoints is not None and self._keeper is not None
+            saved = SavedStates(self._home, self._checkpoints, self._keeper, self._copies)
+        self._source = StateSource(self._member, entry, saved, self._engine)
         assert self._ctx is not None
         # The shares are unknown until all sites have joined.
         self._ctx.data_weights = self._evaluator.data_weights = self.data_weights
-        self._rollbacks = self._newest_view().rollbacks_until(entry.generation)
-        self._replica.skipped_steps = self._rollbacks[-1].skipped_steps if self._rollbacks else 0
+        rollbacks = self._source.rollbacks
+        self._replica.skipped_steps = rollbacks[-1].skipped_steps if rollbacks else 0
         is_first = entry.start == "seed" and self.index == 0
         if is_first and self.job.method.scales_steps and isinstance(self._engine, Engine):
             note = self._engine.factor_note(always=self.job.method.always_scales)
@@ -461,7 +376,7 @@ class WorkerProcess(Process, Worker):
                     await progress.report_now.wait()
             progress.report_now.clear()
             self._warn_of_cut_off()
-            if self._leaving is Leaving.AFTER_SAVING and not self._is_unsaved:
+            if self.shutdown.leaving is Leaving.AFTER_SAVING and not self.shutdown.is_unsaved:
                 self.stop()
                 raise Interrupted(
                     f"stopped after saving round {progress.rounds_completed} in {self.root}; "
@@ -500,7 +415,8 @@ class WorkerProcess(Process, Worker):
             **progress.of_waiting(),
             **progress.of_failures(),
             unreached=self._transport.unreached,
-            saves_at_signal=self._saves_and_ends or (self.handles_signals and self._is_unsaved),
+            saves_at_signal=self._saves_and_ends
+            or (self.handles_signals and self.shutdown.is_unsaved),
             ends_at_signal=self._saves_and_ends,
             loss=progress.loss,
             step=0 if progress.starting else self._replica.steps_completed,
@@ -594,7 +510,6 @@ class WorkerProcess(Process, Worker):
         if not self._method.num_syncers:
             await self._train(state)
             return
-        assert self._ctx is not None
 
         async def first_values(slices: Sequence[slice]) -> Tensor:
             # The anchor is what it has last had from the syncers.
@@ -602,11 +517,7 @@ class WorkerProcess(Process, Worker):
             copy = partial(gather, anchor, slices)
             return await self._compute_in_thread(copy) if self._is_large else copy()
 
-        answering = asyncio.create_task(
-            answer_syncers(
-                self._transport, self._method, self._ctx.syncers, self._replica.layout, first_values
-            )
-        )
+        answering = self._syncers.start_answering(self._replica, first_values)
         try:
             await self._train(state)
         finally:
@@ -616,15 +527,15 @@ class WorkerProcess(Process, Worker):
     async def _train(self, state: MethodState) -> None:
         self.progress.start_clock()
         self.progress.starting = True
-        self._boundary_s = math.inf
+        self.shutdown.start_training()
         self._count_steps_from(state)
         self._note_start(state)
         assert self._ctx is not None
         self._remove_stale_result(state)
         with self._taped(
             self._ctx,
-            moments_of=self._moments_of,
-            loan=self._loan,
+            moments_of=self._source.moments_of,
+            loan=self._source.loan,
             skipped_steps=self._replica.skipped_steps,
             step_offset=self._step_offset,
             guards_updates=is_guarded(self._method, self._replica),
@@ -645,15 +556,7 @@ class WorkerProcess(Process, Worker):
         if self._saver is not None and self._schedule.every(self._checkpoint_plan):
             self._expect_checkpoints()
         if state.rounds_completed:
-            source = f"its checkpoint in {self.root}"
-            if self._ctx is not None and self._entered.donor in self._ctx.syncers:
-                source = "the syncers' state"
-                if self._moments_of is not None:
-                    source += f", with its own optimizer state of round {self._moments_of}"
-                elif self._loan is None or self._checkpoints is not None:
-                    source += ", with a new inner optimizer state"
-            elif self._entered.donor is not None:
-                source = f"the state of worker {self._entered.donor}"
+            source = self._source.describe(self._syncers.peers)
             where = f"round {state.rounds_completed}, step {self._replica.steps_completed}"
             text = f"worker {self.worker} resumes after {where}, from {source}"
             notify("resumed", text, severity="info")
@@ -727,163 +630,27 @@ class WorkerProcess(Process, Worker):
         self._replica.worker = self.worker
         self._ctx = self._new_context()
 
-    async def _borrow(self, lender: int, round_index: int) -> MethodState:
-        """Return the state of the syncers, or that of another worker in the bucket."""
-        assert self._ctx is not None
-        if lender in self._ctx.syncers:
-            state = await self._state_of_syncers(self._ctx, lender)
-            if state.rounds_completed != round_index:
-                raise OutOfSync(f"the syncers' state is no longer that of round {round_index}")
-        else:
-            assert self._home is not None and self.root is not None
-            url = self._home.below(worker_name(lender), run_id=self.run_id).url
-            load = partial(lending.load_from_bucket, Home(self.root / ".lent", url), round_index)
-            blank = await self._ctx.compute(self._method.init, self._replica)
-            state = await self._in_thread("loading a checkpoint", load, self._replica, blank)
-        await self._continue_own_data(self._entered)
-        if self._checkpoints is not None:
-            set_aside = partial(self._checkpoints.set_aside, after=round_index)
-            await self._in_thread("reading its own checkpoints", set_aside)
-        return state
-
-    async def _ask_syncer(self, syncer: int, *fragment: int) -> Letter:
-        """Borrow a fragment, or the remainder. Raises `OutOfSync`."""
-
-        def check(syncer: int) -> None:
-            if self._entered.start == "checkpoint":  # no donor could step in
-                self.progress.count()
-            if self._out_of_sync or syncer not in self._newest_view().running_syncers():
-                raise self._out_of_sync or OutOfSync("the syncer that has the run's state is lost")
-
-        deadline_s = self.job.settings.deadline_s
-        return await lending.borrow(self._transport, check, deadline_s, syncer, *fragment)
-
-    async def _borrow_weights(self, ctx: WorkerContext, lender: int) -> list[tuple[int, ...]]:
-        """Write the syncers' weights to the replica; return `Loan.fragments`."""
-        syncers = (lender,) if self._method.places_beside(ctx.num_workers) else ctx.syncers
-        origins: list[tuple[int, ...]] = []
-        for part in self._method.lent_fragments(self._replica.layout):
-            syncer = syncers[part.index % len(syncers)]
-            lent = await self._ask_syncer(syncer, part.index)
-            if not lent.note or (entry := self._newest_view().entry(syncer)) is None:
-                raise OutOfSync("a syncer has lost its weights")
-            put = partial(lending.put_weights, self._replica, part.slices)
-            await self._in_thread(_BORROWING, put, lent.payload.cpu())
-            origins.append((syncer, entry.generation, entry.incarnation, lent.note[0]))
-        return origins
-
-    async def _state_of_syncers(self, ctx: WorkerContext, lender: int) -> MethodState:
-        method, replica = self._method, self._replica
-        layouts = answer_syncers(self._transport, method, ctx.syncers, replica.layout, None)
-        answering = asyncio.create_task(layouts)  # a restarted syncer needs one to load its merge
-        try:
-            remainder = (await self._ask_syncer(lender)).payload.cpu()
-            if remainder.numel() == NOTHING.numel():
-                raise OutOfSync("the syncer no longer has a learner's state")
-            await self._borrow_weights(ctx, lender)
-        finally:
-            answering.cancel()
-        blank = await ctx.compute(method.init, replica)
-        return await self._in_thread(_BORROWING, lending.with_remainder, remainder, replica, blank)
-
     async def _accept(self, ctx: WorkerContext, entry: Entry) -> MethodState | None:
-        lender, replica = entry.donor, self._replica
-        if lender is None or lender not in ctx.syncers:
+        if entry.donor is None or entry.donor not in ctx.syncers:
             return await super()._accept(ctx, entry)
-
-        def is_current(remainder: Letter) -> bool:
-            match remainder.note:
-                case _, entry.generation, _, index:
-                    return entry.round <= index < self._last_round
-            return False
-
-        try:
-            # A syncer that stays behind has not heard the learners, so its weights are old too.
-            async with asyncio.timeout(2 * self.job.settings.keepalive_s):
-                while not is_current(first := await self._ask_syncer(lender)):
-                    if first.payload.numel() > lending.SMALL_BYTES:
-                        return None
-                    await asyncio.sleep(REPEAT_S)
-            await self._in_thread(_BORROWING, lending.read_remainder, first.payload.cpu(), replica)
-            fragments = await self._borrow_weights(ctx, lender)
-            newest = await self._ask_syncer(lender)  # the weights may have taken rounds
-        except (OutOfSync, TimeoutError):
+        if (lent := await self._syncers.borrow_current(ctx, entry, entry.donor)) is None:
             return None
-        remainder = newest if is_current(newest) else first
-        self._loan = loan = lending.Loan(remainder.note, fragments)
-        self._entered = entry.model_copy(update={"round": remainder.note[-1]})
-        blank = await ctx.compute(self._method.init, replica)
-        if self._moments == "reset" and replica.optimizer is not None:
-            await ctx.compute(replica.optimizer.load_state_tensors, {})
-        content = remainder.payload.cpu()
-        return await self._in_thread(_BORROWING, lending.as_joiner, content, replica, blank, loan)
-
-    async def _send_remainder(self, ctx: WorkerContext, state: MethodState) -> None:
-        """Give the syncers what they lack of a learner's state."""
-        index, replica = state.rounds_completed, self._replica
-        is_first = self._newest_view().running_workers()[:1] == (self.peer_id,)
-        may_send = is_first or self._method.starts_from_syncers(ctx.num_workers)
-        most = math.inf if is_first and index and self._is_due(index) else lending.SMALL_BYTES
-        size = max(self._remainder_bytes, replica.buffers.numel() * replica.buffers.dtype.itemsize)
-        if may_send and size <= most and self._method.lent_fragments(replica.layout):
-            content = await self._in_thread("copying buffers", lending.remainder_of, replica, state)
-            self._remainder_bytes, step = content.numel(), time.monotonic_ns()
-            note = self._entered.generation, self.incarnation, index
-            for syncer in ctx.syncers:
-                self._transport.post(
-                    syncer, lending.REMAINDER, content, step=step, note=note, traffic=CONTROL
-                )
+        loan, remainder = lent
+        self._entered = entry.model_copy(update={"round": loan.remainder[-1]})
+        return await self._source.take_loan(ctx, loan, remainder)
 
     async def _resume(self, round_index: int) -> MethodState:
+        assert self._ctx is not None
         if self._entered.donor is not None:
-            return await self._borrow(self._entered.donor, round_index)
-        if self._checkpoints is None:
-            raise ConfigError("the run resumes from checkpoints, and this worker has none")
-        checkpoints, replica = self._checkpoints, self._replica
-
-        def load() -> MethodState:
-            if self._copies is not None and not checkpoints.verify(round_index):
-                self._copies.fetch(round_name(round_index))
-                checkpoints.damaged()  # it may have replaced one
-            if not checkpoints.verify(round_index):  # the coordinator's store may be old
-                raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
-            state = checkpoints.load(round_index, replica, self.job.method.init(replica))
-            self._changes = self._changes_since(round_index)
-            settle(state, replica)  # here, so that the event loop finds nothing left to copy
-            if isinstance(self._engine, StatefulEngine):
-                self._engine.load_user_state(self._data_of(round_index))
-            return state
-
+            return await self._source.borrow(self._ctx, self._syncers, self._entered.donor)
         if self._saver is not None:
             self._saver.saved_round = round_index
-        return await self._in_thread("loading a checkpoint", load)
-
-    def _data_of(self, round_index: int | None) -> Path | None:
-        """Return the checkpoint whose position in the data it takes: a round's, or the newest."""
-        assert self._checkpoints is not None and self._keeper is not None
-        return self._keeper.skipped_to(self._rollbacks) or self._checkpoints.folder_of(round_index)
-
-    async def _continue_own_data(self, entry: Entry) -> None:
-        """Restore what belongs to this site alone, after it has taken another's state."""
+        state, self._changes = await self._source.load_checkpoint(self._replica)
+        return state
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
-        entry = self._entered if self._loan else entry  # a loan may be of a later round
-        await self._continue_own_data(entry)
-        if self._checkpoints is not None:
-            checkpoints = self._checkpoints
-
-            def take_over() -> Path | None:
-                if self._moments == "keep" or (self._loan and self._moments != "reset"):
-                    self._moments_of = checkpoints.load_moments(self._replica)
-                return checkpoints.set_aside(after=entry.round)
-
-            kept = await self._in_thread("reading its own checkpoints", take_over)
-            if kept is not None:
-                notify(
-                    "resumes_earlier",
-                    f"the run resumes from round {entry.round}, before this worker's newest "
-                    f"checkpoint, which is kept in {kept}",
-                )
+        entry = self._entered  # a loan may be of a later round
+        await self._source.complete_donation(self._replica, entry.round)
         about = Joined(donor=entry.donor, round=entry.round, seconds=seconds)
         self._events("joined", {**about, "digest": await self._event_digest(state)})
 
@@ -903,30 +670,16 @@ class WorkerProcess(Process, Worker):
 
     async def _pack_in_thread(self, state: MethodState) -> Donation:
         """Copy the state for a joiner, in a thread."""
-        return await self._in_thread("copying its state for a joiner", self._pack, state)
-
-    def _pack(self, state: MethodState) -> Donation:
-        """Copy the state to disk if there is room, as it is large and takes long to send."""
-        folder = Path(tempfile.gettempdir()) if self.root is None else self.root
-
-        def pack_by(keep: Keep) -> Donation:
-            rounded = self.job.method.rounded_for_joiners
-            return pack(self._replica, state, self.job.moments, rounded=rounded, keep=keep)
-
-        try:
-            return pack_by(lambda parts: TemporaryTensors(folder, parts).reads())
-        except OSError:  # full, which the next checkpoint reports; the joiner gets it all the same
-            return pack_by(in_memory)
+        copy = partial(pack_for_joiner, self.job, self._replica, state, self.root)
+        return await self._in_thread("copying its state for a joiner", copy)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Send the state to joiners, save it, and report the round."""
         index = state.rounds_completed
-        now_s = time.monotonic()
-        self._round_s, self._boundary_s = max(0.0, now_s - self._boundary_s), now_s
-        self._schedule.time_round(self._round_s)
+        self.shutdown.pass_boundary()
+        self._schedule.time_round(self.shutdown.round_s)
         self._boundary_step = self._replica.steps_completed
         self._expect_exchanges()
-        self._end_signalled_round()
         try:
             await self._at_boundary(ctx, state)
         except OutOfSync:
@@ -934,13 +687,11 @@ class WorkerProcess(Process, Worker):
                 # Its donor is lost, and nobody else may have this state.
                 await self._save(state, may_overlap=False)
             raise
-        await self._send_remainder(ctx, state)
-        own_rounds = self._schedule.own_rounds or 0
+        is_saved = bool(index) and self._is_due(index)
+        await self._syncers.send_remainder(ctx, state, self._entered.generation, is_saved=is_saved)
         is_last = self._is_last(state)
-        for syncer in ctx.syncers if self._saver is not None else ():
-            self._transport.post(
-                syncer, PASSED, NOTHING, step=index, note=(own_rounds,), traffic=CONTROL
-            )
+        if self._saver is not None:
+            self._syncers.tell_passed(index, self._schedule.own_rounds or 0)
         if index and (is_last or self._is_due(index)):
             may_overlap = self._is_large and not is_last and index < ctx.num_rounds
             await self._save(state, may_overlap=may_overlap, is_last=is_last)
@@ -1036,24 +787,18 @@ class WorkerProcess(Process, Worker):
 
     @property
     def _last_round(self) -> int:
-        """Return the rounds that the run ends with."""
-        end = self._newest_view().early_end
-        return self.job.training.rounds if end is None or end.round is None else end.round
+        return self._member.last_round
 
     def _is_due(self, index: int) -> bool:
         """Return whether a round is saved: by the schedule, or as that of a rollback."""
         assert self._ctx is not None
         is_end = index >= self._ctx.num_rounds
-        is_first = bool(self._rollbacks) and index == self._rollbacks[-1].to_round
+        is_first = any(index == last.to_round for last in self._source.rollbacks[-1:])
         return is_first or self._schedule.is_due(self._newest_view(), index, is_end=is_end)
 
     @property
     def _holds_copies(self) -> bool:
-        """Return whether SIGTERM would leave time to write a checkpoint, but not to end a round."""
-        if self._saver is None or not self._schedule.every(self._checkpoint_plan):
-            return False
-        grace_s = grace_period_s()
-        return self._saver.cost_s < grace_s and self._round_s > GRACE_SHARE * grace_s
+        return bool(self._schedule.every(self._checkpoint_plan)) and self.shutdown.needs_copies
 
     async def _pass_unsaved(self, state: MethodState) -> None:
         """Hold a copy of a boundary that is not saved, if SIGTERM would need it."""
@@ -1146,13 +891,6 @@ class WorkerProcess(Process, Worker):
         ends_apart = self._method.num_syncers and not self._ends_with_average
         return "" if ends_apart and len(view.running_workers()) > 1 else view.lost_data
 
-    def _earlier_failure(self) -> str | None:
-        """Return what spoilt its result, if it had finished before and did no round since."""
-        if self.root is None or self._entered.round < self._last_round:
-            return None
-        summary = read_summary(self.root)
-        return summary.get("failure") if summary.get("run_id") == self.run_id else None
-
     def _finish(self, state: MethodState) -> dict[str, Any]:
         """Write the results to the worker's folder, and return the summary."""
         progress, loss = self.progress, self.progress.loss
@@ -1172,7 +910,9 @@ class WorkerProcess(Process, Worker):
             **({"data_weights": list(shares)} if (shares := self.data_weights) else {}),
             **progress.totals(),
             **progress.of_failures(),
-            "failure": self.drift or self._lost_data() or self._earlier_failure(),
+            "failure": self.drift
+            or self._lost_data()
+            or self._results.earlier_failure(self._member, self._entered),
             "digest": self.state_digest(state),
         }
         if pooled := self._client.held_out:

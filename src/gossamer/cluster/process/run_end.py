@@ -1,0 +1,110 @@
+"""A run's end as one process sees it: who has finished, and the results in its folder."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from pathlib import Path
+from typing import Any
+
+from gossamer.cluster.coordinator import client
+from gossamer.cluster.coordinator.collector import SiteHello
+from gossamer.cluster.job import Work
+from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.process.delivery import ModelDelivery
+from gossamer.cluster.process.member import Member
+from gossamer.cluster.storage.remote import UrlCopy
+from gossamer.cluster.storage.results import read_summary
+from gossamer.comm.context import MethodState
+from gossamer.errors import RunFailed, TooLate
+from gossamer.membership.protocol import Entry, Peer, Role, View
+from gossamer.utils.run_files import FINAL, worker_name
+
+
+def finished_workers(view: View) -> list[Peer]:
+    """Return the workers that have ended with the run's model."""
+    late = {entry.worker for entry in view.entries if entry.start == "over"}
+    done = [peer for peer in view.peers if peer.phase == "finished" and peer.worker not in late]
+    return [peer for peer in done if peer.role == "worker"]
+
+
+def too_late(view: View, job: Work, role: Role, root: Path | None) -> TooLate:
+    """Return the error of a process that comes after the end, which says where the model is."""
+    workers = finished_workers(view)
+    paths = (f"{worker_name(p.worker)}/{job.result} (at {p.address})" for p in workers[:8])
+    where = f"the run's folder, as {' or '.join(paths) or f'worker-NNN/{job.result}'}"
+    if root is not None and (root / job.result).exists():
+        rounds = read_summary(root).get("rounds_completed")  # it may be of an earlier end
+        where = str(root / job.result) if rounds == job.training.rounds else where
+    return TooLate(
+        f"the run has ended, and this {role} came too late to take part: it holds no "
+        f"result. The trained model is in {where}"
+    )
+
+
+def left_alone(job: Work, role: Role) -> RunFailed:
+    """Return the error of an evicted process whose peers have all ended.
+
+    The others may have finished, which a coordinator without its store does not know.
+    """
+    return RunFailed(
+        f"the others evicted this {role}, and have all ended since; nobody has come for "
+        f"{client.AWAY_PATIENCE_S:g} s. If they have finished, the trained model is in their "
+        f"worker-NNN/{job.result}, and there is nothing left to do here; otherwise "
+        f"start them again, and then this {role}"
+    )
+
+
+class Results:
+    """The results in a worker's folder, if it has one, and their way to the coordinator."""
+
+    def __init__(self, root: Path | None = None, copies: UrlCopy | None = None) -> None:
+        self._root = root
+        self._copies = copies
+        self._delivery: ModelDelivery | None = None
+
+    def serve(self, link: ProcessLink, need_bytes: int) -> None:
+        """Let the coordinator read the folder's models, until `deliver`."""
+        if self._delivery is None and self._root:
+            url = (
+                "" if self._copies is None else self._copies.url.replace(f"/{self._root.name}", "")
+            )
+            hello = SiteHello(need_bytes=need_bytes, url=url)
+            self._delivery = ModelDelivery(self._root, link, hello)
+
+    async def deliver(self, summary: dict[str, Any] | None, *, is_drained: bool) -> None:
+        """Let the coordinator fetch the model after the run's end or stop, but not at a signal.
+
+        Raises `RunFailed` if the final model is not where the user expects it.
+        """
+        delivery, self._delivery = self._delivery, None
+        is_copied, failure = bool(self._copies and self._copies.is_complete), ""
+        if delivery is not None:
+            async with aclosing(delivery):
+                if summary is not None or is_drained:
+                    failure = await delivery.finish(is_copied=is_copied)
+        if summary is None or summary.get("failure"):
+            return
+        if failure or (self._copies is not None and not is_copied):
+            place = "the coordinator" if self._copies is None else self._copies.url
+            raise RunFailed(
+                f"training has finished, but the model has not reached {place}; keep {self._root}, "
+                f"from which `gossamer export` writes it"
+            )
+
+    def earlier_failure(self, member: Member, entry: Entry) -> str | None:
+        """Return what spoilt its result, if it had finished before and did no round since."""
+        if self._root is None or entry.round < member.last_round:
+            return None
+        summary = read_summary(self._root)
+        return summary.get("failure") if summary.get("run_id") == member.run_id else None
+
+    def saved_average(self, member: Member, state: MethodState) -> Path | None:
+        """Return the file with the final average, if this worker has finished this run before."""
+        if self._root is None or state.rounds_completed < member.last_round:
+            return None
+        summary, path = read_summary(self._root), self._root / FINAL
+        if "generation" not in summary:  # the first release saved the worker's own weights there
+            return None
+        is_same_run = summary.get("run_id") == member.run_id
+        is_same_round = summary.get("rounds_completed") == state.rounds_completed
+        return path if is_same_run and is_same_round and path.is_file() else None

@@ -1,0 +1,189 @@
+"""A worker's end at a signal.
+
+It ends when its newest checkpoint is written. If it has rounds that no checkpoint has, it completes
+its round and saves it, which needs no coordinator, unless that takes longer than SIGTERM allows:
+then it writes the copy that it holds of a recent boundary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from enum import Enum, auto
+from pathlib import Path
+
+from gossamer.cluster.process.saving import Saver
+from gossamer.cluster.process.syncer_link import SyncerLink
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.notices import Channel
+from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
+
+LEARNER_GRACE_S = 10.0  # beyond two rounds, where a signal sets no limit
+MERGE_SHARE = 0.6  # of the grace period, after which no last merge is awaited
+GRACE_SHARE = 0.8  # of the grace period that a round may take; the rest is for saving and leaving
+_POLL_S = 0.05
+
+
+class Leaving(Enum):
+    """The way in which a process leaves before the run's end."""
+
+    NO = auto()
+    DRAINED = auto()  # by the coordinator; the others follow a signal
+    AFTER_ROUND = auto()  # which it completes and saves
+    AFTER_SAVING = auto()  # its newest round is being written
+    CUT_SHORT = auto()  # its round does not fit into the grace period
+
+
+class Shutdown:
+    """Decides when a worker ends after a signal, and what it saves before.
+
+    Args:
+        syncers: returns the present link; called only once the worker has trained.
+        second_signal_note: says what another signal would do.
+    """
+
+    def __init__(
+        self,
+        progress: ProcessProgress,
+        notices: Channel,
+        *,
+        is_training: Callable[[], bool],
+        syncers: Callable[[], SyncerLink],
+        second_signal_note: str,
+    ) -> None:
+        self._progress = progress
+        self._notices = notices
+        self._is_training = is_training
+        self._syncers = syncers
+        self._second_signal_note = second_signal_note
+        self._grace_s = math.inf  # since SIGTERM
+        self._merges_until_s = math.inf  # then it has to save, with or without its last merge
+        self._boundary_s = math.inf  # when it came to its last boundary
+        self.round_s = 0.0  # from the one before; 0: unknown
+        self.leaving = Leaving.NO
+        self.saver: Saver | None = None  # once the run, and so the folder, is known
+
+    @property
+    def saves_and_ends(self) -> bool:
+        """Return whether a signal has come, and the worker saves before it ends."""
+        return self.leaving in (Leaving.AFTER_ROUND, Leaving.AFTER_SAVING)
+
+    @property
+    def awaits_merges(self) -> bool:
+        """Return whether there is still time for a syncer's answer."""
+        return time.monotonic() < self._merges_until_s
+
+    @property
+    def needs_copies(self) -> bool:
+        """Return whether SIGTERM would leave time to write a checkpoint, but not to end a round."""
+        if self.saver is None:
+            return False
+        grace_s = grace_period_s()
+        return self.saver.cost_s < grace_s and self.round_s > GRACE_SHARE * grace_s
+
+    @property
+    def is_unsaved(self) -> bool:
+        """Return whether ending now would lose completed rounds that it can save."""
+        if self.saver is None:
+            return False
+        is_new = self._progress.rounds_completed not in (0, self.saver.saved_round)
+        return is_new and self._is_training()
+
+    @property
+    def is_saving(self) -> bool:
+        """Return whether it is at a boundary, or writes a checkpoint in the background."""
+        progress = self._progress
+        is_writing = self.saver is not None and self.saver.writing_round is not None
+        return is_writing or (
+            self._is_training() and progress.round_started < progress.rounds_completed
+        )
+
+    def end_after_round(self) -> bool:
+        """See `Participant.end_after_round`."""
+        if self.saver is not None and self.is_unsaved and not self.saves_and_ends:
+            completed = self._progress.rounds_completed
+            is_writing = self.saver.writing_round == completed
+            self.leaving = Leaving.AFTER_SAVING if is_writing else Leaving.AFTER_ROUND
+            self._syncers().tell_ending(needs_merge=True)
+            self._progress.report_now.set()  # a launcher waits for a worker that reports this
+            again = self._second_signal_note
+            if is_writing:
+                self._notices.notify(
+                    "ends_after_saving",
+                    f"round {completed} is being saved: ending when that is done{again}",
+                )
+                self.saver.when_written(self._progress.report_now.set)
+            else:
+                self._notices.notify(
+                    "ends_after_round",
+                    f"round {completed} is not saved: ending after this round{again}",
+                )
+        return self.saves_and_ends
+
+    def end_within(self, grace_s: float, stop: Callable[[], None], *, is_learner: bool) -> None:
+        """See `Process.end_within`."""
+
+        def cut_short() -> None:
+            if self.is_saving:
+                loop.call_later(_POLL_S, cut_short)
+            elif self.saver is not None and self.is_unsaved:
+                self.saver.write_held()
+                self.saver.when_written(end)
+
+        def end() -> None:
+            if self.is_unsaved:
+                self.leaving = Leaving.CUT_SHORT
+            stop()
+
+        if math.isfinite(self._grace_s):  # a repeated signal
+            return
+        loop = asyncio.get_running_loop()
+        if is_learner and math.isinf(grace_s):  # it may wait for an ended syncer
+            grace_s = LEARNER_GRACE_S + 2 * self.round_s
+        self._grace_s = grace_s
+        allowed_s = GRACE_SHARE * grace_s
+        left_s = self.round_s and self._boundary_s + self.round_s - time.monotonic()
+        if self.is_unsaved and left_s > allowed_s and not self.is_saving:
+            cut_short()
+        elif not self.end_after_round():
+            stop()
+        elif math.isfinite(allowed_s):
+            self._merges_until_s = time.monotonic() + MERGE_SHARE * grace_s
+            loop.call_later(MERGE_SHARE * grace_s + _POLL_S, self._syncers().wake_learner)
+            loop.call_later(allowed_s, cut_short)
+
+    def start_training(self) -> None:
+        """Forget the last boundary, as the time since then is no round."""
+        self._boundary_s = math.inf
+
+    def pass_boundary(self) -> None:
+        """Time the round, and release the syncers if it is the last after a signal."""
+        now_s = time.monotonic()
+        self.round_s, self._boundary_s = max(0.0, now_s - self._boundary_s), now_s
+        if self.saves_and_ends:
+            self.leaving = Leaving.AFTER_ROUND  # there is a newer round to save
+            self._syncers().tell_ending(needs_merge=False)
+
+    def stop_note(self, note: str, root: Path | None) -> str:
+        """Return `note`, completed with what is saved in `root` and what is lost."""
+        completed = self._progress.rounds_completed
+        saved = 0 if self.saver is None else self.saver.saved_round
+        if saved:
+            note += f", of round {saved} in {root}"
+        elif completed:
+            note = "stopped before this process has saved a round"
+        if self.leaving is Leaving.CUT_SHORT:
+            note += (
+                f". It had done {completed} rounds, but the next would not end within the "
+                f"{self._grace_s:g} s after SIGTERM: lower `checkpoint_every`, or set "
+                f"{GRACE_VARIABLE} if your scheduler allows more"
+            )
+        return note
+
+    def note_interruption(self) -> bool:
+        """Take an end without a signal for a drain; return whether it comes within a round."""
+        if self.leaving is Leaving.NO:
+            self.leaving = Leaving.DRAINED
+        return self.leaving is Leaving.AFTER_SAVING

@@ -1,0 +1,173 @@
+"""The sources of a worker's state: its checkpoint, another's in the bucket, syncers or a donor."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from torch import Tensor
+
+from gossamer.cluster.changes import Changes
+from gossamer.cluster.job import StatefulEngine, StepEngine, Work
+from gossamer.cluster.process import lending
+from gossamer.cluster.process.continuing import changes_since
+from gossamer.cluster.process.keeping import Keeper
+from gossamer.cluster.process.member import Member
+from gossamer.cluster.process.syncer_link import BORROWING, SyncerLink
+from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
+from gossamer.cluster.storage.remote import Home, UrlCopy
+from gossamer.cluster.storage.tensor_file import TemporaryTensors
+from gossamer.comm.context import MethodState
+from gossamer.comm.state import settle
+from gossamer.errors import ConfigError, OutOfSync
+from gossamer.membership.protocol import Entry
+from gossamer.notices import notify
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.state_transfer import Donation, Keep, in_memory, pack
+from gossamer.training.replica import Replica
+from gossamer.utils.run_files import round_name, worker_name
+
+_LOADING, _READING = "loading a checkpoint", "reading its own checkpoints"
+
+
+class SavedStates(NamedTuple):
+    """A worker's checkpoints in the run's `home`, and their copies at a URL."""
+
+    home: Home
+    checkpoints: WorkerCheckpoints
+    keeper: Keeper
+    copies: UrlCopy | None
+
+
+class StateSource:
+    """Gets the state that one entry names, and remembers its origin."""
+
+    def __init__(
+        self, member: Member, entry: Entry, saved: SavedStates | None, engine: StepEngine
+    ) -> None:
+        self._member = member
+        self._entry = entry
+        self._saved = saved
+        self._program = engine if isinstance(engine, StatefulEngine) else None
+        self.rollbacks = member.view().rollbacks_until(entry.generation)
+        self.loan: lending.Loan | None = None
+        self.moments_of: int | None = None  # round of its optimizer state's checkpoint
+
+    def describe(self, syncers: Sequence[int]) -> str:
+        """Return the origin, for a message."""
+        if self._entry.donor is None:
+            return f"its checkpoint in {self._saved and self._saved.checkpoints.root}"
+        if self._entry.donor not in syncers:
+            return f"the state of worker {self._entry.donor}"
+        if self.moments_of is not None:
+            return f"the syncers' state, with its own optimizer state of round {self.moments_of}"
+        if self.loan is None or self._saved is not None:
+            return "the syncers' state, with a new inner optimizer state"
+        return "the syncers' state"
+
+    async def load_checkpoint(self, replica: Replica) -> tuple[MethodState, Changes]:
+        """Return the state in this worker's checkpoint, and the settings changed since."""
+        if self._saved is None:
+            raise ConfigError("the run resumes from checkpoints, and this worker has none")
+        checkpoints, copies = self._saved.checkpoints, self._saved.copies
+        job, round_index = self._member.job, self._entry.round
+
+        def load() -> tuple[MethodState, Changes]:
+            if copies is not None and not checkpoints.verify(round_index):
+                copies.fetch(round_name(round_index))
+                checkpoints.damaged()  # it may have replaced one
+            if not checkpoints.verify(round_index):  # the coordinator's store may be old
+                raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
+            state = checkpoints.load(round_index, replica, job.method.init(replica))
+            changes = changes_since(checkpoints.about(round_index), checkpoints.root, job)
+            settle(state, replica)  # here, so that the event loop finds nothing left to copy
+            if self._program is not None:
+                self._program.load_user_state(self._data_of(round_index))
+            return state, changes
+
+        return await self._member.in_thread(_LOADING, load)
+
+    async def borrow(self, ctx: WorkerContext, syncers: SyncerLink, lender: int) -> MethodState:
+        """Return the saved state of the syncers, or that of another worker in the bucket."""
+        member, saved, round_index = self._member, self._saved, self._entry.round
+        if lender in syncers.peers:
+            state = await syncers.borrow_saved(ctx, self._entry, lender)
+            if state.rounds_completed != round_index:
+                raise OutOfSync(f"the syncers' state is no longer that of round {round_index}")
+        else:
+            assert saved is not None
+            url = saved.home.below(worker_name(lender), run_id=member.run_id).url
+            load = partial(lending.load_from_bucket, Home(saved.checkpoints.root / ".lent", url))
+            blank = await ctx.compute(member.job.method.init, ctx.replica)
+            state = await member.in_thread(_LOADING, load, round_index, ctx.replica, blank)
+        await self._restore_user_state(round_index)
+        if saved is not None:
+            set_aside = partial(saved.checkpoints.set_aside, after=round_index)
+            await member.in_thread(_READING, set_aside)
+        return state
+
+    async def take_loan(
+        self, ctx: WorkerContext, loan: lending.Loan, remainder: Tensor
+    ) -> MethodState:
+        """Return a joiner's state from the result of `SyncerLink.borrow_current`."""
+        member, replica = self._member, ctx.replica
+        self.loan = loan
+        blank = await ctx.compute(member.job.method.init, replica)
+        if member.job.moments == "reset" and replica.optimizer is not None:
+            await ctx.compute(replica.optimizer.load_state_tensors, {})
+        content = remainder.cpu()
+        return await member.in_thread(BORROWING, lending.as_joiner, content, replica, blank, loan)
+
+    async def complete_donation(self, replica: Replica, round_index: int) -> None:
+        """Add what this site has kept to another's state, and set later checkpoints aside."""
+        await self._restore_user_state(round_index)
+        if self._saved is None:
+            return
+        checkpoints, moments = self._saved.checkpoints, self._member.job.moments
+
+        def take_over() -> Path | None:
+            if moments == "keep" or (self.loan and moments != "reset"):
+                self.moments_of = checkpoints.load_moments(replica)
+            return checkpoints.set_aside(after=round_index)
+
+        if kept := await self._member.in_thread(_READING, take_over):
+            notify(
+                "resumes_earlier",
+                f"the run resumes from round {round_index}, before this worker's newest "
+                f"checkpoint, which is kept in {kept}",
+            )
+
+    async def _restore_user_state(self, round_index: int) -> None:
+        """Load a program's `state=` from its checkpoint, or from the coordinator's newer copy."""
+        # A process that has trained is further in its data than its checkpoints are.
+        if self._program is not None and not self._program.steps_here:
+            member, folder = self._member, None
+            if self._saved is not None:
+                folder = await member.in_thread(_READING, self._data_of, None)
+            saved_round = -1 if folder is None else int(folder.name.rpartition("-")[2])
+            copy = await member.client.copy_state(round_index, after=saved_round)
+            load = partial(self._program.load_user_state, folder, copy, has_donor=True)
+            await member.in_thread(_READING, load)
+
+    def _data_of(self, round_index: int | None) -> Path | None:
+        """Return the checkpoint whose position in the data it takes: a round's, or the newest."""
+        saved = self._saved
+        assert saved is not None
+        return saved.keeper.skipped_to(self.rollbacks) or saved.checkpoints.folder_of(round_index)
+
+
+def pack_for_joiner(job: Work, replica: Replica, state: MethodState, root: Path | None) -> Donation:
+    """Copy the state to disk if there is room, as it is large and takes long to send."""
+    folder = Path(tempfile.gettempdir()) if root is None else root
+
+    def pack_by(keep: Keep) -> Donation:
+        rounded = job.method.rounded_for_joiners
+        return pack(replica, state, job.moments, rounded=rounded, keep=keep)
+
+    try:
+        return pack_by(lambda parts: TemporaryTensors(folder, parts).reads())
+    except OSError:  # full, which the next checkpoint reports; the joiner gets it all the same
+        return pack_by(in_memory)
