@@ -6,16 +6,16 @@ import re
 
 import pytest
 
-from gossamer.cluster.progress_lines import Position, ProgressLines, print_progress
+from gossamer.cluster.progress_lines import ProgressLines, ProgressPoint, print_progress
 from gossamer.notices import notify
 from gossamer.utils.units import format_duration
 
 
-def at(step: int, inner_steps: int = 2) -> Position:
-    return Position(step // inner_steps, 1000 // inner_steps, step, step / 1000, 2.5, 0.9)
+def at(step: int, inner_steps: int = 2) -> ProgressPoint:
+    return ProgressPoint(step // inner_steps, 1000 // inner_steps, step, step / 1000, 2.5, 0.9)
 
 
-def shown(positions: list[Position]) -> dict[int, str]:
+def shown(positions: list[ProgressPoint]) -> dict[int, str]:
     """The lines by second, with one position a second."""
     lines = ProgressLines()
     return {now: line for now, each in enumerate(positions) if (line := lines.due(each, now))}
@@ -37,7 +37,7 @@ def test_a_long_round_shows_its_steps_and_a_standstill_nothing_new() -> None:
 
 def test_the_last_line_dates_a_held_out_loss_that_is_not_the_final_models() -> None:
     for evaluated, text in ((4, "0.9 after round 4"), (7, "0.9")):
-        end = Position(7, 7, 189, 1.0, None, None, held_out=0.9, held_out_round=evaluated)
+        end = ProgressPoint(7, 7, 189, 1.0, None, None, held_out=0.9, held_out_round=evaluated)
         assert end.line().endswith(f"held-out loss {text}")
 
 

@@ -13,7 +13,7 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.process.position import Course
+from gossamer.cluster.process.position import DataPlan
 from gossamer.errors import RunFailed, check
 from gossamer.measure.settings import Measure
 from gossamer.methods import RECOMMENDED, find_method
@@ -97,11 +97,11 @@ class Plan:
     faults: Faults
     latency_s: float = 0.01
 
-    def course(self, size: int) -> Course:
+    def data_plan(self, size: int) -> DataPlan:
         """Return the programs' data, whose last step of an epoch is not full."""
         method, workers = self.method, len(self.speeds)
         steps = self.rounds * method.inner_steps
-        return Course(
+        return DataPlan(
             batching=Batching(steps // 2 * workers * size - 1, (size,) * workers),
             size=size,
             prefetched=self.seed % 3,
@@ -168,7 +168,7 @@ class _Trial(NullListener):
 
     def __init__(self, plan: Plan, task: Marks | Letters) -> None:
         self.plan, self._task = plan, task
-        self.programs = Programs(plan.course(task.batch_size), task.drawn)
+        self.programs = Programs(plan.data_plan(task.batch_size), task.drawn)
         self.after_step: Callable[[], None] = lambda: None
         # By fragment: the time and the learners of each merge.
         self.merges: dict[int, list[tuple[float, list[int]]]] = defaultdict(list)
@@ -233,7 +233,7 @@ class _Trial(NullListener):
 
 def check_marks(plan: Plan) -> Findings:
     """Raise `InvariantViolated` if marks are lost without a word, or a kill repeats too much."""
-    places, found = 2 * plan.course(Marks.batch_size).batching.examples, Findings()
+    places, found = 2 * plan.data_plan(Marks.batch_size).batching.examples, Findings()
     trial = _Trial(plan, Marks(places))
     plain = (
         {}

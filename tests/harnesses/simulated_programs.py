@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 from torch import Tensor
 
-from gossamer.cluster.process.position import Course, Position
+from gossamer.cluster.process.position import DataPlan, Position
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.comm.context import MethodState
 from gossamer.errors import OutOfSync, check
@@ -57,7 +57,7 @@ class Programs:
         is_spoilt: a site has called its result so.
     """
 
-    course: Course
+    data_plan: DataPlan
     drawn: dict[int, list[int]]
     steps: list[Step] = field(default_factory=list)
     trained: dict[int, Tensor] = field(default_factory=dict)
@@ -169,8 +169,8 @@ class _Loop(SimTrainer):
 
     async def _call(self, used: int, work: Callable[..., bool], *args: int) -> bool:
         """Call the position; in the thread, which is slow, if the queue may ask for places."""
-        course, queue = self._site.in_data.course, self._site.in_data.queue
-        if course.is_asynchronous and queue.peek(used + 1 + course.prefetched):
+        data_plan, queue = self._site.in_data.data_plan, self._site.in_data.queue
+        if data_plan.is_asynchronous and queue.peek(used + 1 + data_plan.prefetched):
             return work(*args)
         return await self._site.thread.call(work, *args)
 
@@ -209,7 +209,7 @@ class _Site(SimWorker):
     def __init__(self, programs: Programs, *args: Any) -> None:
         super().__init__(*args)
         self.programs, programs.run = programs, self._run
-        self.in_data = Position(programs.course, lambda told: told())
+        self.in_data = Position(programs.data_plan, lambda told: told())
         self._client = _Client(self)
 
     def _new_context(self) -> WorkerContext:

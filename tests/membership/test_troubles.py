@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from test_membership import Rig
 
-from gossamer.cluster.progress_lines import Position, ProgressLines
+from gossamer.cluster.progress_lines import ProgressLines, ProgressPoint
 from gossamer.cluster.site_name import NAME_VARIABLE, give_name, site_name
 from gossamer.commands.status import _print_status
 from gossamer.commands.stop import _index_of
@@ -116,7 +116,7 @@ def test_a_lost_site_keeps_its_name_with_or_without_the_store() -> None:
 
 
 def test_a_run_that_stands_still_repeats_its_trouble_and_shows_the_end_of_it() -> None:
-    lines, position = ProgressLines(), Position(3, 10, 90, 0.3, None, None)
+    lines, position = ProgressLines(), ProgressPoint(3, 10, 90, 0.3, None, None)
     shown = {}
     for now_s in range(200):
         lasts = 20 <= now_s < 70

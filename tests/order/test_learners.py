@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossamer.cluster.process.position import Course, Position
+from gossamer.cluster.process.position import DataPlan, Position
 from gossamer.order.cursor import Cursor
 from gossamer.order.division import Batching
 from gossamer.order.ledger import DataLedger, Sites
@@ -26,7 +26,7 @@ class Site:
         self.replica = SimpleNamespace(
             worker=worker, steps_completed=step, skipped_steps=0, schedule=dict(schedule)
         )
-        self.position = Position(run.course, lambda told: told())
+        self.position = Position(run.data_plan, lambda told: told())
         self.seen, self.unmerged, self.is_cut = [], [], False  # step and epoch; places
         asyncio.run(self.position.enter(self.replica, self.round, self.connect))
 
@@ -53,7 +53,7 @@ class Site:
 
     @property
     def is_over(self):
-        return self.replica.rounds_passed == self.run.course.rounds
+        return self.replica.rounds_passed == self.run.data_plan.rounds
 
     def step(self):
         position, replica = self.position, self.replica
@@ -66,7 +66,7 @@ class Site:
             position.queue.read += SIZE
             position.advance()
         position.show_in(replica)
-        while self.round < min(replica.rounds_passed, self.run.course.rounds - 1):
+        while self.round < min(replica.rounds_passed, self.run.data_plan.rounds - 1):
             self.pass_boundary()
 
     def pass_boundary(self, *, is_last=False):
@@ -89,7 +89,7 @@ class Run:
     """Two planned sites. `model` counts the merged places, and `trained` all."""
 
     def __init__(self, steps=300, epochs=1, cursor=None):
-        self.course = Course(
+        self.data_plan = DataPlan(
             batching=Batching(2 * SIZE * steps // epochs, (SIZE, SIZE)), size=SIZE, prefetched=0,
             steps=steps, rounds=steps // H, inner_steps=H, is_by_epochs=True, is_asynchronous=True,
             shares_data=cursor is None, cursor=cursor,

@@ -15,6 +15,7 @@ from datetime import datetime, timedelta
 from gossamer.measure.pooled import missing_note
 from gossamer.membership.protocol import Status, Trouble
 from gossamer.metrics import mean
+from gossamer.migrations.modules import former_names
 from gossamer.printing import bars_cleared
 from gossamer.utils.units import format_duration
 
@@ -27,7 +28,7 @@ LOOKS_TIMED = 2000  # the newest that saw progress: the pace changes when worker
 
 
 @dataclass(frozen=True)
-class Position:
+class ProgressPoint:
     """The progress of a run or one site; `share` is the part that is done, from 0 to 1."""
 
     rounds_completed: int
@@ -62,7 +63,7 @@ class Position:
         return " · ".join(filter(None, parts))
 
 
-def position_of(status: Status) -> Position | None:
+def position_of(status: Status) -> ProgressPoint | None:
     """Return a run's position, which is its slowest worker's; None while nobody trains."""
     present = [row for row in status.workers if row.phase in ("running", "finished")]
     workers = [row for row in present if row.role == "worker" and row.step]
@@ -70,7 +71,7 @@ def position_of(status: Status) -> Position | None:
         return None
     losses = [row.loss for row in workers if row.loss is not None]
     merges = [row.ages.get("exchange") for row in present if row.role == "syncer"]
-    return Position(
+    return ProgressPoint(
         rounds_completed=min(row.rounds_completed for row in workers),
         num_rounds=status.num_rounds,
         step=min(row.step for row in workers),
@@ -90,14 +91,14 @@ class ProgressLines:
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, float]] = deque(maxlen=LOOKS_TIMED)  # share, time
-        self._shown: Position | None = None
+        self._shown: ProgressPoint | None = None
         self._shown_s = -math.inf
         self._rounds = 0  # at the last look
         self._told: list[str] = []  # the troubles in the last line
 
     def due(
         self,
-        position: Position | None,
+        position: ProgressPoint | None,
         now_s: float,
         troubles: Sequence[Trouble] = (),
         *,
@@ -120,7 +121,7 @@ class ProgressLines:
         ]
         return " · ".join(filter(None, parts))
 
-    def _figures_due(self, position: Position | None, now_s: float, *, is_last: bool) -> str:
+    def _figures_due(self, position: ProgressPoint | None, now_s: float, *, is_last: bool) -> str:
         seen = self._seen
         if position is None or position.rounds_completed < self._rounds:
             seen.clear()  # a pause or a rollback is no part of the pace
@@ -136,7 +137,7 @@ class ProgressLines:
             return ""
         return position.line(left_s)
 
-    def _pause_s(self, position: Position) -> float:
+    def _pause_s(self, position: ProgressPoint) -> float:
         if self._shown is None or position.rounds_completed != self._shown.rounds_completed:
             return LINE_EVERY_S
         return math.inf if position.step == self._shown.step else WITHIN_ROUND_EVERY_S
@@ -144,7 +145,7 @@ class ProgressLines:
 
 @contextmanager
 def showing_progress(
-    position: Callable[[], Position | None],
+    position: Callable[[], ProgressPoint | None],
     show: Callable[[str], None] | None,
     troubles: Callable[[], Sequence[Trouble]] = tuple,
 ) -> Iterator[None]:
@@ -182,3 +183,6 @@ def trouble_line(text: str, age_s: float) -> str:
     began = now - timedelta(seconds=age_s)
     day = "" if began.date() == now.date() else f"{began:%Y-%m-%d} "
     return f"{text}, since {day}{began:%H:%M:%S} ({format_duration(round(age_s))})"
+
+
+__getattr__ = former_names(__name__)

@@ -17,7 +17,10 @@ def attach_to(trainer_class: Any) -> None:
     @wraps(train)
     def _join_and_train(trainer: Any, *given: Any, **named: Any) -> Any:
         nonlocal has_joined
-        if any(isinstance(own, GossamerCallback) for own in trainer.callback_handler.callbacks):
+        if any(
+            isinstance(callback, GossamerCallback)
+            for callback in trainer.callback_handler.callbacks
+        ):
             return train(trainer, *given, **named)
         if has_joined:
             raise ConfigError(

@@ -191,8 +191,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         elif not run.is_alone:
             self._begin_late(args, state)
         if part.first_step and not run.is_alone:  # a late callback knows only the arguments
-            own = self._own_values or {"optimizer.lr": args.learning_rate}
-            warn_of_restored("resume_from_checkpoint", own, values_in([optimizer], lr_scheduler))
+            wanted = self._own_values or {"optimizer.lr": args.learning_rate}
+            warn_of_restored("resume_from_checkpoint", wanted, values_in([optimizer], lr_scheduler))
         run.use(trainer.deepspeed or model, optimizer=optimizer, scheduler=lr_scheduler)
         compares, collator = trainer.processing_class is not None, trainer.data_collator
         tokenizer = trainer.processing_class if compares else getattr(collator, "tokenizer", None)

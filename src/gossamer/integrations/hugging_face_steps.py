@@ -26,7 +26,9 @@ class StepFollower:
         handler = trainer.callback_handler
         kind = import_module("transformers.trainer_callback").DefaultFlowCallback
         # It is the first callback, and decides when to log, evaluate, save and stop.
-        flow = next((own for own in handler.callbacks if isinstance(own, kind)), None)
+        flow = next(
+            (callback for callback in handler.callbacks if isinstance(callback, kind)), None
+        )
         if flow is None:
             raise ConfigError("this Trainer has no DefaultFlowCallback; keep it, or subclass it")
         part.hooks.enter_context(wrapped(flow, "on_step_end", self._end_step))
@@ -52,7 +54,7 @@ class StepFollower:
         state, step = self._trainer.state, self._part.step
         self._output.begin_again()
         self._trainer._globalstep_last_logged = self._logged_step = step
-        state.log_history = [own for own in state.log_history if own.get("step", 0) <= step]
+        state.log_history = [entry for entry in state.log_history if entry.get("step", 0) <= step]
         self._show()
 
     def _show(self) -> None:

@@ -277,7 +277,7 @@ def _obstacle(trainer: Any, loader: object) -> str | None:
         "the loader is reloaded": trainer.reload_dataloaders_every_n_epochs,
         "`max_steps` counts a manual optimization": is_manual and trainer.max_steps >= 0,
         "the accumulation has a schedule": any(
-            hasattr(own, "get_accumulate_grad_batches") for own in trainer.callbacks
+            hasattr(callback, "get_accumulate_grad_batches") for callback in trainer.callbacks
         ),
         "several ranks read the same batch": ranks < trainer.world_size,
         "the program divides its data over the ranks": ranks > 1 and has_own_part,
@@ -304,14 +304,16 @@ def _validate_shared_model(part: TrainerRun, loop: Any) -> None:
 def _share_decisions(part: TrainerRun, trainer: Any, report: Callable[[], None]) -> None:
     """Let Lightning's `EarlyStopping` end the run."""
 
-    def judge(value: float, criteria: Callable[[Tensor], Any], own: Tensor) -> Any:
-        return criteria(own.float().new_tensor(value))
+    def judge(value: float, criteria: Callable[[Tensor], Any], local_metric: Tensor) -> Any:
+        return criteria(local_metric.float().new_tensor(value))
 
     def check(stopping: Any, pooled: PooledMonitor, hook: Callable[..., None], _: Any) -> None:
         was_stopping, metrics = trainer.should_stop, trainer.callback_metrics
         report()  # `EarlyStopping` may be the earlier callback, or work without a validation
-        own = metrics.get(stopping.monitor, 0)
-        is_broken = trainer.strategy.reduce_boolean_decision(not math.isfinite(own), all=False)
+        local_metric = metrics.get(stopping.monitor, 0)
+        is_broken = trainer.strategy.reduce_boolean_decision(
+            not math.isfinite(local_metric), all=False
+        )
         if is_broken or (values := pooled.take(metrics)) is None:
             hook(trainer)
         else:

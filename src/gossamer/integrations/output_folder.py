@@ -61,7 +61,7 @@ class OutputFolder:
 
     def state_until(self, step: int) -> dict[str, Any]:
         """Return `read_state` of the newest checkpoint up to a step."""
-        newest = max((own for own, _ in self._checkpoints() if own <= step), default=0)
+        newest = max((saved for saved, _ in self._checkpoints() if saved <= step), default=0)
         return read_state(self._path / f"checkpoint-{newest}")
 
     def begin_again(self) -> None:

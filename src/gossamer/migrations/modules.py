@@ -43,6 +43,7 @@ MOVED = {
     "cluster.own_work": "cluster.join.job",
     "cluster.pacing": "cluster.transport.pacing",
     "cluster.placement": "cluster.environment",
+    "cluster.process.keeping": "cluster.process.retention",
     "cluster.process_memory": "utils.host_memory",
     "cluster.programs": "launch.programs",
     "cluster.receiving": "cluster.transport.receiver",
@@ -168,7 +169,14 @@ MOVED = {
 }
 # By the present name of the module that had them.
 RENAMED = {
+    "cluster.join.handoff:Asked": "cluster.join.handoff:EngineRequest",
+    "cluster.join.hangs:Position": "cluster.join.hangs:StackSample",
     "cluster.join.run:join": "cluster.join.joining:join",
+    "cluster.process.position:Course": "cluster.process.position:DataPlan",
+    "cluster.progress_lines:Position": "cluster.progress_lines:ProgressPoint",
+    "cluster.transport.pacing:Turn": "cluster.transport.pacing:WriteTurn",
+    "order.messages:Wish": "order.messages:DataRequest",
+    "runtime.remedies:Exchange": "runtime.remedies:RoundSeconds",
 }
 
 

@@ -13,10 +13,10 @@ from pydantic import TypeAdapter
 
 from gossamer.order.cursor import cursors_in
 from gossamer.order.division import Batching, Division
-from gossamer.order.messages import Answer, Claim, Grant, Wish
+from gossamer.order.messages import Answer, Claim, DataRequest, Grant
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share
-from gossamer.order.stream_places import Dealer, StreamGrant, StreamWish
+from gossamer.order.stream_places import Dealer, StreamGrant, StreamRequest
 
 division_from_json = TypeAdapter(Division).validate_python
 
@@ -66,13 +66,13 @@ class Account:
         done = Ranges(self.claim.done) | self._unspread
         return {"division": asdict(self.claim.division), "done": done.spans}
 
-    def next_claim(self, wish: Wish | StreamWish | None = None) -> Claim:
+    def next_claim(self, request: DataRequest | StreamRequest | None = None) -> Claim:
         """Return the claim to send now."""
         self._enter_steps()
         self._num_claimed = self._num_settled + len(self._unmerged)
-        if isinstance(wish, StreamWish):
-            return replace(self.claim, stream_wish=wish)
-        return replace(self.claim, wish=wish)
+        if isinstance(request, StreamRequest):
+            return replace(self.claim, stream_wish=request)
+        return replace(self.claim, wish=request)
 
     def take(self, answer: Answer) -> None:
         """Enter the coordinator's answer."""
@@ -159,12 +159,12 @@ class Account:
             is_behind=bool(skipped),
         )
 
-    def grant_alone(self, wish: Wish) -> Grant:
+    def grant_alone(self, request: DataRequest) -> Grant:
         """Return an asynchronous site's next places, as the coordinator does not answer."""
         claim, division = self.claim, self.claim.division
         if not claim.is_asynchronous:
             return Grant()
-        self._lane = self._lane or self._own_lane(wish)
+        self._lane = self._lane or self._own_lane(request)
         for epoch, places in division.by_epoch(self._lost):
             self._lost -= places
             if lost := places - division.dropped(epoch):
@@ -180,11 +180,11 @@ class Account:
         done, held = Ranges(self.claim.done) | beyond_ends, Ranges(self.claim.held) - beyond_ends
         self.claim = replace(self.claim, done=done.spans, held=held.spans)
 
-    def grant_stream_alone(self, wish: StreamWish) -> StreamGrant:
+    def grant_stream_alone(self, request: StreamRequest) -> StreamGrant:
         """Return the site's next places of a stream, as the coordinator does not answer."""
         claim, among = self.claim, self._sites()
         taken = Ranges.of(claim.done + claim.merged + claim.held + self.answer.taken)
-        grant = Dealer(wish, taken, turn=(among.index(self._worker), len(among))).grant()
+        grant = Dealer(request, taken, turn=(among.index(self._worker), len(among))).grant()
         self.claim = claim.holding_stream(grant)
         return grant
 
@@ -192,7 +192,7 @@ class Account:
         planned = range(len(self.claim.batching.sizes))
         return tuple(sorted({self._worker, *(self.answer.sites or planned)}))
 
-    def _own_lane(self, wish: Wish) -> Iterator[Grant]:
+    def _own_lane(self, request: DataRequest) -> Iterator[Grant]:
         """Yield the free places of the site's share of each round, among the sites last heard of.
 
         Those of the next round come last in their epoch: the others may have been granted them
@@ -201,15 +201,15 @@ class Account:
         claim, division, among = self.claim, self.claim.division, self._sites()
         taken = Ranges.of(claim.done + claim.merged + claim.held + self.answer.taken)
         length = max(claim.inner_steps, len(among))
-        ahead = max(self._due, claim.step) + max(length, 2 * (wish.steps or 1))
-        for epoch, places in division.by_epoch(division.due_by(wish.until) - taken):
-            end, free = min(wish.until, division.end_of(epoch)), places - division.dropped(epoch)
+        ahead = max(self._due, claim.step) + max(length, 2 * (request.steps or 1))
+        for epoch, places in division.by_epoch(division.due_by(request.until) - taken):
+            end, free = min(request.until, division.end_of(epoch)), places - division.dropped(epoch)
             starts = range(division.end_of(epoch - 1), end, length)
             near = bisect_left(starts, ahead)
             for start in chain(starts[near:], reversed(starts[:near])):
                 stop = min(end, start + length)
                 if not free & division.due_by(stop) and start < ahead:
                     break
-                own = share(division, self._worker, among, start, stop) & free
-                for part in own.chunks((wish.steps or 1) * wish.size):
+                lane = share(division, self._worker, among, start, stop) & free
+                for part in lane.chunks((request.steps or 1) * request.size):
                     yield Grant(part.spans, stop)

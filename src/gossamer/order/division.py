@@ -105,8 +105,8 @@ class Division:
                         min(stop, first + examples),
                     )
 
-        for epoch, spans in groupby(cut(), key=lambda own: own[0]):
-            yield epoch, Ranges.of(own[1:] for own in spans)
+        for epoch, spans in groupby(cut(), key=lambda span: span[0]):
+            yield epoch, Ranges.of(span[1:] for span in spans)
 
     def dropped(self, epoch: int) -> Ranges:
         """Return the places of an epoch that are in no shard, because of `drops_last`."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from gossamer.order.cursor import cursors_in
 from gossamer.order.division import Division
-from gossamer.order.messages import Answer, Claim, Grant, Wish
+from gossamer.order.messages import Answer, Claim, DataRequest, Grant
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share, sharers
 from gossamer.order.stream_places import Dealer
@@ -64,12 +64,14 @@ class DataLedger:
         claims = self._claims.values()
         taken = Ranges.union(self._done.values()) | division.due_by(division.first_step)
         if claim.is_asynchronous:
-            trained = Ranges.union([taken, *(Ranges(own.unmerged) for own in claims)])
+            trained = Ranges.union([taken, *(Ranges(other.unmerged) for other in claims)])
             self._step = max(self._step, division.step_after(len(trained - cursors_in(trained))))
         # The merges of a site that trains on outdate the unmerged steps of those that have ended.
         outdates = bool(claim.merged and (claim.wish or claim.stream_wish))
-        holders = [own for own in claims if not (outdates and own.has_ended) or own is claim]
-        taken |= Ranges.union(Ranges.of(own.held) for own in holders)
+        holders = [
+            other for other in claims if not (outdates and other.has_ended) or other is claim
+        ]
+        taken |= Ranges.union(Ranges.of(holder.held) for holder in holders)
         grant = Grant()
         if has_all and claim.wish is not None:
             grant = self._grant(worker, claim.wish, taken, sites)
@@ -84,7 +86,7 @@ class DataLedger:
         # A grant may never arrive, so a site that goes on alone must not count on the others'.
         self._sent[worker] = Ranges(grant.places) if claim.is_asynchronous else NONE
         unsure = Ranges.union(self._sent.get(site, NONE) for site in self._claims if site != worker)
-        done = Ranges.union(own for index, own in self._done.items() if index <= claim.round)
+        done = Ranges.union(places for index, places in self._done.items() if index <= claim.round)
         merged = self._done[claim.round + 1] - done if claim.is_asynchronous else NONE
         ahead = Ranges.union(self._done.values() if claim.is_asynchronous else ()) - done - merged
         will_be_asked_for = claim.is_asynchronous and self._other_askers(worker, sites)
@@ -100,14 +102,14 @@ class DataLedger:
             step=self._step,
             sites=tuple(sorted(sites.running)),
             has_all=has_all,
-            is_settled=has_all and all(own.round >= claim.round for own in claims),
+            is_settled=has_all and all(other.round >= claim.round for other in claims),
         )
 
     def _other_askers(self, worker: int, sites: Sites) -> dict[int, Claim]:
         """Return the claims of the other sites that have yet to reach the run's end."""
         others = self._claims.keys() & {*sites.running} - {worker}
         each = self._claims.items()
-        return {site: own for site, own in each if site in others and not own.has_ended}
+        return {site: claim for site, claim in each if site in others and not claim.has_ended}
 
     def _forget_lost(self, sites: Sites) -> None:
         for other, incarnation in list(self._incarnations.items()):
@@ -118,7 +120,7 @@ class DataLedger:
     def _enter(self, worker: int, claim: Claim, sites: Sites) -> None:
         if not self._claims:  # the run begins again, without what was trained after this state
             last = claim.round if claim.division == self._division else -1
-            self._done = {index: own for index, own in self._done.items() if index <= last}
+            self._done = {index: places for index, places in self._done.items() if index <= last}
             self._division, self._step = None, 0
         self._claims[worker] = claim
         self._incarnations[worker] = sites.incarnations[worker]
@@ -149,27 +151,27 @@ class DataLedger:
         assert division is not None
         free = division.due_by(until) - taken - division.dropped(division.epoch_at(until - 1) - 1)
         for site in () if claim.is_asynchronous else {*self._claims, *sites.present}:
-            own = self._claims.get(site, claim)
-            step = own.step if own.division == division else division.first_step
+            site_claim = self._claims.get(site, claim)
+            step = site_claim.step if site_claim.division == division else division.first_step
             starts = range(step, until, claim.inner_steps or until or 1)
-            for index, start in enumerate(starts, own.round):
+            for index, start in enumerate(starts, site_claim.round):
                 among = sharers(division.batching, sites.members(min(index, claim.round)))
                 stop = min(start + starts.step, claim.last_step or until)
                 free -= share(division, site, among, start, stop)
         return free
 
-    def _grant(self, worker: int, wish: Wish, taken: Ranges, sites: Sites) -> Grant:
+    def _grant(self, worker: int, request: DataRequest, taken: Ranges, sites: Sites) -> Grant:
         claim, division = self._claims[worker], self._division
         assert division is not None
 
-        free = self._free(claim, wish.until, taken, sites)
-        if wish.steps is None:
-            self._served[worker] = wish.until
+        free = self._free(claim, request.until, taken, sites)
+        if request.steps is None:
+            self._served[worker] = request.until
             claims = self._claims.items()
-            able = [site for site, own in claims if not own.is_behind] or [*self._claims]
-            takers = 1 + sum(self._served.get(site, 0) < wish.until for site in able)
-            steps = -(-len(free) // (wish.size * takers)) if worker in able else 0
-            return Grant(free.part(0, steps * wish.size).spans, wish.until)
+            able = [site for site, other in claims if not other.is_behind] or [*self._claims]
+            takers = 1 + sum(self._served.get(site, 0) < request.until for site in able)
+            steps = -(-len(free) // (request.size * takers)) if worker in able else 0
+            return Grant(free.part(0, steps * request.size).spans, request.until)
         # Programs act in certain epochs, so a step of each is kept for every site that counts them.
         others = (
             self._other_askers(worker, sites) if claim.is_asynchronous and claim.rescales else {}
@@ -177,12 +179,14 @@ class DataLedger:
         for epoch, places in division.by_epoch(free):
             left = places - division.dropped(epoch)
             kept = sum(
-                own.batching.size_of(site) for site, own in others.items() if own.epoch < epoch
+                other.batching.size_of(site)
+                for site, other in others.items()
+                if other.epoch < epoch
             )
-            spare = (len(left) - kept) // wish.size if kept else wish.steps
-            steps = min(wish.steps, max(spare, int(claim.epoch < epoch)))
+            spare = (len(left) - kept) // request.size if kept else request.steps
+            steps = min(request.steps, max(spare, int(claim.epoch < epoch)))
             if left and steps:
-                return _earliest(division, epoch, left, steps * wish.size)
+                return _earliest(division, epoch, left, steps * request.size)
         return Grant()
 
 

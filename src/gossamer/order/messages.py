@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from gossamer.migrations.modules import former_names
 from gossamer.order.division import Batching, Division
 from gossamer.order.ranges import Ranges, Spans
-from gossamer.order.stream_places import StreamGrant, StreamWish
+from gossamer.order.stream_places import StreamGrant, StreamRequest
 
 
 @dataclass(frozen=True)
-class Wish:
+class DataRequest:
     """A site's request for places that are due by the step `until`.
 
     Args:
@@ -69,9 +70,9 @@ class Claim:
     unmerged: Spans = ()
     epoch: int = -1
     is_behind: bool = False
-    wish: Wish | None = None
+    wish: DataRequest | None = None
     reading: tuple[int, ...] = ()
-    stream_wish: StreamWish | None = None
+    stream_wish: StreamRequest | None = None
 
     @property
     def has_ended(self) -> bool:
@@ -122,3 +123,6 @@ class Answer:
     sites: tuple[int, ...] = ()
     has_all: bool = False
     is_settled: bool = False
+
+
+__getattr__ = former_names(__name__)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from fractions import Fraction
 
 from gossamer.order.division import Division
-from gossamer.order.messages import Grant, Wish
+from gossamer.order.messages import DataRequest, Grant
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share, sharers
 from gossamer.order.stream_places import StreamSupply
@@ -76,7 +76,7 @@ class StepQueue:
 
     supply: StreamSupply | None = None
 
-    def __init__(self, settings: QueueSettings, ask: Callable[[Wish], Grant]) -> None:
+    def __init__(self, settings: QueueSettings, ask: Callable[[DataRequest], Grant]) -> None:
         self.settings = settings
         self.step = self._queued_to = self._opened_to = min(settings.step, settings.last_step)
         self.num_drawn = 0
@@ -118,15 +118,24 @@ class StepQueue:
         if among == self.sharers:
             return
         drawn, end = self._queued[: self.num_drawn], self._queued_to
-        granted = [own for own in self._queued[self.num_drawn :] if own.is_granted]
+        granted = [queued for queued in self._queued[self.num_drawn :] if queued.is_granted]
         self.sharers, self._queued, self._queued_to = among, [], self.step
         while self._queued_to < end:
             self._queue_shard()
-        kept = Ranges.union(own.places for own in drawn + granted if not self.settings.keeps_steps)
-        new = [replace(own, places=left) for own in self._queued if (left := own.places - kept)]
-        for own in new if drawn else ():
-            own.epoch, own.due = max(own.epoch, drawn[-1].epoch), max(own.due, drawn[-1].due)
-        self._queued = drawn + sorted(new + granted, key=lambda own: own.due)
+        kept = Ranges.union(
+            queued.places for queued in drawn + granted if not self.settings.keeps_steps
+        )
+        new = [
+            replace(queued, places=left)
+            for queued in self._queued
+            if (left := queued.places - kept)
+        ]
+        for queued in new if drawn else ():
+            queued.epoch, queued.due = (
+                max(queued.epoch, drawn[-1].epoch),
+                max(queued.due, drawn[-1].due),
+            )
+        self._queued = drawn + sorted(new + granted, key=lambda queued: queued.due)
 
     def prepare(self) -> None:
         """Ask for places before a step, if it begins a stretch."""
@@ -137,10 +146,12 @@ class StepQueue:
 
     def top_up(self, index: int) -> None:
         """Ask for what is left of an epoch, if the queued step `index` would be its last."""
-        own, after = self._queued[index], self.peek(index + 1)
-        is_last = (after is None or after.epoch > own.epoch) and own.epoch > self._closed_epoch
-        if is_last and not self._add(own, self._grant_steps):
-            self._closed_epoch = own.epoch
+        queued, after = self._queued[index], self.peek(index + 1)
+        is_last = (
+            after is None or after.epoch > queued.epoch
+        ) and queued.epoch > self._closed_epoch
+        if is_last and not self._add(queued, self._grant_steps):
+            self._closed_epoch = queued.epoch
 
     def advance(self) -> None:
         """Count the first queued step as trained."""
@@ -160,9 +171,9 @@ class StepQueue:
         while self._queued_to <= step and self._queue_shard():
             pass
         drawn, count = self.num_drawn, self._count_to(step)
-        self.skipped |= Ranges.union(own.places for own in self._queued[drawn:count])
-        for own in self._queued[:count]:
-            own.due = self._stretch_end(step)
+        self.skipped |= Ranges.union(queued.places for queued in self._queued[drawn:count])
+        for queued in self._queued[:count]:
+            queued.due = self._stretch_end(step)
         del self._queued[drawn:count]
         self.step, self._exact = step, Fraction(step)
 
@@ -179,7 +190,7 @@ class StepQueue:
         del self._queued[0]
 
     def _count_to(self, due: int) -> int:
-        return bisect_right(self._queued, due, key=lambda own: own.due)
+        return bisect_right(self._queued, due, key=lambda queued: queued.due)
 
     def _stretch_end(self, step: int) -> int:
         run, division = self.settings, self.settings.division
@@ -191,9 +202,9 @@ class StepQueue:
         run, division, start = self.settings, self.settings.division, self._queued_to
         self._queued_to = due = self._stretch_end(start)
         epoch = division.epoch_at(start)
-        for step, own in enumerate(self._own_steps(start, due), start):
+        for step, site_places in enumerate(self._own_steps(start, due), start):
             # As under DDP, a shard with fewer examples than steps repeats one.
-            places = own or division.shard(0, step, step + 1)
+            places = site_places or division.shard(0, step, step + 1)
             self._queued += [QueuedStep(part, epoch, due) for part in places.chunks(run.size)]
         return due > start
 
@@ -212,7 +223,7 @@ class StepQueue:
     def _add(self, beside: QueuedStep, steps: int | None) -> bool:
         """Ask for overdue places, and queue them in the stretch of a step; return if any came."""
         size = self.settings.size
-        parts = Ranges.of(self._ask(Wish(beside.due, size, steps)).places).chunks(size)
+        parts = Ranges.of(self._ask(DataRequest(beside.due, size, steps)).places).chunks(size)
         at = max(self.num_drawn, self._count_to(beside.due))
         before = self._queued[at - 1]
         self._queued[at:at] = [replace(before, places=part, is_granted=True) for part in parts]
@@ -228,7 +239,7 @@ class AsynchronousQueue(StepQueue):
         run_step: see `Account.run_step`; it is counted on until it is set again.
     """
 
-    def __init__(self, settings: QueueSettings, ask: Callable[[Wish], Grant]) -> None:
+    def __init__(self, settings: QueueSettings, ask: Callable[[DataRequest], Grant]) -> None:
         super().__init__(settings, ask)
         self.run_step = self.step
         self._epoch = settings.division.epoch_at(self.step - 1) if self.step else -1
@@ -277,7 +288,7 @@ class AsynchronousQueue(StepQueue):
         )
         # Once nothing was left, only a lost site frees places: that is asked before the end.
         while len(self._queued) < beyond + (2 + run.prefetched if self._has_more else 1):
-            grant = self._ask(Wish(run.last_step, run.size, steps, steps_max))
+            grant = self._ask(DataRequest(run.last_step, run.size, steps, steps_max))
             self._has_more = bool(grant.places)
             if not grant.places:
                 self._end_in_last_epoch()

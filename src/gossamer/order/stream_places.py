@@ -38,7 +38,7 @@ def rest_of_slot(place: int) -> Ranges:
 
 
 @dataclass(frozen=True)
-class ReaderWish:
+class ReaderRequest:
     """A reader's request for `count` places, best from the place `after` its last grant on."""
 
     after: int | None
@@ -46,7 +46,7 @@ class ReaderWish:
 
 
 @dataclass(frozen=True, kw_only=True)
-class StreamWish:
+class StreamRequest:
     """A site's request for places of a stream.
 
     Args:
@@ -56,7 +56,7 @@ class StreamWish:
     """
 
     shards: int
-    ranks: tuple[tuple[ReaderWish, ...], ...]
+    ranks: tuple[tuple[ReaderRequest, ...], ...]
     home: int = 0
     shards_left: int = 0
 
@@ -80,7 +80,7 @@ class RankReport(NamedTuple):
     Args:
         batch: its places; none if the rank needs more for it.
         ends: the first place beyond each shard that has ended.
-        wishes: the fields of each `ReaderWish`, which wait until some rank `is_short` of places.
+        wishes: the fields of each `ReaderRequest`, which wait until some rank `is_short` of places.
     """
 
     rank: int
@@ -112,25 +112,25 @@ class Dealer:
 
     def __init__(
         self,
-        wish: StreamWish,
+        request: StreamRequest,
         taken: Ranges,
         reading: Collection[int] = (),
         turn: tuple[int, int] | None = None,
     ) -> None:
-        self._wish, self._turn, self._first = wish, turn, first_place(wish.shards)
+        self._request, self._turn, self._first = request, turn, first_place(request.shards)
         self._free = Ranges.between(self._first, self._first + STREAM) - taken
         self._others = {*reading}
-        self._after = [[reader.after for reader in rank] for rank in wish.ranks]
+        self._after = [[reader.after for reader in rank] for rank in request.ranks]
 
     def grant(self) -> StreamGrant:
         """Return the places; each rank that wishes for some gets at least one."""
         ranks = []
-        for wishes, after in zip(self._wish.ranks, self._after, strict=True):
+        for wishes, after in zip(self._request.ranks, self._after, strict=True):
             granted = [NONE] * len(wishes)
-            for asker, wish in enumerate(wishes):
-                if wish.count:
+            for asker, request in enumerate(wishes):
+                if request.count:
                     reader, start = self._choose(after, asker)
-                    places = self._free_from(start).part(0, wish.count)
+                    places = self._free_from(start).part(0, request.count)
                     self._free -= places
                     granted[reader] |= places
                     after[reader] = places.spans[-1][1]
@@ -139,7 +139,7 @@ class Dealer:
 
     def _choose(self, after: list[int | None], asker: int) -> tuple[int, int]:
         """Return the reader of a rank that takes the asker's places, and where they begin."""
-        shards = self._wish.shards
+        shards = self._request.shards
         going = {reader: at for reader, at in enumerate(after) if at and self._free_from(at)}
         if self._turn is not None:
             return asker, going.get(asker) or next(self._untouched(*self._turn))
@@ -149,7 +149,7 @@ class Dealer:
             return asker, going[asker]
         reading = self._others | self._reading()
         late = sum(slot // shards == oldest for slot in reading)
-        is_ending = self._wish.shards_left <= _SLOWDOWN * max(1, late)
+        is_ending = self._request.shards_left <= _SLOWDOWN * max(1, late)
         if asker in going and not is_ending:
             return asker, going[asker]
         unread = self._free - Ranges.union(self._slots(slot, slot + 1) for slot in reading)
@@ -164,8 +164,8 @@ class Dealer:
 
     def _to_open(self, unread: Ranges, number: int) -> int:
         """Return the first unread place of a pass from the site's home on, in a circle."""
-        first, shards = number * self._wish.shards, self._wish.shards
-        ahead = unread & self._slots(first + self._wish.home, first + shards)
+        first, shards = number * self._request.shards, self._request.shards
+        ahead = unread & self._slots(first + self._request.home, first + shards)
         return (ahead.spans or unread.spans)[0][0]
 
     def _untouched(self, index: int, count: int) -> Iterator[int]:

@@ -145,7 +145,7 @@ class BottleneckWatch:
         if pair_bytes / rate < blocked_s / 2 or (slow is None and blocked_s <= train_s):
             return {}
         hidden_s = fmean(own.hidden_s for own in rounds.values())
-        exchange = remedies.Exchange(train_s, blocked_s, hidden_s, pair_bytes / rate)
+        exchange = remedies.RoundSeconds(train_s, blocked_s, hidden_s, pair_bytes / rate)
         fitting = remedies.for_exchanges(self._method, size, exchange)
         times = (
             f"a round trains for {format_duration(train_s)} and waits for "

@@ -10,6 +10,7 @@ from gossamer.codec import PLAIN, codec_of
 from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.membership.protocol import ModelSize
 from gossamer.methods.base import Method
+from gossamer.migrations.modules import former_names
 from gossamer.utils.units import format_bytes
 
 EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"})
@@ -20,7 +21,7 @@ _LOAD = 0.45  # of a round, for which a syncer's links are busy in a run that fi
 _CODECS = ("bf16", "int8", "int4")  # the mildest first
 
 
-class Exchange(NamedTuple):
+class RoundSeconds(NamedTuple):
     """Seconds of a round: training, waiting, waiting behind training, and bytes under way."""
 
     train_s: float
@@ -59,7 +60,7 @@ def for_straggler(method: Method, speed: float) -> str:
     return f"{shorten}, or use the preset `recommended`{gossip}"
 
 
-def for_slow_link(method: Method, exchange: Exchange) -> str:
+def for_slow_link(method: Method, exchange: RoundSeconds) -> str:
     """Return what spares the others one worker's slow link."""
     prefix = "" if getattr(method, "local_steps", None) in ("equal", "by_speed") else "gasloc:"
     waiting = exchange.blocked_s / exchange.train_s
@@ -68,7 +69,7 @@ def for_slow_link(method: Method, exchange: Exchange) -> str:
     return f"With {prefix}{_changes(method, local_steps='by_time', **budget)} they {effect} for it"
 
 
-def for_exchanges(method: Method, size: ModelSize, exchange: Exchange) -> str:
+def for_exchanges(method: Method, size: ModelSize, exchange: RoundSeconds) -> str:
     """Return the settings with which workers that wait for exchanges mostly train."""
     total_s = exchange.blocked_s + exchange.hidden_s
     transfer_s = min(total_s, exchange.transfer_s)
@@ -221,3 +222,6 @@ def _rounded_up(number: float) -> int:
     """Return the next whole number with two significant digits."""
     unit: int = 10 ** max(0, len(str(math.ceil(number))) - 2)
     return math.ceil(number / unit) * unit
+
+
+__getattr__ = former_names(__name__)

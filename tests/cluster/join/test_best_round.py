@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import gossamer as gm
-from gossamer.cluster.process.keeping import Keeper
+from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.storage import remote
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.errors import RunFailed

@@ -117,7 +117,7 @@ def test_a_finished_run_keeps_its_average_and_a_longer_one_goes_on_from_checkpoi
 
     def look(run: Any) -> None:
         if run.worker == 1 and not first:
-            model = run._own.values.model  # before the step that was just made
+            model = run._engine.values.model  # before the step that was just made
             first.append(flat({n: p.data + 0.05 * p.grad for n, p in model.named_parameters()}))
 
     longer = run_all(tmp_path, STREAMING, rounds=3, at_step=look)

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, default_collate
 
 import gossamer as gm
 from gossamer.cluster.join.loaders import LoaderRun, prepared_loader
-from gossamer.cluster.process.position import Course, Position, reads_by_cursor
+from gossamer.cluster.process.position import DataPlan, Position, reads_by_cursor
 from gossamer.order.ledger import DataLedger, Sites
 from harnesses import sharded_streams
 from harnesses.sharded_streams import BATCH, loader_of
@@ -36,13 +36,15 @@ class Site:
             exchange=lambda data, is_final: (data, data),
         )  # fmt: skip
         loader = self.loader = prepared_loader(run.make(), view, shard=True)
-        course = Course(
+        data_plan = DataPlan(
             batching=loader.batching(), size=BATCH, prefetched=loader.prefetched_steps,
             steps=run.steps, rounds=run.steps // H, inner_steps=H, is_by_epochs=False,
             is_asynchronous=True, shares_data=True, shards=loader.dealt_shards,
             former_cursor=loader.former_cursor,
         )  # fmt: skip
-        self.position = Position(course.by_cursor() if is_of_0_5 else course, lambda told: told())
+        self.position = Position(
+            data_plan.by_cursor() if is_of_0_5 else data_plan, lambda told: told()
+        )
         self.round, step, schedule = state
         self.replica = SimpleNamespace(
             worker=worker, steps_completed=step, skipped_steps=skipped, schedule=dict(schedule)

@@ -9,7 +9,7 @@ from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.order.account import Account
 from gossamer.order.division import Batching, Division
 from gossamer.order.ledger import DataLedger, Sites
-from gossamer.order.messages import Claim, Wish
+from gossamer.order.messages import Claim, DataRequest
 from gossamer.order.ranges import Ranges
 from gossamer.sim.clock import VirtualLoop
 
@@ -27,7 +27,7 @@ def train(steps, *, step_s, round_trip_s, silent_s=(0, 0)):
         division=Division.of(batching), batching=batching, is_asynchronous=True, round=0, step=0,
         inner_steps=30, last_step=steps, done=(),
     )  # fmt: skip
-    account, wish = Account(0, claim), Wish(steps, 1, 7, 1000)
+    account, wish = Account(0, claim), DataRequest(steps, 1, 7, 1000)
 
     async def claim_data(claim):
         answer = ledger.answer(0, claim, Sites({0: 1}, [0], [0], lambda _: [0]))

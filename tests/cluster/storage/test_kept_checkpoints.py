@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from gossamer.cluster.process.keeping import Keeper
+from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds

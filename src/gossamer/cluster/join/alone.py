@@ -239,8 +239,8 @@ class AloneRun(Run):
     def _planned_sites(self) -> int:
         return 1
 
-    def _site_data(self, own: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
-        return (own,)
+    def _site_data(self, data: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
+        return (data,)
 
     def _queue(self) -> StepQueue | None:
         return None if self.over else self._step_queue
@@ -296,7 +296,9 @@ class AloneRun(Run):
         return text
 
     def _step_with(self, closure: Closure) -> Tensor | float:
-        optimizers: list[Any] = [own for own in self._optimizers if own is not None]
+        optimizers: list[Any] = [
+            optimizer for optimizer in self._optimizers if optimizer is not None
+        ]
         if not optimizers:
             raise ConfigError("run.step: a closure needs an optimizer; give `gm.join(optimizer=)`")
         loss: Tensor | float = optimizers[0].step(closure)

@@ -64,8 +64,8 @@ class AloneResults:
         self._own_samples += int(num_samples)
         if loss is not None:
             self._num_losses += 1
-            own = loss.detach().float() if isinstance(loss, Tensor) else loss
-            self._loss_sum = self._loss_sum + own
+            step_loss = loss.detach().float() if isinstance(loss, Tensor) else loss
+            self._loss_sum = self._loss_sum + step_loss
 
     def take_totals(self) -> list[float]:
         """End a round's training; return the sum and count of its losses, and all samples."""
@@ -107,7 +107,9 @@ class AloneResults:
 
     def finish(self, model: nn.Module, tokenizer: object) -> None:
         """Make the summary, and save it with the model."""
-        losses = [own["train_loss"] for own in self._history if own["train_loss"] is not None]
+        losses = [
+            record["train_loss"] for record in self._history if record["train_loss"] is not None
+        ]
         self.summary = {
             "schema_version": 1,
             "worker": 0,
@@ -122,7 +124,9 @@ class AloneResults:
             "failure": None,
             "history": self._history,
         }
-        points = [{**own, "kind": "measure", "round": n} for n, own in enumerate(self._history, 1)]
+        points = [
+            {**record, "kind": "measure", "round": n} for n, record in enumerate(self._history, 1)
+        ]
         if self._is_leader and (warning := overshoot_warning(points, {})):
             notify("overshoot", warning)
         self.save(model, tokenizer)
@@ -146,7 +150,7 @@ class AloneResults:
         """Return worker 0's folder, unless a run of sites has it."""
         home = run.below(worker_name(0), run_id=self._run_id)
         try:
-            names = [own.name for own in home.folder.glob("*")]
+            names = [path.name for path in home.folder.glob("*")]
             names += [] if home.url is None else UrlStore(home.url).names()
             has_more = any(name.split("/")[0] not in ("model", SUMMARY) for name in names)
             if has_more or read_summary(home.folder).get("method", ALONE) != ALONE:
@@ -174,8 +178,8 @@ class AloneResults:
     def _gathered(self, model: nn.Module) -> dict[str, Tensor]:
         named_parameters(model)  # which reshards
         state = {}
-        for name, own in self._to_save(model).items():
-            whole = own.full_tensor() if hasattr(own, "full_tensor") else own
+        for name, tensor in self._to_save(model).items():
+            whole = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
             if self._is_leader:
                 state[name] = whole.detach().cpu()
         return state

@@ -44,9 +44,9 @@ class PointParameters(UserParameters):
         state_on: StateOn = "auto",
     ) -> None:
         super().__init__(model, master_weights, site, state_on)
-        for own, _, flat, _ in self._parameters() if site.size == 1 else ():
-            if is_same_memory(own, flat.view(own.shape)):
-                own.data = own.data.clone()
+        for parameter, _, flat, _ in self._parameters() if site.size == 1 else ():
+            if is_same_memory(parameter, flat.view(parameter.shape)):
+                parameter.data = parameter.data.clone()
 
     def take_parameters(self, slots: Slots = None) -> None:
         """Do nothing: training changes no parameter of this model."""
@@ -58,8 +58,11 @@ class PointParameters(UserParameters):
         All calls begin with the same buffers and random state, and the buffers of the first one are
         kept. Afterwards the model has the method's parameters again, also after an error.
         """
-        owns = [own for own, *_ in self._parameters()]
-        generators = [Generators(device) for device in dict.fromkeys(own.device for own in owns)]
+        parameters = [parameter for parameter, *_ in self._parameters()]
+        generators = [
+            Generators(device)
+            for device in dict.fromkeys(parameter.device for parameter in parameters)
+        ]
         drawn = [each.states() for each in generators]
         self.take_buffers()
         floats, integers = torch.empty_like(self.floats), torch.empty_like(self.integers)
@@ -67,42 +70,42 @@ class PointParameters(UserParameters):
         losses: list[float] = []
         try:
             for point in points:
-                self._put(owns, point)
+                self._put(parameters, point)
                 for each, states in zip(generators, drawn, strict=True):
                     each.restore(states)
                 with torch.enable_grad():
                     losses.append(_loss_of(closure()))
                 if not gradients:
                     self._buffers.store(self.model, floats, integers)
-                gradients.append(self._gradient(owns))
+                gradients.append(self._gradient(parameters))
             self.floats.copy_(floats)
             self.integers.copy_(integers)
         finally:
-            self._put(owns, self.flat)
+            self._put(parameters, self.flat)
         return gradients, losses[0]
 
-    def _put(self, owns: Sequence[Tensor], point: Tensor) -> None:
+    def _put(self, parameters: Sequence[Tensor], point: Tensor) -> None:
         """Give the model the parameters `point` [P] and the stored buffers, and no gradients."""
         named_parameters(self.model)  # which makes `fully_shard` drop its whole copies
-        for index, own in enumerate(owns):
-            _, part, values, _ = self._locate(own, index, point)
-            self._site.write(own, part, values)
-            own.grad = None
+        for index, parameter in enumerate(parameters):
+            _, part, values, _ = self._locate(parameter, index, point)
+            self._site.write(parameter, part, values)
+            parameter.grad = None
         self._buffers.load(self.model, self.floats, self.integers)
         torch.clear_autocast_cache()  # it holds casts of the last point's weights
 
-    def _gradient(self, owns: Sequence[Tensor]) -> Tensor:
+    def _gradient(self, parameters: Sequence[Tensor]) -> Tensor:
         """Return the model's gradient [P]; 0 for parameters that the loss does not depend on."""
-        if all(own.grad is None for own in owns):
+        if all(parameter.grad is None for parameter in parameters):
             raise ConfigError(
                 "run.step: the closure has left no gradient in the model; it must call "
                 "`loss.backward()`, and zero the gradients before that, not after"
             )
         gradient = private(new_like(self.flat), surely=True)
-        for index, own in enumerate(owns):
-            grad = torch.zeros_like(own) if own.grad is None else own.grad
+        for index, parameter in enumerate(parameters):
+            grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             grad = grad.to_dense() if grad.is_sparse else grad
-            _, part, values, _ = self._locate(own, index, gradient)
+            _, part, values, _ = self._locate(parameter, index, gradient)
             values.copy_(self._site.read(grad, part))
         return gradient
 
@@ -205,9 +208,13 @@ class ClosureEngine(UserEngine):
         """Read the model again, and refuse steps of the optimizer from now on."""
         self._check_optimizer()
         super().begin()
-        self._hooks = [own.register_step_pre_hook(self._refuse_step) for own in self._optimizers()]
-        for own in self._optimizers():  # or a scheduler warns that the optimizer has not stepped
-            vars(own)["_opt_called"] = True
+        self._hooks = [
+            optimizer.register_step_pre_hook(self._refuse_step) for optimizer in self._optimizers()
+        ]
+        for (
+            optimizer
+        ) in self._optimizers():  # or a scheduler warns that the optimizer has not stepped
+            vars(optimizer)["_opt_called"] = True
 
     def close(self) -> None:
         """Stop watching the user's loop."""
@@ -274,7 +281,7 @@ class ClosureEngine(UserEngine):
     def _optimizers(self) -> list[torch.optim.Optimizer]:
         """Return the user's optimizers, without the wrapper of Accelerate."""
         given = () if self.optimizer is None else self.optimizer.optimizers
-        return [getattr(own, "optimizer", own) for own in given]
+        return [getattr(optimizer, "optimizer", optimizer) for optimizer in given]
 
     def _refuse_step(self, *_: object) -> None:
         raise ConfigError(
@@ -295,7 +302,7 @@ class ClosureEngine(UserEngine):
                 f"{unknown[0]!r}; add it, or freeze it (`requires_grad_(False)`) before `gm.join`"
             )
         known = {id(parameter) for parameter in self.values.model.parameters()}
-        groups = [group for own in self._optimizers() for group in own.param_groups]
+        groups = [group for optimizer in self._optimizers() for group in optimizer.param_groups]
         if any(id(parameter) not in known for group in groups for parameter in group["params"]):
             raise ConfigError(
                 f"{name} trains only the model's parameters, and the optimizer has others too; "
@@ -308,11 +315,11 @@ class ClosureEngine(UserEngine):
         """Return the learning rate. Raises `ConfigError` for a setting that would be ignored."""
         ignored: list[str] = []
         rates: set[float] = set()
-        for own in self._optimizers():
-            if not isinstance(own, torch.optim.SGD):
-                ignored.append(type(own).__name__)
+        for optimizer in self._optimizers():
+            if not isinstance(optimizer, torch.optim.SGD):
+                ignored.append(type(optimizer).__name__)
                 break
-            for group in own.param_groups:
+            for group in optimizer.param_groups:
                 rates.add(float(group["lr"]))
                 names = ("momentum", "weight_decay", "maximize")
                 ignored += [f"{name}={group[name]}" for name in names if group[name]]

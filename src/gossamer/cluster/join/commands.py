@@ -15,7 +15,7 @@ class SiteCommand:
     """A request of the network thread, with what the ranks need to answer it, in JSON's types.
 
     Args:
-        what: a request (see `Asked`), the run's end, or "wait" as a keepalive.
+        what: a request (see `EngineRequest`), the run's end, or "wait" as a keepalive.
         method_is_new: the flat vector has the values to continue with, whatever the model has.
         kept: shapes of the tensors outside the vectors, if a donor or checkpoint has given any.
         share_of_run: see `Replica`.

@@ -65,7 +65,9 @@ class CopyCheck:
             def note(optimizer: torch.optim.Optimizer, *_: object) -> None:
                 if not torch.compiler.is_compiling() and get_ident() == thread:
                     groups = optimizer.param_groups
-                    self.note_gradients({id(own) for group in groups for own in group["params"]})
+                    self.note_gradients(
+                        {id(parameter) for group in groups for parameter in group["params"]}
+                    )
 
             self._hook = register_optimizer_step_post_hook(note)  # loops may zero them after it
 
@@ -74,10 +76,12 @@ class CopyCheck:
         if self._site.size == 1:
             return []
         frozen = [
-            own
-            for raw, own in self._values.model.named_parameters()
-            if plain_name(raw) not in self._values.names and not hasattr(own, "to_local")
-            if unusual_kind(own) is None and own.is_floating_point() and not own.is_meta
+            parameter
+            for raw, parameter in self._values.model.named_parameters()
+            if plain_name(raw) not in self._values.names and not hasattr(parameter, "to_local")
+            if unusual_kind(parameter) is None
+            and parameter.is_floating_point()
+            and not parameter.is_meta
         ]
         if self._are_equal(_samples_of(dict(enumerate(frozen)))):
             return []
@@ -100,7 +104,7 @@ class CopyCheck:
     def note_written(self, slots: Slots) -> None:
         """Record parameters that the model has just been given."""
         # A check waits for the device before it reads them.
-        self._before |= self._sample(slots, lambda own: queue_copy(own, torch.device("cpu")))
+        self._before |= self._sample(slots, lambda tensor: queue_copy(tensor, torch.device("cpu")))
 
     def sample_ahead(self, to_host: Callable[[Tensor], Tensor]) -> None:
         """Take the samples for the next `check_weights`; later checks count changes from them."""
@@ -109,9 +113,9 @@ class CopyCheck:
     def note_gradients(self, stepped: Collection[int] | None = None) -> None:
         """Record the gradients of the parameters with these `id`s; None: of all."""
         gradients = {
-            slot: own.grad.to_dense()
-            for slot, own in self._values.copies(self._slots).items()
-            if own.grad is not None and (stepped is None or id(own) in stepped)
+            slot: parameter.grad.to_dense()
+            for slot, parameter in self._values.copies(self._slots).items()
+            if parameter.grad is not None and (stepped is None or id(parameter) in stepped)
         }
         self._gradients |= _samples_of(gradients)
 
@@ -182,9 +186,9 @@ class CopyCheck:
 
     def _distances(self, samples: Samples) -> dict[int, float]:
         """Return how far each sample is from the ranks' mean, beyond rounding."""
-        own = torch.cat(list(samples.values())).double()
-        gaps = own - own.new_tensor(self._site.sum(own.tolist())) / self._site.size
-        gaps[gaps.abs() <= _ROUNDING * own.abs()] = 0.0
+        local = torch.cat(list(samples.values())).double()
+        gaps = local - local.new_tensor(self._site.sum(local.tolist())) / self._site.size
+        gaps[gaps.abs() <= _ROUNDING * local.abs()] = 0.0
         pieces = torch.split(gaps, [len(sample) for sample in samples.values()])
         return {slot: float(gap.norm()) for slot, gap in zip(samples, pieces, strict=True)}
 
@@ -194,6 +198,6 @@ def _samples_of(
 ) -> Samples:
     if not tensors:
         return {}
-    few = [sampled(own).float() for own in tensors.values()]
+    few = [sampled(tensor).float() for tensor in tensors.values()]
     joined = to_host(torch.cat([each.to(few[0].device) for each in few]))  # one wait at most
     return dict(zip(tensors, torch.split(joined, [len(each) for each in few]), strict=True))

@@ -51,7 +51,7 @@ def length_of(steps: int, epochs: float | None, method: Method, num_workers: int
     return Length(steps=steps, epochs=epochs, inner_steps=method.inner_steps, pace=pace)
 
 
-def declare(own: Declaration, options: Options, site: Site) -> Declared:
+def declare(declaration: Declaration, options: Options, site: Site) -> Declared:
     """Wait for the other sites, and return the answer on all ranks.
 
     Raises `ConfigError` if this site differs from them, and `Interrupted` if the run is stopped.
@@ -59,11 +59,11 @@ def declare(own: Declaration, options: Options, site: Site) -> Declared:
 
     async def ask(client: Client) -> Declared:
         saved: tuple[Reached, ...] = ()
-        if own.stage == Stage.START and options.folder is not None:
+        if declaration.stage == Stage.START and options.folder is not None:
             home = Home.of(options.folder).below("", run_id=(await client.status()).run_id)
-            saved = _saved_in(home.folder, own.worker)
+            saved = _saved_in(home.folder, declaration.worker)
         try:
-            return await client.declare(own.model_copy(update={"saved": saved}))
+            return await client.declare(declaration.model_copy(update={"saved": saved}))
         except Interrupted as stop:
             report_outcome("stopped", str(stop))
             raise
@@ -114,19 +114,19 @@ def fitting_length(answer: Declared) -> Length | None:
     return None
 
 
-def overruled_warning(own: Length, answer: Declared, planned_steps: int) -> str | None:
+def overruled_warning(wanted: Length, answer: Declared, planned_steps: int) -> str | None:
     """Return a warning if --rounds or train.tokens decide otherwise than the program."""
     run, fitting = answer.settings, fitting_length(answer)
     if run.tokens is not None:
         return (
-            f"this program asks for {own}, but train.tokens = {run.tokens:g} decides when the run "
-            f"ends; leave that setting out for the program's length"
+            f"this program asks for {wanted}, but train.tokens = {run.tokens:g} decides when the "
+            f"run ends; leave that setting out for the program's length"
         )
-    if own == fitting:
+    if wanted == fitting:
         return None
     steps = planned_steps if fitting is None else fitting.steps
-    epochs = f" ({steps * own.epochs / own.steps:.3g} epochs)" if own.epochs else ""
+    epochs = f" ({steps * wanted.epochs / wanted.steps:.3g} epochs)" if wanted.epochs else ""
     return (
-        f"this program asks for {own}, but --rounds {run.rounds} decides: the run has {steps} "
+        f"this program asks for {wanted}, but --rounds {run.rounds} decides: the run has {steps} "
         f"steps{epochs}; leave --rounds out for the program's length"
     )

@@ -27,7 +27,7 @@ from gossamer.cluster.join.evaluation import (
     sums_of,
 )
 from gossamer.cluster.join.generators import GlobalGenerators
-from gossamer.cluster.join.handoff import Asked, EndOfPart, Handoff
+from gossamer.cluster.join.handoff import EndOfPart, EngineRequest, Handoff
 from gossamer.cluster.join.kept_state import FrozenCheck, KeptState
 from gossamer.cluster.join.loop_rates import LoopRates
 from gossamer.cluster.join.master_weights import OverwriteCheck
@@ -143,8 +143,7 @@ class UserEngine:
         self._has_copies = master_weights is not None  # the optimizer may have only these
         self.layout = self.values.layout
         self._turns = Handoff()
-        ask = self._ask
-        self._moments = None if optimizer is None else UserMoments(lambda: ask(Asked("moments")))
+        self._moments = None if optimizer is None else UserMoments(self._ask_moments)
         self.replica = Replica(
             worker=0,
             layout=self.layout,
@@ -263,27 +262,30 @@ class UserEngine:
 
         Raises `ConfigError` if the optimizer has overwritten the average of the workers.
         """
-        return self._train(Asked("train", num_steps, on_step or (lambda: None)))
+        return self._train(EngineRequest("train", num_steps, on_step or (lambda: None)))
 
     def train_in_parts(self, num_steps: int, on_step: Callable[[], None]) -> TrainReport:
         """Do steps as `train` does, but leave the new parameters in the model; see `refresh`."""
-        return self._train(Asked("train", num_steps, on_step, in_parts=True))
+        return self._train(EngineRequest("train", num_steps, on_step, in_parts=True))
 
     def refresh(self, slices: Sequence[slice] | None, *, to_write: bool) -> None:
         """See `gossamer.cluster.job.PartsEngine`."""
         slots = None if slices is None else self.layout.slots_in(slices)
-        self._ask(Asked("refresh", slots=slots, to_write=to_write))
+        self._ask(EngineRequest("refresh", slots=slots, to_write=to_write))
 
     def begin_method(self) -> None:
         """See `gossamer.cluster.job.PartsEngine`."""
         self._method_is_new = True
 
-    def _ask(self, asked: Asked) -> Any:
+    def _ask(self, asked: EngineRequest) -> Any:
         """Return the answer of the user's thread, which may use another stream of the device."""
         self.site.finish_arithmetic(self.values.device)
         return self._turns.submit(asked).result()
 
-    def _train(self, asked: Asked) -> TrainReport:
+    def _ask_moments(self) -> Any:
+        return self._ask(EngineRequest("moments"))
+
+    def _train(self, asked: EngineRequest) -> TrainReport:
         num_steps, loss, num_samples, is_overwritten = self._ask(asked)
         if is_overwritten:
             raise ConfigError(OVERWRITTEN)
@@ -319,29 +321,29 @@ class UserEngine:
                 "this method compares predictions: give `predict=`, a function of the model that "
                 "returns its logits on a fixed batch, the same on all workers"
             )
-        log_probs = log_probabilities(self._ask(Asked("predict")), positions_max)
+        log_probs = log_probabilities(self._ask(EngineRequest("predict")), positions_max)
         return to_device(log_probs.cpu(), self.replica.parameters.device)
 
     def held_out(self) -> Sums | None:
         """See `gossamer.cluster.process.evaluation.EvaluatingEngine`."""
-        return None if self.evaluate is None else self._ask(Asked("evaluate"))
+        return None if self.evaluate is None else self._ask(EngineRequest("evaluate"))
 
     def probe(self, positions_max: int) -> Tensor | None:
         """See `gossamer.cluster.process.evaluation.EvaluatingEngine`."""
         if self._predict is None:
             return None
-        logits = self._ask(Asked("probe"))
+        logits = self._ask(EngineRequest("probe"))
         has_classes = logits.ndim > 0 and logits.shape[-1] > 1
         return log_probabilities(logits, positions_max) if has_classes else None
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the model's state by name, with the parameters that the workers have agreed on."""
-        named: dict[str, Tensor] = self._ask(Asked("state"))
+        named: dict[str, Tensor] = self._ask(EngineRequest("state"))
         return named
 
     def take_user_state(self) -> RankStates:
         """See `gossamer.cluster.job.StatefulEngine`."""
-        states: RankStates = self._ask(Asked("save"))
+        states: RankStates = self._ask(EngineRequest("save"))
         return states
 
     def load_user_state(
@@ -349,11 +351,11 @@ class UserEngine:
     ) -> None:
         """See `gossamer.cluster.job.StatefulEngine`."""
         self._to_load = StateSource(checkpoint, copy, has_donor)
-        self._ask(Asked("load"))
+        self._ask(EngineRequest("load"))
 
     def await_conclusion(self, summary: dict[str, Any]) -> float | None:
         """End the run for the loop, and return what the program passes to `conclude`."""
-        score: float | None = self._ask(Asked("conclude", summary=summary))
+        score: float | None = self._ask(EngineRequest("conclude", summary=summary))
         return score
 
     def end(self, outcome: EndOfPart) -> None:
@@ -643,13 +645,13 @@ class UserEngine:
         kept = None
         if replica.kept is not self._own_kept:
             self._own_kept = replica.kept
-            kept = {name: list(own.shape) for name, own in replica.kept.items()}
+            kept = {name: list(tensor.shape) for name, tensor in replica.kept.items()}
         command = SiteCommand(
-            asked.what if isinstance(asked, Asked) else "over", self._method_is_new, kept
+            asked.what if isinstance(asked, EngineRequest) else "over", self._method_is_new, kept
         )
         command = replace(command, rounds_completed=self.count_rounds())
         self._method_is_new = False
-        if isinstance(asked, Asked):
+        if isinstance(asked, EngineRequest):
             command = self._command_for(asked, command)
             if asked.what not in ("train", "conclude"):
                 return command
@@ -673,7 +675,7 @@ class UserEngine:
         command = replace(command, summary=asked.summary)
         return replace(command, num_steps=asked.num_steps, in_parts=asked.in_parts)
 
-    def _command_for(self, asked: Asked, command: SiteCommand) -> SiteCommand:
+    def _command_for(self, asked: EngineRequest, command: SiteCommand) -> SiteCommand:
         return replace(command, slots=asked.slots, to_write=asked.to_write)
 
     def _give_written(self, command: SiteCommand) -> None:
@@ -867,9 +869,11 @@ class UserEngine:
                     stack.enter_context(self.values.replaced_by(whole))
             yield
 
-    def over_site(self, own: Sums) -> Sums:
+    def over_site(self, sums: Sums) -> Sums:
         """Return the ranks' held-out sums added up; a batch that they share counts once."""
-        return over_ranks(own, lambda each: [v / self.ranks_per_batch for v in self.site.sum(each)])
+        return over_ranks(
+            sums, lambda each: [v / self.ranks_per_batch for v in self.site.sum(each)]
+        )
 
 
 def _each(given: T | Sequence[T] | None) -> tuple[T, ...]:

@@ -88,17 +88,19 @@ def _number(value: Any) -> float:
     raise ValueError(f"this {type(value).__name__} is not one number")
 
 
-def over_ranks(own: Sums, add: Callable[[list[float]], list[float]]) -> Sums:
+def over_ranks(rank_sums: Sums, add: Callable[[list[float]], list[float]]) -> Sums:
     """Return the sums of all ranks, which `add` adds up; without those whose count is 0."""
-    own = {name: pair if pair[1] else (0.0, 0.0) for name, pair in own.items()}  # no NaN of 0 / 0
-    names = sorted(own.keys() - {"loss"})
+    rank_sums = {
+        name: pair if pair[1] else (0.0, 0.0) for name, pair in rank_sums.items()
+    }  # no NaN of 0 / 0
+    names = sorted(rank_sums.keys() - {"loss"})
     mark = zlib.crc32(repr(names).encode()) & 0xFFFF
-    *loss, ranks, marks, squares = add([*own.get("loss", (0.0, 0.0)), 1, mark, mark**2])
+    *loss, ranks, marks, squares = add([*rank_sums.get("loss", (0.0, 0.0)), 1, mark, mark**2])
     if not math.isclose(ranks * squares, marks**2, rel_tol=1e-13):  # the marks have a variance
         text = "the ranks of this site name different held-out metrics, so only the loss is kept"
         notify("metric_dropped", text)
         names = []
-    added = add([value for name in names for value in own[name]]) if names else []
+    added = add([value for name in names for value in rank_sums[name]]) if names else []
     sums = {"loss": loss} | {name: added[2 * i : 2 * i + 2] for i, name in enumerate(names)}
     return {name: pair for name, pair in sums.items() if pair[1]}
 
@@ -120,7 +122,7 @@ def evaluation_mode(model: nn.Module) -> Iterator[None]:
 def leaving_no_trace(model: nn.Module) -> Iterator[None]:
     """Restore the global random generators, and drop the copies of weights that a pass makes."""
     with ExitStack() as stack:
-        for device in dict.fromkeys(own.device for own in model.parameters()):
+        for device in dict.fromkeys(parameter.device for parameter in model.parameters()):
             stack.enter_context(Generators(device).preserved())
         stack.callback(random.setstate, random.getstate())
         stack.callback(np.random.set_state, np.random.get_state())

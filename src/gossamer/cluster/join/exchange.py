@@ -52,7 +52,7 @@ class Exchange:
         self._site = site
         self._behind = behind
         self._device = device
-        self._owns = values.tensors()
+        self._by_slot = values.tensors()
         self._masters = values.master_tensors()
         self._later: list[Callable[[], object]] = []
 
@@ -76,12 +76,12 @@ class Exchange:
         self, flats: list[Tensor], now: Tensor, given: Tensor, *, replaces: bool
     ) -> None:
         exact = joined(flats)
-        for own, kept, part in blocks_of(now, exact, given):
-            new = queue_copy(part if replaces else kept, own.device)
+        for current, kept, part in blocks_of(now, exact, given):
+            new = queue_copy(part if replaces else kept, current.device)
             if not replaces:
-                add_change_(new, own)
-                new.add_(queue_copy(part, own.device))
-            own.copy_(new)
+                add_change_(new, current)
+                new.add_(queue_copy(part, current.device))
+            current.copy_(new)
             self._with_copy(new, kept.copy_)
         if self._is_late(now):
             self._later.append(partial(write_joined, flats, exact))
@@ -127,15 +127,26 @@ class Exchange:
         batches: list[_Batch] = []
         last_kind, room = None, 0
         for slot in slots:
-            own, kind, numel = self._owns[slot], None, 0
-            source = masters.get(slot, own)
-            if slot in self._behind and (source is not own or not values.is_view(own, slot)):
-                kind = source is own, source.dtype, source.device, own.dtype, own.device
-                numel = own.numel()  # of the whole, so that all ranks have the same batches
+            parameter, kind, numel = self._by_slot[slot], None, 0
+            source = masters.get(slot, parameter)
+            if slot in self._behind and (
+                source is not parameter or not values.is_view(parameter, slot)
+            ):
+                kind = (
+                    source is parameter,
+                    source.dtype,
+                    source.device,
+                    parameter.dtype,
+                    parameter.device,
+                )
+                numel = parameter.numel()  # of the whole, so that all ranks have the same batches
             if not batches or kind != last_kind or numel > room:
-                is_rounded = source is own and own.dtype.itemsize < values.flat.itemsize
+                is_rounded = source is parameter and parameter.dtype.itemsize < values.flat.itemsize
                 batches.append(_Batch([], [], [], is_rounded))
-                last_kind, room = kind, BLOCK_VALUES if own.is_cpu else 4 * SHARDED_BLOCK_VALUES
+                last_kind, room = (
+                    kind,
+                    BLOCK_VALUES if parameter.is_cpu else 4 * SHARDED_BLOCK_VALUES,
+                )
             room -= numel
             batches[-1].slots.append(slot)
             batches[-1].flats.append(values.pieces[slot])

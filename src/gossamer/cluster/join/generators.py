@@ -30,7 +30,7 @@ class GlobalGenerators:
         self._stream: list[int | str] = []
         self._restart: tuple[int | str, ...] = ()
         first = self.state_dict()
-        states = [own.numpy().tobytes() for own in first["torch"]]
+        states = [state.numpy().tobytes() for state in first["torch"]]
         states += [repr(first[name]).encode() for name in ("numpy", "python")]
         self._roots = [zlib.crc32(state) for state in states]
         _in_use.add(self)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from gossamer.errors import GossamerError, Interrupted, TooLate
+from gossamer.migrations.modules import former_names
 from gossamer.notices import notify
 from gossamer.runtime.participant import Stopped
 
@@ -74,7 +75,7 @@ class EndOfPart:
 
 
 @dataclass(eq=False)
-class Asked:
+class EngineRequest:
     """A request of the network thread to the user's thread.
 
     Args:
@@ -106,13 +107,13 @@ class Handoff:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._asked = deque[Asked]()  # not answered yet
+        self._asked = deque[EngineRequest]()  # not answered yet
         self._is_taken = False  # the first of them
         self.outcome: EndOfPart | None = None
 
     # --------------------------------------------------------------------------- the network thread
 
-    def submit(self, asked: Asked) -> Future[Any]:
+    def submit(self, asked: EngineRequest) -> Future[Any]:
         """Return the future answer of the user's thread. Raises `Stopped` if the run has ended."""
         with self._changed:
             if self.outcome is not None:
@@ -132,7 +133,7 @@ class Handoff:
 
     # --------------------------------------------------------------------------- the user's thread
 
-    def next(self, timeout_s: float | None) -> Asked | EndOfPart | None:
+    def next(self, timeout_s: float | None) -> EngineRequest | EndOfPart | None:
         """Wait for a request or the end, and return it; None if neither comes in time."""
 
         def has_news() -> bool:
@@ -155,3 +156,6 @@ class Handoff:
                 asked._answer.set_exception(value)
             else:
                 asked._answer.set_result(value)
+
+
+__getattr__ = former_names(__name__)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import NamedTuple
 
-from gossamer.cluster.join.hangs import Position
+from gossamer.cluster.join.hangs import StackSample
 from gossamer.membership.settings import FIRST_STEP_S
 from gossamer.sharding.channels import Channel
 
@@ -30,7 +30,7 @@ class Heartbeat(NamedTuple):
     """
 
     signal: int = 0
-    position: Position = Position()
+    position: StackSample = StackSample()
     allowed_s: float = FIRST_STEP_S
     end: tuple[int, str] | None = None
     is_unsaved: bool = False
@@ -44,7 +44,7 @@ class Heartbeats:
         on_end: called with the `Heartbeat.end` that rank 0 sends.
 
     Attributes:
-        own: what this rank sends.
+        sent: what this rank sends.
         heard, silent_s: by rank, its newest heartbeat, and the time that `count` has added since.
         left, dead: the ranks that have closed their end, and those that have ended without.
     """
@@ -53,7 +53,7 @@ class Heartbeats:
         self, channels: Mapping[int, Channel], on_end: Callable[[int, str], object]
     ) -> None:
         self._on_end = on_end
-        self.own = Heartbeat()
+        self.sent = Heartbeat()
         self.heard = dict.fromkeys(channels, Heartbeat())
         self.silent_s = dict.fromkeys(channels, 0.0)
         self.left: list[int] = []
@@ -91,12 +91,12 @@ class Heartbeats:
 
     def _tell(self, channel: Channel) -> bool:
         stays = not self._closing.is_set()
-        channel.send(json.dumps([stays, *self.own]).encode())
+        channel.send(json.dumps([stays, *self.sent]).encode())
         return stays
 
     def _hear(self, rank: int, channel: Channel) -> bool:
         stays, number, position, *rest = json.loads(channel.receive())
-        self.heard[rank] = Heartbeat(number, Position(*position), *rest)
+        self.heard[rank] = Heartbeat(number, StackSample(*position), *rest)
         self.silent_s[rank] = 0.0
         if end := self.heard[rank].end:
             self._on_end(*end)

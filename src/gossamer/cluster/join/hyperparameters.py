@@ -38,11 +38,13 @@ class _Place(NamedTuple):
         return json.loads(json.dumps(plain))
 
     def write(self, value: Any) -> None:
-        own = self.holder[self.name]
-        if isinstance(own, Tensor):
-            own.fill_(value)
+        current = self.holder[self.name]
+        if isinstance(current, Tensor):
+            current.fill_(value)
         else:
-            self.holder[self.name] = type(own)(value) if isinstance(own, tuple | Counter) else value
+            self.holder[self.name] = (
+                type(current)(value) if isinstance(current, tuple | Counter) else value
+            )
 
 
 class Hyperparameters:
@@ -51,11 +53,13 @@ class Hyperparameters:
     def __init__(self, optimizer: UserOptimizer, schedule: PacedSchedule | None) -> None:
         self._optimizer = optimizer
         self._schedule = schedule
-        self._own = self._read()
-        has_stepped = any(getattr(own, "last_epoch", 0) for _, own in self._schedulers())
+        self._of_program = self._read()
+        has_stepped = any(
+            getattr(scheduler, "last_epoch", 0) for _, scheduler in self._schedulers()
+        )
         if has_stepped or optimizer.has_trained():  # the program has loaded a decayed rate itself
-            self._own = self._constants()
-        self._used = dict(self._own)
+            self._of_program = self._constants()
+        self._used = dict(self._of_program)
         self._former: dict[str, list[Any]] = {}  # values that changes of the run have replaced
         self._outdated: dict[str, Any] = {}  # such values that the program had when it joined
 
@@ -67,8 +71,8 @@ class Hyperparameters:
         """Apply and return the program's changes, after the worker's own schedule was loaded."""
         differences = self._compare(saved)
         outdated = (saved or {}).get("outdated", {})
-        if all(outdated.get(key) == own for key, (_, own) in differences.items()):
-            self._outdated = {key: own for key, (_, own) in differences.items()}
+        if all(outdated.get(key) == value for key, (_, value) in differences.items()):
+            self._outdated = {key: value for key, (_, value) in differences.items()}
             self._keep(differences)
             return {}
         self._outdated = {}
@@ -90,13 +94,16 @@ class Hyperparameters:
         """Adopt the run's changes after a donor's schedule was loaded; return what is overruled."""
         differences, loaded = self._compare(saved), self._read()
         self._outdated = {
-            key: own for key, (_, own) in differences.items() if own in self._former.get(key, ())
+            key: value
+            for key, (_, value) in differences.items()
+            if value in self._former.get(key, ())
         }
         # Otherwise sites may differ on purpose, in what a schedule does not carry.
         overruled = {
             key: pair
             for key, pair in differences.items()
-            if key in self._outdated or (self._schedule and loaded.get(key) != self._own[key])
+            if key in self._outdated
+            or (self._schedule and loaded.get(key) != self._of_program[key])
         }
         self._keep(overruled)
         return overruled
@@ -115,8 +122,8 @@ class Hyperparameters:
             saved = {"used": self._constants()}
         self._former = dict(saved.get("former", {}))
         used = saved["used"]
-        self._used = used | self._own
-        return {key: [used[key], v] for key, v in self._own.items() if used.get(key, v) != v}
+        self._used = used | self._of_program
+        return {key: [used[key], v] for key, v in self._of_program.items() if used.get(key, v) != v}
 
     def _constants(self) -> dict[str, Any]:
         places = self._places()
@@ -135,7 +142,9 @@ class Hyperparameters:
         for _, scheduler in self._schedulers():
             groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", ())
             rates = getattr(scheduler, "base_lrs", getattr(scheduler, "base_values", []))  # timm
-            yield from ((rates, i) for i, own in enumerate(groups[: len(rates)]) if own is group)
+            yield from (
+                (rates, i) for i, candidate in enumerate(groups[: len(rates)]) if candidate is group
+            )
 
     def _schedulers(self) -> list[tuple[str, Any]]:
         return _by_name(self._schedule.schedulers if self._schedule else [])
@@ -146,16 +155,16 @@ class Hyperparameters:
 
 def _by_name(each: Iterable[Any]) -> list[tuple[str, Any]]:
     """Return the schedulers by name, with those that `SequentialLR` and its like contain."""
-    found = [(_numbered("scheduler", i), own) for i, own in enumerate(each)]
+    found = [(_numbered("scheduler", i), scheduler) for i, scheduler in enumerate(each)]
     for name, outer in found:  # which grows
         inner = getattr(outer, "_schedulers", ())
-        found.extend((f"{name}.{i}", own) for i, own in enumerate(inner))
+        found.extend((f"{name}.{i}", child) for i, child in enumerate(inner))
     return found
 
 
 def _places_in(optimizers: Iterable[Any], schedulers: list[tuple[str, Any]]) -> dict[str, _Place]:
     places = {}
-    groups = [group for own in optimizers for group in own.param_groups]
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     for index, group in enumerate(groups):
         cycled = ("betas", "momentum") if "max_momentum" in group else ()
         prefix = _numbered("optimizer", index)
@@ -179,13 +188,15 @@ def _places_in(optimizers: Iterable[Any], schedulers: list[tuple[str, Any]]) -> 
 def values_in(optimizers: Iterable[Any], schedulers: object) -> dict[str, Any]:
     """Return the hyperparameters of a Trainer's optimizers and schedulers, by name."""
     places = _places_in(optimizers, _by_name(schedulers_in(schedulers)))
-    return {key: own.read() for key, own in places.items() if own.is_constant or _is_rate(key)}
+    return {
+        key: place.read() for key, place in places.items() if place.is_constant or _is_rate(key)
+    }
 
 
-def warn_of_restored(option: str, own: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
+def warn_of_restored(option: str, wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
     """Warn of a program's values that its Trainer's checkpoint has replaced; see `values_in`."""
     values = [
-        f"{key} = {loaded[key]} (not {v})" for key, v in own.items() if loaded.get(key, v) != v
+        f"{key} = {loaded[key]} (not {v})" for key, v in wanted.items() if loaded.get(key, v) != v
     ]
     if values:
         notify(
@@ -198,7 +209,7 @@ def warn_of_restored(option: str, own: Mapping[str, Any], loaded: Mapping[str, A
 
 def overruled_warning(overruled: Changes) -> str:
     """Return the warning for the result of `Hyperparameters.follow`."""
-    values = ", ".join(f"{key} = {run} (not {own})" for key, (run, own) in overruled.items())
+    values = ", ".join(f"{key} = {run} (not {wanted})" for key, (run, wanted) in overruled.items())
     return (
         f"this worker takes the run's {values} in place of its program's; to change them, stop "
         f"the run, and start all sites with the new values"

@@ -92,7 +92,7 @@ class UserJob:
     training: Training
     settings: SharedSettings
     checkpoint_every: Interval | None
-    own: UserEngine
+    engine: UserEngine
     tokenizer: object = None
 
     result = "model"
@@ -111,8 +111,8 @@ class UserJob:
 
     def build_engine(self) -> UserEngine:
         """Return the user's model. Raises `ConfigError` if the method cannot train it."""
-        self.method.validate_for(self.own.layout, self.training.workers)
-        return self.own
+        self.method.validate_for(self.engine.layout, self.training.workers)
+        return self.engine
 
     def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> UserJob:
         """Return this job: a user's loop has no `[task]`."""
@@ -120,13 +120,13 @@ class UserJob:
 
     def write_template(self, root: Path) -> None:
         """Write the template for exports of checkpoints, if it needs no frozen base weights."""
-        model, state = unwrapped(self.own.values.model, None), {}
+        model, state = unwrapped(self.engine.values.model, None), {}
         if saves_adapters(model):
-            state = self.own.state_dict()
+            state = self.engine.state_dict()
         elif not (is_transformers(model) and all(p.requires_grad for p in model.parameters())):
             return
         save_user_model(
-            root / TEMPLATE, self.own.values.model if state else model, state, self.tokenizer
+            root / TEMPLATE, self.engine.values.model if state else model, state, self.tokenizer
         )
 
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
@@ -134,5 +134,5 @@ class UserJob:
         if replica.ema_shapes or not self.method.workers_agree:  # no checkpoint has the average
             write_final(root, replica)
         save_user_model(
-            root / self.result, self.own.values.model, self.own.state_dict(), self.tokenizer
+            root / self.result, self.engine.values.model, self.engine.state_dict(), self.tokenizer
         )

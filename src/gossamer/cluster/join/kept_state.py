@@ -38,7 +38,7 @@ class KeptState:
         if ema.shapes:  # it may be a frozen part of the model
             exchanged = {*exchanged, *named.keys() - apart_from(named, ema.kept().values()).keys()}
         self._watch = StateWatch(model, exchanged)
-        self._shapes = {name: tuple(own.shape) for name, own in self._tensors().items()}
+        self._shapes = {name: tuple(tensor.shape) for name, tensor in self._tensors().items()}
         self._kept: set[str] = set()  # membership tests only
         self._lost_kinds: set[str] = set()  # membership tests only
         for warning in warnings_of_averages(model):
@@ -70,7 +70,11 @@ class KeptState:
         changed = [name for name, count in zip(self._shapes, counts, strict=True) if count]
         if not (changes or changed or self._kept):
             return {}
-        fitting = {n: own for n, own in self._tensors().items() if own.shape == self._shapes.get(n)}
+        fitting = {
+            n: tensor
+            for n, tensor in self._tensors().items()
+            if tensor.shape == self._shapes.get(n)
+        }
         self._warn_of_lost([each for name, each in changes.items() if name not in fitting])
         new = [name for name in changed if name in fitting]
         if new and not self._kept:
@@ -106,17 +110,17 @@ class KeptState:
         Raises `ConfigError` for one that the model has no place for.
         """
         with self._ema.writing() as of_ema:
-            owns = self._tensors() | of_ema
+            targets = self._tensors() | of_ema
             for name, shape in shapes.items():
-                own = owns.get(name)
-                if own is None or own.is_meta or list(own.shape) != list(shape):
+                target = targets.get(name)
+                if target is None or target.is_meta or list(target.shape) != list(shape):
                     raise ConfigError(
                         f"the copied state has {name!r} of shape {list(shape)}, and this model "
                         f"has not; all workers build the same model"
                     )
                 whole = [(wholes[name], (tuple(shape),))] if self._site.is_leader else []
                 (values,) = self._site.divide(whole)
-                self._site.write(own, share_of(self._site, shape), values)
+                self._site.write(target, share_of(self._site, shape), values)
         self._kept.update(shapes.keys() - of_ema.keys())
 
 

@@ -83,7 +83,7 @@ class Loops(ABC):
         """Return the number of sites that the run was planned for."""
 
     @abstractmethod
-    def _site_data(self, own: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
+    def _site_data(self, data: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
         """Return the loader of each planned site, given this site's."""
 
     @abstractmethod

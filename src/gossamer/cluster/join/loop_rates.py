@@ -127,10 +127,10 @@ class LoopRates:
 
     def _plan(self) -> list[int | None] | None:
         """Return the numbers that a program derives its schedule from, and a resume may change."""
-        course = None if self._position is None else self._position.course
-        if course is None:
+        data_plan = None if self._position is None else self._position.data_plan
+        if data_plan is None:
             return None
-        return [course.steps, course.batching.epoch_steps if course.is_by_epochs else None]
+        return [data_plan.steps, data_plan.batching.epoch_steps if data_plan.is_by_epochs else None]
 
     def _load(self, given: dict[str, Any], command: SiteCommand, step: int) -> Changes:
         """Load a checkpoint's or a donor's schedule, and settle how the program differs from it."""
@@ -159,7 +159,7 @@ class LoopRates:
 
     def check_passed(self, state: Iterable[object]) -> None:
         """Warn of a scheduler that the run has not got, also not among the objects of `state`."""
-        passed = [own for own in state if hasattr(own, "optimizer")]
+        passed = [stateful for stateful in state if hasattr(stateful, "optimizer")]
         passed += self.schedule.schedulers if self.schedule else []
         if self._optimizer and (warning := unpassed_warning(self._optimizer, passed)):
             notify_of_site(self._site, "scheduler_not_passed", warning)

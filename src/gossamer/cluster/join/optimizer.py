@@ -135,7 +135,9 @@ class UserOptimizer:
         """
         for number, (state, trained) in enumerate(zip(self._states, self._trained(), strict=True)):
             prefix = f"{number}:" if number else ""
-            names: dict[Tensor | str, str] = {own: name for name, own in trained.items()}
+            names: dict[Tensor | str, str] = {
+                parameter: name for name, parameter in trained.items()
+            }
             for owner, entries in state.read().items():
                 for key, value in entries.items():
                     name = f"{prefix}{names.get(owner, OWN)}.{key}"
@@ -154,8 +156,12 @@ class UserOptimizer:
 
     def unknown(self) -> list[str]:
         """Return the names of the model's trained parameters that no optimizer has."""
-        known = {id(parameter) for own in self._trained() for parameter in own.values()}
-        return [n for n, own in self._named().items() if own.requires_grad and id(own) not in known]
+        known = {id(parameter) for trained in self._trained() for parameter in trained.values()}
+        return [
+            n
+            for n, parameter in self._named().items()
+            if parameter.requires_grad and id(parameter) not in known
+        ]
 
     def check(self) -> None:
         """Warn once of a state that cannot be sent, or that a new process could not load."""
@@ -272,25 +278,27 @@ class UserOptimizer:
 
     def _writable(self) -> dict[str, Tensor]:
         """Return the state's tensors that share no memory with each other or with the model."""
-        found = {name: own for _, name, own in self._values() if is_ordinary(own)}
-        weights = [own for state in self._states for own in state.parameters()]
-        others = filter(is_ordinary, (*weights, *(own.grad for own in weights)))
-        every = found | {str(index): own for index, own in enumerate(others)}
-        local = {name: local_part(own) for name, own in every.items()}
+        found = {name: tensor for _, name, tensor in self._values() if is_ordinary(tensor)}
+        weights = [weight for state in self._states for weight in state.parameters()]
+        others = filter(is_ordinary, (*weights, *(weight.grad for weight in weights)))
+        every = found | {str(index): tensor for index, tensor in enumerate(others)}
+        local = {name: local_part(tensor) for name, tensor in every.items()}
         shared = {name for pair in overlapping(local) for name in pair}
-        return {n: own for n, own in found.items() if not (n in shared or unusual_kind(local[n]))}
+        return {
+            n: tensor for n, tensor in found.items() if not (n in shared or unusual_kind(local[n]))
+        }
 
 
-def _written_to(own: Tensor | None, value: Tensor) -> Tensor:
-    """Return `own` with the values of `value`; `value` itself if the two differ in form."""
+def _written_to(target: Tensor | None, value: Tensor) -> Tensor:
+    """Return `target` with the values of `value`; `value` itself if the two differ in form."""
 
     def form(tensor: Tensor) -> tuple[object, ...]:
         return tensor.shape, tensor.dtype, getattr(tensor, "placements", None)
 
-    if own is None or form(own) != form(value):
+    if target is None or form(target) != form(value):
         return value
-    local_part(own).copy_(local_part(value))
-    return own
+    local_part(target).copy_(local_part(value))
+    return target
 
 
 _ADD_EARLY = "Call `add_param_group` before `gm.join`, with a rate of 0 until the group is trained"
@@ -338,8 +346,8 @@ def _unsendable_kind(value: Any) -> str | None:
 def _summary(values: Sequence[tuple[str, str, Any]]) -> tuple[str, float]:
     """Return the forms of a state's tensors, and the size of those that each process has whole."""
     tensors = {name: value for _, name, value in values if is_ordinary(value)}
-    wholes = [sample_of(own) for own in tensors.values() if not hasattr(own, "to_local")]
-    return repr(sorted(forms_of(tensors))), sum(float(own.abs().sum()) for own in wholes)
+    wholes = [sample_of(tensor) for tensor in tensors.values() if not hasattr(tensor, "to_local")]
+    return repr(sorted(forms_of(tensors))), sum(float(tensor.abs().sum()) for tensor in wholes)
 
 
 def _differs(site: Site, summary: tuple[str, float]) -> bool:
@@ -355,7 +363,7 @@ def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     A container's state has a form of its own, and schedulers do not set the rates of its groups.
     """
     inner = list(optimizer) if isinstance(optimizer, Iterable) else []
-    is_container = inner and all(isinstance(own, torch.optim.Optimizer) for own in inner)
+    is_container = inner and all(isinstance(member, torch.optim.Optimizer) for member in inner)
     return inner if is_container else [optimizer]
 
 
@@ -423,7 +431,9 @@ class UserSchedule:
         self._optimizer = optimizer
 
     def _groups(self) -> list[dict[str, Any]]:
-        return [group for own in self._optimizer.optimizers for group in own.param_groups]
+        return [
+            group for optimizer in self._optimizer.optimizers for group in optimizer.param_groups
+        ]
 
     def state(self) -> dict[str, Any]:
         """Return the plain values as JSON; functions and the like are not sent."""
@@ -452,10 +462,10 @@ class UserSchedule:
             scheduler.load_state_dict(_merged(scheduler.state_dict(), state))
         for group, values in zip(groups, given["groups"], strict=True):
             for name, value in values.items():
-                if isinstance(own := group.get(name), Tensor):
-                    own.fill_(value)
+                if isinstance(current := group.get(name), Tensor):
+                    current.fill_(value)
                 else:
-                    group[name] = _merged(own, value)
+                    group[name] = _merged(current, value)
 
 
 def _regrouped(state: Any, count: int, key: str = "") -> Any:
@@ -488,13 +498,13 @@ def plain_part(value: Any) -> Any:
     return value if is_plain(value) else None
 
 
-def _merged(own: Any, given: Any) -> Any:
-    """Return `own` with the values in `given`, a result of `plain_part` on another worker."""
-    if isinstance(own, Mapping) and isinstance(given, Mapping):
+def _merged(current: Any, given: Any) -> Any:
+    """Return `current` with the values in `given`, a result of `plain_part` on another worker."""
+    if isinstance(current, Mapping) and isinstance(given, Mapping):
         if not given:  # of another kind, such as the counts of `MultiStepLR`
-            return own
-        known = {key: part for key, part in given.items() if key in own}
-        return {**own, **{key: _merged(own[key], part) for key, part in known.items()}}
-    if isinstance(own, list | tuple) and isinstance(given, list) and len(own) == len(given):
-        return type(own)(_merged(*pair) for pair in zip(own, given, strict=True))
-    return own if given is None else given
+            return current
+        known = {key: part for key, part in given.items() if key in current}
+        return {**current, **{key: _merged(current[key], part) for key, part in known.items()}}
+    if isinstance(current, list | tuple) and isinstance(given, list) and len(current) == len(given):
+        return type(current)(_merged(*pair) for pair in zip(current, given, strict=True))
+    return current if given is None else given

@@ -58,10 +58,10 @@ SAMPLED = 256  # values of each parameter that checks compare
 class TensorRange(NamedTuple):
     """A tensor of the model, and where this process's part of it lies in the flat vector."""
 
-    own: Tensor
+    tensor: Tensor
     part: slice  # of the tensor's elements
     flat: Tensor
-    shape: tuple[int, ...]  # of the parameter, of which `own` may be a flat copy
+    shape: tuple[int, ...]  # of the parameter, of which `tensor` may be a flat copy
 
 
 class WithOutside(nn.Module):
@@ -114,9 +114,9 @@ class UserParameters:
         self.names = (*self.layout.names, *self._buffers.names)
         _check_buffers(self._buffers)
         sharing = _sharing_memory(self.model, self.layout.names, self._buffers.names)
-        self._owns: dict[int, Tensor] = {}  # by slot, as they were last looked up
+        self._by_slot: dict[int, Tensor] = {}  # by slot, as they were last looked up
         self._paths: list[_Link] = []  # from the model to them; see `tensors`
-        self._is_users, self._are_owns_current = True, False  # see `in_use`
+        self._is_users, self._are_slots_current = True, False  # see `in_use`
         self.shapes = tuple(slot.shape for slot in self.layout.slots)
         self._shares = [share_of(site, shape) for shape in self.shapes]
         self.sizes = [share.stop - share.start for share in self._shares]
@@ -135,16 +135,28 @@ class UserParameters:
         # Copies wait for `read`: a Trainer may yet freeze the model, and add an adapter.
         self.take_buffers()
         self._views = WeakValueDictionary[str, Any]()  # arrays, which live while a tensor uses them
-        for name, (own, part, flat, _) in zip(self.layout.names, self._parameters(), strict=True):
-            if hasattr(own, "device_mesh"):
-                site.read(own, part)  # which refuses a sharding that does not fit the site
-            is_plain = own.is_cpu and type(own.data) is Tensor and own.is_contiguous()
-            is_alone = site.size == 1 and name not in sharing and isinstance(own, nn.Parameter)
-            if is_plain and is_alone and flat.is_cpu and own.dtype is dtype and self._makes_views:
-                flat.copy_(own.detach().view(-1))
+        for name, (parameter, part, flat, _) in zip(
+            self.layout.names, self._parameters(), strict=True
+        ):
+            if hasattr(parameter, "device_mesh"):
+                site.read(parameter, part)  # which refuses a sharding that does not fit the site
+            is_plain = (
+                parameter.is_cpu and type(parameter.data) is Tensor and parameter.is_contiguous()
+            )
+            is_alone = (
+                site.size == 1 and name not in sharing and isinstance(parameter, nn.Parameter)
+            )
+            if (
+                is_plain
+                and is_alone
+                and flat.is_cpu
+                and parameter.dtype is dtype
+                and self._makes_views
+            ):
+                flat.copy_(parameter.detach().view(-1))
                 # Libraries that save models take tensors with the same storage for tied.
                 array = self._views[name] = flat.numpy()
-                own.data = torch.from_numpy(array).view(own.shape)
+                parameter.data = torch.from_numpy(array).view(parameter.shape)
 
     def _stepped(self) -> list[Tensor]:
         """Return the tensors beside which the flat vector is best kept."""
@@ -154,27 +166,27 @@ class UserParameters:
         """Copy the model's values to the flat vectors, as before the first step."""
         if not self._views:  # also if a Trainer has moved the model to its device since
             private(self.flat, surely=True)
-        for own, part, flat, _ in self._parameters():
-            flat.copy_(self._site.read(own, part))
+        for parameter, part, flat, _ in self._parameters():
+            flat.copy_(self._site.read(parameter, part))
         self.take_buffers()
 
-    def _locate(self, own: Tensor, index: int, flat: Tensor | None = None) -> TensorRange:
+    def _locate(self, tensor: Tensor, index: int, flat: Tensor | None = None) -> TensorRange:
         """Return a slot's range in `flat`, a vector like this process's own and by default that."""
         start, stop = self._offsets[index : index + 2]
         values = self.pieces[index] if flat is None else flat[start:stop]
-        return TensorRange(own, self._shares[index], values, self.shapes[index])
+        return TensorRange(tensor, self._shares[index], values, self.shapes[index])
 
-    def is_view(self, own: Tensor, index: int) -> bool:
+    def is_view(self, tensor: Tensor, index: int) -> bool:
         """Return whether a parameter is its slot's memory; cheap, as it may be asked each step."""
         flat = self.flat
         return (
             self._site.size == 1
-            and type(own) is nn.Parameter
-            and own.is_cpu
+            and type(tensor) is nn.Parameter
+            and tensor.is_cpu
             and flat.is_cpu
-            and own.dtype is flat.dtype
-            and own.is_contiguous()
-            and own.data_ptr() == flat.data_ptr() + self._offsets[index] * flat.itemsize
+            and tensor.dtype is flat.dtype
+            and tensor.is_contiguous()
+            and tensor.data_ptr() == flat.data_ptr() + self._offsets[index] * flat.itemsize
         )
 
     def _parameters(self, slots: Slots = None) -> Iterator[TensorRange]:
@@ -184,47 +196,51 @@ class UserParameters:
         """
         if slots is not None and not slots:
             return
-        if not self._are_owns_current:
+        if not self._are_slots_current:
             self._look_up()
         for index in range(len(self.shapes)) if slots is None else sorted(slots):
-            yield self._locate(self._owns[index], index)
+            yield self._locate(self._by_slot[index], index)
 
     @contextmanager
     def in_use(self, *, by_user: bool) -> Iterator[None]:
         """Say whose code runs in the block; without the user's, one look at the model is enough."""
-        before, self._is_users, self._are_owns_current = self._is_users, by_user, False
+        before, self._is_users, self._are_slots_current = self._is_users, by_user, False
         try:
             yield
         finally:
-            self._is_users, self._are_owns_current = before, False
+            self._is_users, self._are_slots_current = before, False
 
     @as_one_call
     def tensors(self) -> Mapping[int, Tensor]:
         """Return the parameters by slot; it walks over the modules only if one was replaced."""
         moved = [
-            name for held, name, own in self._paths if name not in held or held[name] is not own
+            name
+            for held, name, member in self._paths
+            if name not in held or held[name] is not member
         ]
         if (
             moved
             or not self._paths
-            or tuple([own.shape for own in self._owns.values()]) != self.shapes
+            or tuple([tensor.shape for tensor in self._by_slot.values()]) != self.shapes
         ):
             self._look_up()
-            self._paths = _paths_to({id(own) for own in self._owns.values()}, self.model, {})
-        return self._owns
+            self._paths = _paths_to(
+                {id(tensor) for tensor in self._by_slot.values()}, self.model, {}
+            )
+        return self._by_slot
 
     def _look_up(self) -> None:
         named = named_parameters(self.model)
         for index, slot in enumerate(self.layout.slots):
-            own = named.get(slot.name)
+            tensor = named.get(slot.name)
             for name in (slot.name, *slot.aliases):
-                _check_parameter(name, named.pop(name, None), slot, own)
-            assert own is not None
-            self._owns[index] = own
+                _check_parameter(name, named.pop(name, None), slot, tensor)
+            assert tensor is not None
+            self._by_slot[index] = tensor
         for name, parameter in named.items():
             if parameter.requires_grad:
                 raise _changed(name, "was frozen and is trained now")
-        self._are_owns_current = not self._is_users
+        self._are_slots_current = not self._is_users
 
     def _sources(self, slots: Slots) -> Iterator[tuple[int, TensorRange, bool]]:
         """Yield slot and stepped tensor of each parameter, and whether that is a master weight.
@@ -233,11 +249,15 @@ class UserParameters:
         """
         chosen = range(len(self.shapes)) if slots is None else sorted(slots)
         masters = self.master_tensors() if chosen else {}
-        if chosen and not self._are_owns_current:
+        if chosen and not self._are_slots_current:
             self._look_up()
         for slot in chosen:
-            if slot in masters or not self.is_view(self._owns[slot], slot):
-                yield slot, self._locate(masters.get(slot, self._owns[slot]), slot), slot in masters
+            if slot in masters or not self.is_view(self._by_slot[slot], slot):
+                yield (
+                    slot,
+                    self._locate(masters.get(slot, self._by_slot[slot]), slot),
+                    slot in masters,
+                )
 
     def update(
         self, slots: Sequence[int], sources: Sequence[Tensor], shares: Tensor, *, replaces: bool
@@ -248,12 +268,12 @@ class UserParameters:
         for block, part in blocks_of(now, shares):
             (block.copy_ if replaces else block.add_)(queue_copy(part, block.device))
         self._site.write_all(sources, shapes, now)
-        if sources[0] is not self._owns[slots[0]]:
+        if sources[0] is not self._by_slot[slots[0]]:
             self._follow_masters(slots, now)
 
     def _follow_masters(self, slots: Sequence[int], shares: Tensor) -> None:
         """Give the model the joined shares that its master weights have just got."""
-        weights = [self._owns[slot] for slot in slots]
+        weights = [self._by_slot[slot] for slot in slots]
         self._site.write_all(weights, [self.shapes[slot] for slot in slots], shares)
 
     def drop_stale_copies(self) -> None:
@@ -283,13 +303,14 @@ class UserParameters:
     def is_shared(self) -> bool:
         """Return whether all of the model's parameters are views of the flat vector."""
         return self._site.size == 1 and all(
-            is_same_memory(own, flat.view(own.shape)) for own, _, flat, _ in self._parameters()
+            is_same_memory(tensor, flat.view(tensor.shape))
+            for tensor, _, flat, _ in self._parameters()
         )
 
     @as_one_call
     def frozen(self) -> list[int]:
         """Return the slots whose parameters have been frozen since `gm.join`."""
-        return [index for index, own in self._owns.items() if not own.requires_grad]
+        return [index for index, tensor in self._by_slot.items() if not tensor.requires_grad]
 
     def slices_of(self, slots: Sequence[int]) -> tuple[slice, ...]:
         """Return the slices of the site's flat vector that hold these ascending slots."""
@@ -299,21 +320,21 @@ class UserParameters:
     @as_one_call
     def rounded(self) -> set[int]:
         """Return the slots whose parameters have fewer bits in the model than in the vector."""
-        sizes = [own.dtype.itemsize for own in self.tensors().values()]
+        sizes = [tensor.dtype.itemsize for tensor in self.tensors().values()]
         return {index for index, size in enumerate(sizes) if size < self.layout.dtype.itemsize}
 
     @as_one_call
     def sample(self, slots: Slots = None) -> Tensor:
         """Return some values of this process's part of each of these parameters."""
-        owns = [own for own, *_ in self._parameters(slots)]
-        few = [sampled(own).to(self.device, self.flat.dtype) for own in owns]
+        tensors = [tensor for tensor, *_ in self._parameters(slots)]
+        few = [sampled(tensor).to(self.device, self.flat.dtype) for tensor in tensors]
         return torch.cat([self.flat.new_empty(0), *few])
 
     def copies(self, slots: Slots = None) -> dict[int, Tensor]:
         """Return those of these parameters that are no `DTensor`, by slot."""
         indices = range(len(self.shapes)) if slots is None else sorted(slots)
         found = zip(indices, self._parameters(slots), strict=True)
-        return {index: each.own for index, each in found if not hasattr(each.own, "to_local")}
+        return {index: each.tensor for index, each in found if not hasattr(each.tensor, "to_local")}
 
     def state_dict(self, tensors: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
         """Return these tensors, or else the model's to save, on a site's rank 0; see `whole_of`."""
@@ -374,17 +395,17 @@ class UserParameters:
         The flat vector, which other threads may read, and the master weights are not touched.
         """
         (shares,) = self._site.divide([(whole, self.shapes)])
-        owns = [own for own, *_ in self._parameters()]
+        tensors = [tensor for tensor, *_ in self._parameters()]
         with ExitStack() as restore:
             restore.callback(torch.clear_autocast_cache)
             restore.callback(self.drop_stale_copies)
-            for index, own in enumerate(owns):
-                if self.is_view(own, index):
-                    restore.callback(setattr, own, "data", own.data)
-                    own.data = torch.empty_like(own.data)
+            for index, tensor in enumerate(tensors):
+                if self.is_view(tensor, index):
+                    restore.callback(setattr, tensor, "data", tensor.data)
+                    tensor.data = torch.empty_like(tensor.data)
                 else:
                     restore.callback(self._restorer(index))
-                self._site.write(*self._locate(own, index, shares))
+                self._site.write(*self._locate(tensor, index, shares))
                 beat()
             restore.callback(named_parameters, self.model)  # `fully_shard` drops its whole copies
             self.drop_stale_copies()
@@ -393,15 +414,17 @@ class UserParameters:
 
     def _restorer(self, slot: int) -> Callable[[], object]:
         """Return a function that gives a parameter its present values again."""
-        weight = self._owns[slot]
+        weight = self._by_slot[slot]
         return partial(_put_back, weight, local_part(weight).to("cpu", copy=True))
 
     def part_from_model(self) -> None:
         """Detach the flat vector from the model's memory, so that `give` can restore its values."""
         self._joined_flat, first = self.flat, self.flat.data_ptr()
-        owns = [local_part(own) for own, *_ in self._parameters()]
-        on_cpu = [own for own in owns if own.is_cpu and self.flat.is_cpu]  # others share no memory
-        if any(first <= own.data_ptr() < first + self.flat.nbytes for own in on_cpu):
+        tensors = [local_part(tensor) for tensor, *_ in self._parameters()]
+        on_cpu = [
+            tensor for tensor in tensors if tensor.is_cpu and self.flat.is_cpu
+        ]  # others share no memory
+        if any(first <= tensor.data_ptr() < first + self.flat.nbytes for tensor in on_cpu):
             self.flat = self.flat.clone()
             self.pieces = self.flat.tensor_split(self._offsets[1:-1])
 
@@ -458,7 +481,9 @@ class UserParameters:
             self._site.copy_first(used_here(vector))
         self._buffers = self._buffers.moved_with(self.model)
         device = next(iter(self._buffers.floats.values()), self.floats).device
-        write = BufferWrite(*(queue_copy(own, device) if own.is_cpu else own for own in write))
+        write = BufferWrite(
+            *(queue_copy(tensor, device) if tensor.is_cpu else tensor for tensor in write)
+        )
         floats, counters = map(torch.empty_like, write)
         self._buffers.store(self.model, floats, counters)
         write.apply(floats, counters)
@@ -484,7 +509,9 @@ def _paths_to(wanted: Collection[int], module: nn.Module, seen: dict[int, bool])
     """
     seen[id(module)] = False
     held = module._parameters
-    links: list[_Link] = [(held, name, own) for name, own in held.items() if id(own) in wanted]
+    links: list[_Link] = [
+        (held, name, member) for name, member in held.items() if id(member) in wanted
+    ]
     for name, part in module._modules.items():
         if part is not None and id(part) not in seen:
             links += _paths_to(wanted, part, seen)
@@ -494,13 +521,13 @@ def _paths_to(wanted: Collection[int], module: nn.Module, seen: dict[int, bool])
     return links
 
 
-def _put_back(own: Tensor, saved: Tensor) -> None:
-    local_part(own).copy_(saved)
+def _put_back(target: Tensor, saved: Tensor) -> None:
+    local_part(target).copy_(saved)
 
 
-def sampled(own: Tensor) -> Tensor:
+def sampled(tensor: Tensor) -> Tensor:
     """Return at most `SAMPLED` values of this process's part of a tensor; perhaps a view."""
-    flat = local_part(own).reshape(-1)
+    flat = local_part(tensor).reshape(-1)
     return flat[:: 1 + flat.numel() // SAMPLED]
 
 
@@ -528,7 +555,9 @@ def _sharing_memory(
 
     Raises `ConfigError` for an exchanged buffer that does with a trained parameter.
     """
-    named = {plain_name(n): own for n, own in (*model.named_parameters(), *model.named_buffers())}
+    named = {
+        plain_name(n): tensor for n, tensor in (*model.named_parameters(), *model.named_buffers())
+    }
     pairs = list(overlapping(named))
     for one, other in (*pairs, *map(reversed, pairs)):
         if one in buffers and other in trained:

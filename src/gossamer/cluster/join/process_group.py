@@ -96,7 +96,7 @@ def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
 def _share_sizes(shapes: Shapes, num_ranks: int) -> list[list[int]]:
     """Return the values that each rank has of each tensor."""
     rows = ([rows_of_rank(shape, rank, num_ranks) for shape in shapes] for rank in range(num_ranks))
-    return [[part.stop - part.start for part in own] for own in rows]
+    return [[part.stop - part.start for part in row] for row in rows]
 
 
 @cache
@@ -167,60 +167,64 @@ class GroupSite(ReleasedSiteNames):
     def share(self, numel: int, width: int = 1) -> slice:
         return rows_of_rank((numel // max(width, 1), width), self.rank, self.size)
 
-    def _holds_share(self, own: Tensor, shape: Sequence[int] | None = None) -> bool:
+    def _holds_share(self, tensor: Tensor, shape: Sequence[int] | None = None) -> bool:
         """Return whether each process's part of a tensor is its share; the same on all."""
         from torch.distributed.tensor import DTensor  # takes a while to import
 
-        if isinstance(own, Partitioned):
-            return own.ranges == _rows_of_ranks(own.shape, self.size)
-        if not isinstance(own, DTensor) or tuple(shape or own.shape) != tuple(own.shape):
+        if isinstance(tensor, Partitioned):
+            return tensor.ranges == _rows_of_ranks(tensor.shape, self.size)
+        if not isinstance(tensor, DTensor) or tuple(shape or tensor.shape) != tuple(tensor.shape):
             return False
-        return self._ranks_by_rows(own.device_mesh, own.placements) == self._ranks
+        return self._ranks_by_rows(tensor.device_mesh, tensor.placements) == self._ranks
 
     @torch.no_grad()
-    def read(self, own: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
+    def read(self, tensor: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
         from torch.distributed.tensor import DTensor
 
-        if isinstance(own, Partitioned):
-            return own.local if self._holds_share(own) else self.read_all([own], [own.shape])
-        if not isinstance(own, DTensor):
-            return own.data.reshape(-1)[part]
-        local = local_part(own)
-        if self._holds_share(own, shape):
+        if isinstance(tensor, Partitioned):
+            return (
+                tensor.local
+                if self._holds_share(tensor)
+                else self.read_all([tensor], [tensor.shape])
+            )
+        if not isinstance(tensor, DTensor):
+            return tensor.data.reshape(-1)[part]
+        local = local_part(tensor)
+        if self._holds_share(tensor, shape):
             return local.reshape(-1)
-        mesh, placements = own.device_mesh, own.placements
+        mesh, placements = tensor.device_mesh, tensor.placements
         self._check(mesh)
         if local.device.type != mesh.device_type:  # offloaded to host memory
             local = local.to(mesh.device_type)
         whole = DTensor.from_local(
-            local, mesh, placements, run_check=False, shape=own.shape, stride=own.stride()
+            local, mesh, placements, run_check=False, shape=tensor.shape, stride=tensor.stride()
         ).full_tensor()
         return whole.data.reshape(-1)[part].clone()  # a view would keep all of it
 
     def write(
-        self, own: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
+        self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
     ) -> None:
-        self.write_all([own], [shape or own.shape], values.reshape(-1))
+        self.write_all([tensor], [shape or tensor.shape], values.reshape(-1))
 
-    def read_all(self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
-        if isinstance(owns[0], Partitioned) and not all(map(self._holds_share, owns)):
+    def read_all(self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
+        if isinstance(tensors[0], Partitioned) and not all(map(self._holds_share, tensors)):
             sizes = _share_sizes(tuple(map(tuple, shapes)), self.size)[self.rank]
-            shares = owns[0].local.new_empty(sum(sizes))
-            self._repartition(owns, shares, writes=False)
+            shares = tensors[0].local.new_empty(sum(sizes))
+            self._repartition(tensors, shares, writes=False)
             return shares
-        each = zip(owns, shapes, strict=True)
-        return joined([self.read(own, share_of(self, shape), shape) for own, shape in each])
+        each = zip(tensors, shapes, strict=True)
+        return joined([self.read(tensor, share_of(self, shape), shape) for tensor, shape in each])
 
     @torch.no_grad()
     def write_all(
-        self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
+        self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
     ) -> None:
-        targets = [local_part(own) for own in owns]
-        if all(map(self._holds_share, owns, shapes)):
+        targets = [local_part(tensor) for tensor in tensors]
+        if all(map(self._holds_share, tensors, shapes)):
             write_joined(targets, values)
             return
-        if isinstance(owns[0], Partitioned):
-            self._repartition(owns, values.to(targets[0]).contiguous(), writes=True)
+        if isinstance(tensors[0], Partitioned):
+            self._repartition(tensors, values.to(targets[0]).contiguous(), writes=True)
             return
         sizes = _share_sizes(tuple(map(tuple, shapes)), self.size)
         padded = targets[0].new_empty(self.size, sum(sizes[0]))  # no share is longer than the first
@@ -229,17 +233,18 @@ class GroupSite(ReleasedSiteNames):
         if share.numel():
             self._all_gather(padded, share)
         whole = padded.view(-1)  # of one tensor, only the last shares are shorter
-        if len(owns) > 1:
+        if len(tensors) > 1:
             rows = [
-                padded[rank, : sum(own)].split_with_sizes(own) for rank, own in enumerate(sizes)
+                padded[rank, : sum(numels)].split_with_sizes(numels)
+                for rank, numels in enumerate(sizes)
             ]
             whole = torch.cat([part for parts in zip(*rows, strict=True) for part in parts])
-        if not any(hasattr(own, "to_local") for own in owns):
+        if not any(hasattr(tensor, "to_local") for tensor in tensors):
             write_joined(targets, whole)
             return
-        for own, target in zip(owns, targets, strict=True):
-            target.copy_(local_part(placed(whole[: own.numel()].view(own.shape), own)))
-            whole = whole[own.numel() :]
+        for tensor, target in zip(tensors, targets, strict=True):
+            target.copy_(local_part(placed(whole[: tensor.numel()].view(tensor.shape), tensor)))
+            whole = whole[tensor.numel() :]
 
     def _repartition(self, tensors: Sequence[Any], shares: Tensor, *, writes: bool) -> None:
         """Copy `Partitioned` tensors to this process's joined shares of them, or back."""
@@ -252,10 +257,10 @@ class GroupSite(ReleasedSiteNames):
         with self._peers_alive():
             repartition(pairs, self._group_for(shares) or self._group)
 
-    def _all_gather(self, rows: Tensor, own: Tensor) -> None:
+    def _all_gather(self, rows: Tensor, row: Tensor) -> None:
         with self._peers_alive():
             dist.all_gather(
-                list(rows.view(torch.uint8)), own.view(torch.uint8), self._group_for(own)
+                list(rows.view(torch.uint8)), row.view(torch.uint8), self._group_for(row)
             )
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
@@ -307,10 +312,10 @@ class GroupSite(ReleasedSiteNames):
         if self._shards is not None:
             self._shards.finish()
 
-    def collect(self, own: Tensor) -> list[Tensor]:
+    def collect(self, tensor: Tensor) -> list[Tensor]:
         if self.is_leader:
-            return [own, *map(self._receive_bytes, self._ranks[1:])]
-        self._send_bytes(own, self._ranks[0])
+            return [tensor, *map(self._receive_bytes, self._ranks[1:])]
+        self._send_bytes(tensor, self._ranks[0])
         return []
 
     def hand_out(self, each: Sequence[Tensor]) -> Tensor:
@@ -398,12 +403,12 @@ class GroupSite(ReleasedSiteNames):
         return lambda: sum(group.call(_do_left_work))
 
     def sum(self, values: Sequence[float]) -> list[float]:
-        own = [float(value) for value in values]
+        local = [float(value) for value in values]
         if self.is_leader:
-            totals = [sum(column) for column in zip(own, *self._hear(), strict=True)]
+            totals = [sum(column) for column in zip(local, *self._hear(), strict=True)]
             self._tell(totals)
         else:
-            self._tell(own)
+            self._tell(local)
             (totals,) = self._hear()
         return totals
 

@@ -24,8 +24,8 @@ def call_before_steps(optimizer: UserOptimizer, call: Callable[[], None]) -> lis
             call()
 
     layers = layers_of(optimizer.stepping()[0])
-    hooked = (own for own in layers if "_optimizer_step_pre_hooks" in vars(own))
-    return [own.register_step_pre_hook(hook) for own in hooked]
+    hooked = (layer for layer in layers if "_optimizer_step_pre_hooks" in vars(layer))
+    return [layer.register_step_pre_hook(hook) for layer in hooked]
 
 
 def _has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
@@ -35,10 +35,10 @@ def _has_scheduler(optimizer: torch.optim.Optimizer) -> bool:
 
 def unpassed_warning(optimizer: UserOptimizer, passed: Iterable[object]) -> str | None:
     """Return a warning if an optimizer has a scheduler of PyTorch that is not among `passed`."""
-    known = [getattr(own, "optimizer", None) for own in schedulers_in(passed)]
+    known = [getattr(scheduler, "optimizer", None) for scheduler in schedulers_in(passed)]
     for layers in map(layers_of, optimizer.optimizers if None not in known else ()):
         if any(map(_has_scheduler, layers)) and not any(
-            layers[0] in layers_of(own) for own in known
+            layers[0] in layers_of(scheduled) for scheduled in known
         ):
             return (
                 f"{type(layers[0]).__name__} has a scheduler that the run does not know, so the "

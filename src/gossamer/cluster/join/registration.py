@@ -24,7 +24,7 @@ from gossamer.cluster.join.schedules import check_pace
 from gossamer.cluster.join.site import Site, notify_of_site
 from gossamer.cluster.join.tensor_parallel import data_rank
 from gossamer.cluster.net.certs import Credentials, own_credentials
-from gossamer.cluster.process.position import ENDLESS, Course
+from gossamer.cluster.process.position import ENDLESS, DataPlan
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.selection import read_label
 from gossamer.errors import ConfigError, Interrupted
@@ -111,12 +111,14 @@ class Registration(Run):
         else:
             examples = data.examples
         is_implied = self._implies_size and not (weights or (data and data.is_shared))
-        own, warning = own_data.described(examples, weights, self._method, is_implied=is_implied)
+        described, warning = own_data.described(
+            examples, weights, self._method, is_implied=is_implied
+        )
         if warning and self.num_workers > 1:
             notify_of_site(self._site, "data_not_weighted", warning)
         if (weights or is_implied) and (warning := own_data.unread_warning(data, self._agreed)):
             notify_of_site(self._site, "data_left_unread", warning)
-        return own
+        return described
 
     @property
     def _known_rounds(self) -> int:
@@ -165,16 +167,16 @@ class Registration(Run):
     def _planned_sites(self) -> int:
         return self._reservation().num_workers
 
-    def _site_data(self, own: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
+    def _site_data(self, data: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
         """Wait for each planned site's data; `is_final`: until their accumulation is known too."""
-        self._declared_data = own
+        self._declared_data = data
         stage = Stage.ACCUMULATION if is_final else Stage.BATCH
-        asked = Declaration(worker=self.worker, stage=stage, data=own)
+        asked = Declaration(worker=self.worker, stage=stage, data=data)
         return self._declare(asked).agreement.sites
 
-    def _declare(self, own: Declaration) -> Declared:
+    def _declare(self, declaration: Declaration) -> Declared:
         try:
-            return declaring.declare(own, self._options, self._site)
+            return declaring.declare(declaration, self._options, self._site)
         except (ConfigError, Interrupted):
             if self._holder is not None:  # a corrected attempt needs the index
                 self._holder.close()
@@ -212,11 +214,11 @@ class Registration(Run):
         epochs = None if self._wanted is None else self._wanted[1]
         rates.pace(*self._schedules.fit(epochs, self._site.size, began_before_0_6=is_old))
 
-    def _course(self) -> Course:
+    def _data_plan(self) -> DataPlan:
         loader, inner_steps = self._loader, self._method.inner_steps
         steps, epochs = (self._agreed.steps, self._agreed.epochs) if self._agreed else (None, None)
         no_data = Batching(ENDLESS, (1,) * self._reservation().num_workers)
-        return Course(
+        return DataPlan(
             batching=no_data if loader is None else loader.batching(),
             size=1 if loader is None else loader.site_batch * loader.accumulate,
             prefetched=0 if loader is None else loader.prefetched_steps,

@@ -26,7 +26,7 @@ class _Group:
 
     peak: float
     highest: Any = 0.0
-    own: Any = None
+    unscaled: Any = None
     used: Any = None
 
 
@@ -48,11 +48,15 @@ class ScaledSteps:
     has_stepped = False
 
     def __init__(self, optimizers: Sequence[Any]) -> None:
-        layers = {id(layer): layer for own in optimizers for layer in layers_of(own)}
-        hookable = [own for own in layers.values() if "_optimizer_step_pre_hooks" in vars(own)]
+        layers = {id(layer): layer for optimizer in optimizers for layer in layers_of(optimizer)}
+        hookable = [
+            layer for layer in layers.values() if "_optimizer_step_pre_hooks" in vars(layer)
+        ]
         # Wrappers share their groups with the optimizer that does the step.
-        self._optimizers = [own for own in hookable if len(layers_of(own)) == 1]
-        self._groups = [[_Group(_peak_of(g)) for g in own.param_groups] for own in self._optimizers]
+        self._optimizers = [layer for layer in hookable if len(layers_of(layer)) == 1]
+        self._groups = [
+            [_Group(_peak_of(g)) for g in optimizer.param_groups] for optimizer in self._optimizers
+        ]
         self._hooks: list[Any] = []
 
     def begin(self) -> None:
@@ -77,7 +81,9 @@ class ScaledSteps:
         """The largest factor in the newest step; for a rate in a tensor, the most it can be."""
         groups = (group for groups in self._groups for group in groups)
         factors = (
-            self.cut if isinstance(group.own, Tensor) else group.own and group.used / group.own
+            self.cut
+            if isinstance(group.unscaled, Tensor)
+            else group.unscaled and group.used / group.unscaled
             for group in groups
         )
         return float(max([1.0, *filter(None, factors)]))
@@ -85,7 +91,7 @@ class ScaledSteps:
     def _limits(self) -> list[tuple[float, float]]:
         """Return the peak and the safe rate of each group that has a rate."""
         pairs = (pair for index in range(len(self._optimizers)) for pair in self._paired(index))
-        return [(own.peak, self._safe_for(g)) for g, own in pairs if g.get("lr") is not None]
+        return [(rates.peak, self._safe_for(g)) for g, rates in pairs if g.get("lr") is not None]
 
     @property
     def has_effect(self) -> bool:
@@ -96,21 +102,23 @@ class ScaledSteps:
         """Return the factor in words, for the group with the most headroom."""
         if not (limits := self._limits()):
             return "no step factor, as the run has no `optimizer=` of PyTorch with a learning rate"
-        peak, safe = max(limits, key=lambda own: own[0] and own[1] / own[0])
+        peak, safe = max(limits, key=lambda limit: limit[0] and limit[1] / limit[0])
         return describe_factor(cut=cut, peak=peak, safe=safe, always=self.always)
 
     def state(self) -> dict[str, Any]:
         """Return what checkpoints and joiners get, as JSON."""
-        rates = [[[own.peak, float(own.highest)] for own in groups] for groups in self._groups]
+        rates = [
+            [[group.peak, float(group.highest)] for group in groups] for groups in self._groups
+        ]
         return {"safe_rate": self.safe, "rates": rates}
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Load a `state`; the program may have another peak rate by now."""
         self.safe = state["safe_rate"]
         for groups, saved in zip(self._groups, state["rates"], strict=False):
-            for own, (peak, highest) in zip(groups, saved, strict=False):
-                is_same = not peak or math.isclose(peak, own.peak)
-                own.highest = highest if is_same else highest * own.peak / peak
+            for group, (peak, highest) in zip(groups, saved, strict=False):
+                is_same = not peak or math.isclose(peak, group.peak)
+                group.highest = highest if is_same else highest * group.peak / peak
 
     def _safe_for(self, group: Mapping[str, Any]) -> float:
         return self.safe if "betas" in group and "eps" in group else 0.0
@@ -142,22 +150,29 @@ class ScaledSteps:
     def _scale(self, index: int) -> None:
         self._restore(index)  # after a failed step, or in that of a base class
         for group, rates in self._paired(index):
-            if (own := group.get("lr")) is None:
+            if (unscaled := group.get("lr")) is None:
                 continue
-            is_tensor = isinstance(own, Tensor)
-            rates.highest = own.clamp_min(rates.highest) if is_tensor else max(own, rates.highest)
+            is_tensor = isinstance(unscaled, Tensor)
+            rates.highest = (
+                unscaled.clamp_min(rates.highest) if is_tensor else max(unscaled, rates.highest)
+            )
             safe = self._safe_for(group)
             used = scaled_rate(
-                own, rates.highest, cut=self.cut, peak=rates.peak, safe=safe, always=self.always
+                unscaled,
+                rates.highest,
+                cut=self.cut,
+                peak=rates.peak,
+                safe=safe,
+                always=self.always,
             )
             if is_tensor and isinstance(rates.used, Tensor):  # compiled code has its address
                 used = rates.used.copy_(used)
-            rates.own, rates.used, group["lr"] = own, used, used
+            rates.unscaled, rates.used, group["lr"] = unscaled, used, used
 
     def _restore(self, index: int, *_: object) -> None:
         for group, rates in self._paired(index):
-            if rates.own is not None and group["lr"] is rates.used:
-                group["lr"] = rates.own
+            if rates.unscaled is not None and group["lr"] is rates.used:
+                group["lr"] = rates.unscaled
 
 
 def _hook(call: Callable[..., Any], *, has_tensors: bool) -> Callable[..., Any]:

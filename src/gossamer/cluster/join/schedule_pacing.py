@@ -66,8 +66,10 @@ class PacedSchedule:
     def __init__(self, schedule: UserSchedule) -> None:
         self._schedule = schedule
         self.schedulers = list(schedulers_in(schedule.schedulers))
-        self._are_counting = [is_counting(own) for own in self.schedulers]
-        self._timed = [index for index, own in enumerate(self.schedulers) if is_timed(own)]
+        self._are_counting = [is_counting(scheduler) for scheduler in self.schedulers]
+        self._timed = [
+            index for index, scheduler in enumerate(self.schedulers) if is_timed(scheduler)
+        ]
         self._cadences = [_Cadence() for _ in self.schedulers]
         self._position = self._wanted = 0
         self._epoch: int | None = None  # None without `Run.epochs`
@@ -87,8 +89,10 @@ class PacedSchedule:
             "position": self._position,
             "epoch": self._epoch,
             "steps": self._num_steps,
-            "calls": [own.calls for own in self._cadences],  # all that 0.4.0 has of the cadences
-            "cadences": [asdict(own) for own in self._cadences],
+            "calls": [
+                cadence.calls for cadence in self._cadences
+            ],  # all that 0.4.0 has of the cadences
+            "cadences": [asdict(cadence) for cadence in self._cadences],
         }
         return {**self._schedule.state(), "pace": pace}
 
@@ -101,7 +105,7 @@ class PacedSchedule:
         """
         # A running loop that is sent back to the first step makes one late call too many.
         each = zip(self._paces(), self._cadences, strict=True)
-        self._in_advance = [pace if own.is_late and not steps else 0 for pace, own in each]
+        self._in_advance = [pace if cadence.is_late and not steps else 0 for pace, cadence in each]
         self._schedule.load(given)
         self._counts = self._read_counts()
         first_epoch = 0 if self._epoch is not None and not steps else None
@@ -112,10 +116,10 @@ class PacedSchedule:
         if len(saved["calls"]) == len(self._cadences):
             self._num_steps = saved["steps"]
             former = [{"calls": calls, "last_call": self._num_steps} for calls in saved["calls"]]
-            self._cadences = [_Cadence(**own) for own in saved.get("cadences", former)]
-        for own in self._cadences if self.expects_late_calls else ():
-            if own.calls == self._num_steps - 1:
-                own.last_call, own.period, own.is_late = own.calls, 1, True
+            self._cadences = [_Cadence(**fields) for fields in saved.get("cadences", former)]
+        for cadence in self._cadences if self.expects_late_calls else ():
+            if cadence.calls == self._num_steps - 1:
+                cadence.last_call, cadence.period, cadence.is_late = cadence.calls, 1, True
         self._remembered.clear()
         self._awaits_late_calls = self._is_disturbed = True
 
@@ -156,15 +160,15 @@ class PacedSchedule:
         """
         self.remember()
         missed = [0] * len(self.schedulers)
-        for index, (own, pace) in enumerate(zip(self._cadences, self._paces(), strict=True)):
+        for index, (cadence, pace) in enumerate(zip(self._cadences, self._paces(), strict=True)):
             if not self._are_counting[index] or (self._epoch is not None and self._by_epoch(index)):
                 continue
-            is_due = own.is_late and own.last_call + own.period == self._num_steps
-            if not own.calls:
-                own.restarted_at = self._num_steps
+            is_due = cadence.is_late and cadence.last_call + cadence.period == self._num_steps
+            if not cadence.calls:
+                cadence.restarted_at = self._num_steps
             elif is_due and not (pace and is_in_loop):
                 missed[index] = self._in_advance[index] = max(1, pace)
-                own.note(missed[index], self._num_steps, is_late=True)
+                cadence.note(missed[index], self._num_steps, is_late=True)
         self._awaits_late_calls = is_in_loop
         self._call(missed)
         if epoch is not None and self._epoch is not None:
@@ -187,9 +191,9 @@ class PacedSchedule:
     def begin_epoch(self, epoch: int) -> None:
         """Follow `Run.epochs`, which may repeat an epoch or skip some."""
         has_trained, calls = self._awaits_late_calls, self._note_late_calls()
-        for own, made in zip(self._cadences, calls, strict=True) if has_trained else ():
-            own.is_by_epoch = made > 0
-            own.between_epochs += made if self.has_clock else 0
+        for cadence, made in zip(self._cadences, calls, strict=True) if has_trained else ():
+            cadence.is_by_epoch = made > 0
+            cadence.between_epochs += made if self.has_clock else 0
         if self._epoch is not None and epoch != self._epoch + 1:
             self._move_to_epoch(epoch, calls)
         elif has_trained:
@@ -240,7 +244,9 @@ class PacedSchedule:
     def steps_left_out(self) -> int:
         """The steps in which the loop has not called its schedulers, as after an overflow."""
         each = zip(self._cadences, self._paces(), strict=True)
-        return max((self._num_steps - own.calls // pace for own, pace in each if pace), default=0)
+        return max(
+            (self._num_steps - cadence.calls // pace for cadence, pace in each if pace), default=0
+        )
 
     def by_steps(self) -> list[tuple[Any, int]]:
         """Return the schedulers that go by steps, with their calls in each."""
@@ -250,9 +256,15 @@ class PacedSchedule:
     def unmoved(self) -> list[str]:
         """Return the names of the schedulers that go by time, and cannot follow the run's."""
         return [
-            type(own).__name__
-            for index, (own, pace) in enumerate(zip(self.schedulers, self._paces(), strict=True))
-            if not (pace or needs_metric(own) or (index in self._timed and not own.t_in_epochs))
+            type(scheduler).__name__
+            for index, (scheduler, pace) in enumerate(
+                zip(self.schedulers, self._paces(), strict=True)
+            )
+            if not (
+                pace
+                or needs_metric(scheduler)
+                or (index in self._timed and not scheduler.t_in_epochs)
+            )
             if self._epoch is None or not (self._by_epoch(index) or index in self._timed)
         ]
 
@@ -261,13 +273,16 @@ class PacedSchedule:
     def _note_late_calls(self) -> list[int]:
         """Return the loop's new calls, without those that were made in advance."""
         calls, corrections = self._new_calls(), []
-        for index, own in enumerate(self._cadences):
+        for index, cadence in enumerate(self._cadences):
             twice = max(0, min(calls[index], self._in_advance[index]))
             calls[index] -= twice
-            own.note(calls[index] if self._num_steps else 0, self._num_steps, is_late=True)
+            cadence.note(calls[index] if self._num_steps else 0, self._num_steps, is_late=True)
             # Only the second call shows that a restart was at the end of the first period.
-            missed = own.calls == 2 and own.last_call == 3 * own.period == 3 * own.restarted_at > 0
-            own.calls += missed
+            missed = (
+                cadence.calls == 2
+                and cadence.last_call == 3 * cadence.period == 3 * cadence.restarted_at > 0
+            )
+            cadence.calls += missed
             corrections.append(missed - twice)
         self._awaits_late_calls = False
         self._shift(corrections)
@@ -281,20 +296,20 @@ class PacedSchedule:
         self._set_times(epoch, in_epochs=True)
 
     def _by_epoch(self, index: int) -> bool:
-        own = self._cadences[index]
-        is_by_epoch = not own.calls if own.is_by_epoch is None else own.is_by_epoch
+        cadence = self._cadences[index]
+        is_by_epoch = not cadence.calls if cadence.is_by_epoch is None else cadence.is_by_epoch
         return is_by_epoch and self._are_counting[index] and not self._paces()[index]
 
     def _set_times(self, time: int, *, in_epochs: bool, learns: bool = False) -> None:
         """Tell timed schedulers the time, or learn how the loop counts while its time is right."""
         for index in self._timed:
-            scheduler, own = self.schedulers[index], self._cadences[index]
-            if scheduler.t_in_epochs == in_epochs and own.offset is not None:
+            scheduler, cadence = self.schedulers[index], self._cadences[index]
+            if scheduler.t_in_epochs == in_epochs and cadence.offset is not None:
                 if not learns:
-                    set_time(scheduler, time + own.offset)
+                    set_time(scheduler, time + cadence.offset)
                 elif time:
-                    offset = offset_of(scheduler, time, own.offset)
-                    own.offset = (offset or 0) if self.has_clock and not in_epochs else offset
+                    offset = offset_of(scheduler, time, cadence.offset)
+                    cadence.offset = (offset or 0) if self.has_clock and not in_epochs else offset
 
     def _shift(self, calls: Sequence[int]) -> bool:
         """Make calls, and take negative ones back; return False without a state to go back to."""
@@ -338,10 +353,13 @@ class PacedSchedule:
     def _paces(self) -> list[int]:
         """Return each scheduler's calls in a step of the loop; 0 unless it goes by steps."""
         return [
-            round(own.calls / max(1, self._num_steps - (own.is_late and self._awaits_late_calls)))
+            round(
+                cadence.calls
+                / max(1, self._num_steps - (cadence.is_late and self._awaits_late_calls))
+            )
             if is_movable
-            and own.calls > own.between_epochs
-            and self._num_steps - own.last_call <= _PAUSE_MAX
+            and cadence.calls > cadence.between_epochs
+            and self._num_steps - cadence.last_call <= _PAUSE_MAX
             else 0
-            for own, is_movable in zip(self._cadences, self._are_counting, strict=True)
+            for cadence, is_movable in zip(self._cadences, self._are_counting, strict=True)
         ]

@@ -178,7 +178,9 @@ def steps_left_in(given: object) -> list[int]:
     """Return the steps up to the end of each of these schedulers that shows its length."""
     each = given if isinstance(given, Sequence) else (given,)
     return [
-        length - (count_of(own) or 0) for own in each if (length := stated_length(own)) is not None
+        length - (count_of(member) or 0)
+        for member in each
+        if (length := stated_length(member)) is not None
     ]
 
 

@@ -56,26 +56,26 @@ class Site(Protocol):
     def share(self, numel: int, width: int = 1) -> slice:
         """Return this process's elements of a tensor whose rows have `width` elements."""
 
-    def read(self, own: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
+    def read(self, tensor: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
         """Return this process's share of a tensor that the site holds, flat; perhaps a view.
 
         Args:
-            own: this process's tensor: a `DTensor`, or an ordinary one with the same values on all
+            tensor: of this process: a `DTensor`, or an ordinary one with the same values on all
                 processes.
             part: the `share_of` a tensor of `shape`.
-            shape: by default that of `own`.
+            shape: by default that of `tensor`.
         """
 
     def write(
-        self, own: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
+        self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
     ) -> None:
         """Write each process's share to a tensor that the site holds; see `read`."""
 
-    def read_all(self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
+    def read_all(self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
         """Return what `read` does for tensors of one type and device, joined; perhaps a view."""
 
     def write_all(
-        self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
+        self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
     ) -> None:
         """Write joined shares to their tensors; see `read_all`."""
 
@@ -99,7 +99,7 @@ class Site(Protocol):
     def finish_arithmetic(self, device: torch.device) -> None:
         """Wait for this thread's work on the vectors on `device`; only rank 0 calls it."""
 
-    def collect(self, own: Tensor) -> list[Tensor]:
+    def collect(self, tensor: Tensor) -> list[Tensor]:
         """Return the bytes of each process, of any lengths, on rank 0."""
 
     def hand_out(self, each: Sequence[Tensor]) -> Tensor:
@@ -154,23 +154,23 @@ class LoneProcess(ReleasedSiteNames):
     def share(self, numel: int, width: int = 1) -> slice:
         return slice(0, numel)
 
-    def read(self, own: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
-        return _whole(own).reshape(-1)[part]
+    def read(self, tensor: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
+        return _whole(tensor).reshape(-1)[part]
 
     def write(
-        self, own: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
+        self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
     ) -> None:
-        target = _whole(own)
+        target = _whole(tensor)
         if not is_same_memory(target, values.view(target.shape)):
             target.copy_(values.view(target.shape))
 
-    def read_all(self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
-        return joined([local_part(own) for own in owns])
+    def read_all(self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
+        return joined([local_part(tensor) for tensor in tensors])
 
     def write_all(
-        self, owns: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
+        self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
     ) -> None:
-        write_joined([local_part(own) for own in owns], values)
+        write_joined([local_part(tensor) for tensor in tensors], values)
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         return placed(values.view(shape), like)
@@ -184,8 +184,8 @@ class LoneProcess(ReleasedSiteNames):
     def finish_arithmetic(self, device: torch.device) -> None:
         finish_queued(device)
 
-    def collect(self, own: Tensor) -> list[Tensor]:
-        return [own]
+    def collect(self, tensor: Tensor) -> list[Tensor]:
+        return [tensor]
 
     def hand_out(self, each: Sequence[Tensor]) -> Tensor:
         return each[0]
@@ -226,42 +226,49 @@ def share_of(site: Site, shape: Sequence[int]) -> slice:
     return site.share(math.prod(shape), math.prod(shape[1:]))
 
 
-def whole_of(site: Site, own: Tensor) -> Tensor:
+def whole_of(site: Site, tensor: Tensor) -> Tensor:
     """Return a tensor that the site holds, for rank 0; see `Site.combine`."""
-    is_ordinary = type(own.data) is Tensor and own.layout is torch.strided and not own.is_quantized
-    if not hasattr(own, "to_local") and (own.numel() < FEW_VALUES or not is_ordinary):
-        return own.data
-    whole = site.combine(site.read(own, share_of(site, own.shape)), (tuple(own.shape),))
-    return whole.view(own.shape) if site.is_leader else whole
+    is_ordinary = (
+        type(tensor.data) is Tensor and tensor.layout is torch.strided and not tensor.is_quantized
+    )
+    if not hasattr(tensor, "to_local") and (tensor.numel() < FEW_VALUES or not is_ordinary):
+        return tensor.data
+    whole = site.combine(site.read(tensor, share_of(site, tensor.shape)), (tuple(tensor.shape),))
+    return whole.view(tensor.shape) if site.is_leader else whole
 
 
-def local_part(own: Tensor) -> Tensor:
+def local_part(tensor: Tensor) -> Tensor:
     """Return this process's part of a tensor, as an ordinary tensor without a graph.
 
     `fully_shard` makes a `DTensor` of each parameter.
     """
-    local: Tensor = own.to_local() if hasattr(own, "to_local") else own
+    local: Tensor = tensor.to_local() if hasattr(tensor, "to_local") else tensor
     return local.data
 
 
 def joined(tensors: Sequence[Tensor]) -> Tensor:
     """Return the elements of tensors in one vector; of a single one perhaps a view."""
     if _are_wrappers(tensors):
-        plain = [torch.empty(own.numel(), dtype=own.dtype, device=own.device) for own in tensors]
-        tensors = [out.copy_(own.reshape(-1)) for out, own in zip(plain, tensors, strict=True)]
+        plain = [
+            torch.empty(tensor.numel(), dtype=tensor.dtype, device=tensor.device)
+            for tensor in tensors
+        ]
+        tensors = [
+            out.copy_(tensor.reshape(-1)) for out, tensor in zip(plain, tensors, strict=True)
+        ]
     vector: Tensor = torch._C._nn.flatten_dense_tensors(list(tensors))
     return vector
 
 
 def write_joined(tensors: Sequence[Tensor], values: Tensor) -> None:
     """Copy a vector like `joined(tensors)` to the tensors."""
-    filled = [own for own in tensors if own.numel()]
+    filled = [tensor for tensor in tensors if tensor.numel()]
     pieces = torch._C._nn.unflatten_dense_tensors(values, filled)
     if len(filled) > 1 and not _are_wrappers(filled):
         torch._foreach_copy_(filled, pieces)
         return
-    for own, piece in zip(filled, pieces, strict=True):
-        own.copy_(piece)
+    for tensor, piece in zip(filled, pieces, strict=True):
+        tensor.copy_(piece)
 
 
 def _are_wrappers(tensors: Sequence[Tensor]) -> bool:
@@ -292,10 +299,10 @@ def placed(whole: Tensor, like: Tensor | None) -> Tensor:
     return distributed(whole, like)
 
 
-def _whole(own: Tensor) -> Tensor:
+def _whole(tensor: Tensor) -> Tensor:
     """Return a tensor as an ordinary one. Raises `ConfigError` if this process has only a part."""
-    local = local_part(own)
-    if local.shape != own.shape:
+    local = local_part(tensor)
+    if local.shape != tensor.shape:
         raise ConfigError(
             "the model is sharded over several processes: call `gm.join(..., site=GROUP)` on each "
             "of them, with the process group that trains it"
@@ -303,9 +310,9 @@ def _whole(own: Tensor) -> Tensor:
     return local
 
 
-def is_same_memory(own: Tensor, view: Tensor) -> bool:
+def is_same_memory(tensor: Tensor, view: Tensor) -> bool:
     """Return whether two tensors share memory, shape, type and device."""
-    one, other = local_part(own), local_part(view)
+    one, other = local_part(tensor), local_part(view)
     alike = one.device == other.device and one.dtype is other.dtype and one.shape == other.shape
     return alike and one.stride() == other.stride() and one.data_ptr() == other.data_ptr()
 

@@ -116,8 +116,8 @@ def _is_built(model: nn.Module | None) -> bool:
     """Return whether a model has trained parameters, and values in all of them."""
     if model is None:
         return False
-    trained = [own for own in model.parameters() if own.requires_grad]
-    return bool(trained) and not any(own.is_meta for own in trained)
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    return bool(trained) and not any(parameter.is_meta for parameter in trained)
 
 
 class _Phase(Enum):
@@ -158,7 +158,7 @@ class SiteRun(Registration):
     ) -> None:
         self._make_engine = make_engine
         self._master_weights = master_weights
-        self._engine: UserEngine | None = None
+        self._made_engine: UserEngine | None = None
         self._method = method
         self._options = options
         self._site = site
@@ -198,15 +198,15 @@ class SiteRun(Registration):
         self._ema = self._ema if ema is None else Ema(ema)
         model = None if model is None else as_module(model, self._site)
         self._given = model, optimizer, scheduler
-        self._engine = None
+        self._made_engine = None
         if not self._site.sum([not _is_built(model)])[0]:  # rank 0 alone may have the weights
-            _ = self._own  # refuses a mistake where it is made
+            _ = self._engine  # refuses a mistake where it is made
 
     @property  # Python 3.11's `cached_property` has one lock for all runs, and ranks wait in here
-    def _own(self) -> UserEngine:
+    def _engine(self) -> UserEngine:
         """The engine; made at its first use if a Trainer had yet to build the model."""
-        if self._engine is not None:
-            return self._engine
+        if self._made_engine is not None:
+            return self._made_engine
         if self._given[0] is None:
             raise ConfigError(
                 "model: none is given; pass `model=` to `gm.join`, or call `run.use(model)` first"
@@ -214,7 +214,7 @@ class SiteRun(Registration):
         self._outside = self._find_outside()
         model = with_outside(self._given[0], self._outside, self._site)
         with thawed(self._given[1]):
-            engine = self._engine = self._make_engine(model, *self._given[1:])
+            engine = self._made_engine = self._make_engine(model, *self._given[1:])
         engine.ema, engine.lacks_outside = self._ema, self._lacks_outside
         engine.evaluate = self._options.evaluate
         engine.user_state = self._state
@@ -235,13 +235,13 @@ class SiteRun(Registration):
             notify_of_site(self._site, "outside_parameters_stay", STAYS_LOCAL)
             self._lacks_outside = True
         if self._lacks_outside or {*found} - {*self._outside}:
-            self._engine = None
+            self._made_engine = None
 
     def _follow_state_on(self) -> None:
         """Move the state where the run says; with its own method, `join` had not asked the run."""
         options = self._options.within(self._run_settings())
         if options.state_on != self._options.state_on:
-            self._options, self._engine = options, None
+            self._options, self._made_engine = options, None
             self._make_engine = partial(self._make_engine, state_on=options.state_on)
 
     def _check_new(self) -> None:
@@ -259,7 +259,7 @@ class SiteRun(Registration):
     def __enter__(self) -> Self:
         self._check_new()
         self._options.events.notices.enter()
-        _ = self._own  # raises if the model is still not built
+        _ = self._engine  # raises if the model is still not built
         has_length = self._wanted is not None or self._has_given_rounds
         self._phase = _Phase.NEW if has_length else _Phase.AWAITS_LOOP
         if not has_length:
@@ -271,36 +271,38 @@ class SiteRun(Registration):
             if self._loader is not None and self._options.folder is not None:
                 has_cursor = self._loader.cursor or self._began_before_0_6(reads_by_cursor)
                 self._state.add(self._loader.saved_objects() if has_cursor else {})
-            self._own.position = Position(self._course(), self._site.broadcast, self._site.gather)
-        self._fit_schedules(self._own.rates)
+            self._engine.position = Position(
+                self._data_plan(), self._site.broadcast, self._site.gather
+            )
+        self._fit_schedules(self._engine.rates)
         data = self._declared_data
-        self._own.has_whole_data = None if data is None else data.is_shared
-        self._own.replica.always_scales = self._method.always_scales
-        self._own.own_data = self._own_data(self._state.loaders())
-        self._watchdog = RankWatchdog(self._own)
+        self._engine.has_whole_data = None if data is None else data.is_shared
+        self._engine.replica.always_scales = self._method.always_scales
+        self._engine.own_data = self._own_data(self._state.loaders())
+        self._watchdog = RankWatchdog(self._engine)
         self._phase = _Phase.INSIDE
         note_loop(self)
         try:
-            self._own.begin()
-            self._own.rates.begin(self._method.inner_steps, self._own.position)
+            self._engine.begin()
+            self._engine.rates.begin(self._method.inner_steps, self._engine.position)
             self._watchdog.watch_ranks()
             if self._site.is_leader:
-                if note := self._own.values.device_note:
+                if note := self._engine.values.device_note:
                     notify("state_device", note, severity="info")
-                if gathers_statistics(self._own.values.model):
+                if gathers_statistics(self._engine.values.model):
                     notify("stale_statistics", STALE, severity="info")
                 has_folder = self._options.folder is not None
                 if self._state.objects and not has_folder:
                     message = "`state=` is saved with checkpoints, which need a `folder=`; give one"
                     notify("state_without_folder", message)
-                if has_folder and (warning := saving_warning(self._own.values.model)):
+                if has_folder and (warning := saving_warning(self._engine.values.model)):
                     notify("model_not_savable", warning)
                 self._result = self._watchdog.result = self._thread.submit(self._run_network_thread)
                 self._result.add_done_callback(self._on_result)
             else:
-                self._own.length = self._length()
+                self._engine.length = self._length()
                 self._note_shards()
-            if not self._own.wait():
+            if not self._engine.wait():
                 self._raise_failure()
                 if self._site.is_leader and not self._came_late:
                     notify("run_is_over", run_is_over(self._options.folder))
@@ -316,7 +318,7 @@ class SiteRun(Registration):
         traceback: TracebackType | None,
     ) -> None:
         self.finish(error)
-        if error is None and self._has_broken_off and self._own.outcome is not None:
+        if error is None and self._has_broken_off and self._engine.outcome is not None:
             self._raise_failure()  # which Python has ignored when `break` closed the loop
 
     def start(self) -> Self:
@@ -352,8 +354,8 @@ class SiteRun(Registration):
             self._finish(error)
 
     def _conclude(self, score: float | None = None) -> None:
-        if self._own.is_concluding:
-            self._own.conclude(score)
+        if self._engine.is_concluding:
+            self._engine.conclude(score)
             self._renew_held_out()
             self._raise_failure()
 
@@ -363,7 +365,9 @@ class SiteRun(Registration):
         A loop that names no length may have left to resume later, unless it is in the last round.
         """
         is_in_last = self.rounds_completed + 1 == self.num_rounds and not self._is_at_boundary
-        if self.tokens is not None or not (is_in_last or (self._wanted and self._own.steps_here)):
+        if self.tokens is not None or not (
+            is_in_last or (self._wanted and self._engine.steps_here)
+        ):
             return
         if self._has_completed_round:
             return
@@ -373,7 +377,7 @@ class SiteRun(Registration):
             process.ending.loop = "ended"
             text = f"this loop has ended after {self._position()}; waiting for the round's end"
             notify("loop_ended", text, severity="info")
-        while self._own.skip_turn():
+        while self._engine.skip_turn():
             if self._site.sum([process is not None and process.ending.loop == "ended alone"])[0]:
                 return
         self._raise_failure()
@@ -416,9 +420,9 @@ class SiteRun(Registration):
 
     def _finish(self, error: BaseException | None) -> None:
         is_early = error is None and not self.over
-        counts = (self.steps_completed, self._own.steps_here)
+        counts = (self.steps_completed, self._engine.steps_here)
         has_counted_steps = is_early and self.tokens is not None and self.num_steps in counts
-        if isinstance(error, torch.OutOfMemoryError) and self._own.values.device.type != "cpu":
+        if isinstance(error, torch.OutOfMemoryError) and self._engine.values.device.type != "cpu":
             error.add_note('`gm.join(..., state_on="host")` takes the outer state off the device')
         self._leave(error)
         if is_early and self._has_asked_to_end:
@@ -451,7 +455,7 @@ class SiteRun(Registration):
         self._check_has_length()
         _check_closure(self._method, is_given=callable(loss))
         self._num_step_calls += 1
-        if self._own.position is not None:
+        if self._engine.position is not None:
             if loss is not None:
                 self._last_loss = loss.detach() if isinstance(loss, Tensor) else loss
             is_counted = self._loader is not None and self._queue() is not None
@@ -474,15 +478,15 @@ class SiteRun(Registration):
             )
         self._options.events.notices.enter()  # the loop may have moved to another thread
         if not self.over:
-            self._own.check_loop()
+            self._engine.check_loop()
         self._pause.close()
         rounds_before = self.rounds_completed
         if callable(loss):
-            assert isinstance(self._own, ClosureEngine)
-            continues = self._own.step_with(loss, num_samples)
+            assert isinstance(self._engine, ClosureEngine)
+            continues = self._engine.step_with(loss, num_samples)
         else:
-            with self._own.values.in_use(by_user=False):
-                continues = self._own.step(float("nan") if loss is None else loss, num_samples)
+            with self._engine.values.in_use(by_user=False):
+                continues = self._engine.step(float("nan") if loss is None else loss, num_samples)
         self._is_at_boundary = self.rounds_completed != rounds_before
         if continues:
             if self._is_at_boundary and self._options.evaluate is not None:
@@ -519,13 +523,13 @@ class SiteRun(Registration):
         if self._process is not None:
             self._in_network_thread(self._process.ending.ask, str(reason))
 
-    def _note_held_out(self, own: Sums) -> None:
+    def _note_held_out(self, rank_sums: Sums) -> None:
         """Record a Trainer's own evaluation, the first in each round; called on all ranks."""
         if self._phase is not _Phase.INSIDE or self._options.evaluate is not None:
             return
-        if self.over and not self._own.is_concluding:
+        if self.over and not self._engine.is_concluding:
             return
-        sums = self._own.over_site(own)
+        sums = self._engine.over_site(rank_sums)
         if self._process is not None and sums and self._noted_round != self.rounds_completed:
             assert self._loop is not None
             self._noted_round = self.rounds_completed
@@ -544,10 +548,10 @@ class SiteRun(Registration):
             known = self._process._client.held_out if self._process is not None else ()
             same = takewhile(bool, map(operator.is_, known, self._last_known))
             kept, self._last_known = len(list(same)), known
-            return {"kept": kept, "new": [own.model_dump() for own in known[kept:]]}
+            return {"kept": kept, "new": [loss.model_dump() for loss in known[kept:]]}
 
         found = self._site.broadcast(changes)
-        new = (HeldOutLoss(**own) for own in found["new"])
+        new = (HeldOutLoss(**fields) for fields in found["new"])
         self.held_out = (*self.held_out[: found["kept"]], *new)
 
     def _in_network_thread(self, call: Callable[..., None], *args: Any) -> None:
@@ -557,18 +561,18 @@ class SiteRun(Registration):
 
     @property
     def num_steps(self) -> int:
-        position = None if self._engine is None else self._engine.position
+        position = None if self._made_engine is None else self._made_engine.position
         if position is not None and self.tokens is None:
             if position.queue is not None:
                 return position.queue.settings.last_step
-            return position.course.steps or self._planned_steps
-        offset = self._own.step_offset if self._phase.has_started else None
+            return position.data_plan.steps or self._planned_steps
+        offset = self._engine.step_offset if self._phase.has_started else None
         if offset is None:
             return self._planned_steps
         return self.num_rounds * self._method.inner_steps + offset
 
     def _set_step_offset(self, offset: int) -> None:
-        self._own.step_offset = offset
+        self._engine.step_offset = offset
         if self._wanted is None and self.num_steps != self._planned_steps:
             message = (
                 f"as inner_steps has changed, `run.num_steps` is {self.num_steps}, and not "
@@ -579,26 +583,26 @@ class SiteRun(Registration):
 
     @property
     def progress(self) -> float:
-        self._own.rates.drift.is_over = True
-        share = self._own.share_of_run
+        self._engine.rates.drift.is_over = True
+        share = self._engine.share_of_run
         return self.steps_completed / self.num_steps if share is None else share
 
     @property
     def rounds_completed(self) -> int:
-        return self._own.rounds_completed
+        return self._engine.rounds_completed
 
     @property
     def steps_completed(self) -> int:
-        return self._own.replica.steps_completed
+        return self._engine.replica.steps_completed
 
     @property
     def over(self) -> bool:
-        return self._phase is _Phase.LEFT or self._own.is_over()
+        return self._phase is _Phase.LEFT or self._engine.is_over()
 
     # -------------------------------------------------------------------------------------- helpers
 
     def _summary(self) -> dict[str, Any] | None:
-        outcome = self._own.outcome
+        outcome = self._engine.outcome
         return None if outcome is None else outcome.summary
 
     def _busy(self, reason: str, at_most_s: float) -> contextlib.AbstractContextManager[None]:
@@ -644,21 +648,21 @@ class SiteRun(Registration):
             )
 
     def _next_step(self) -> int | None:
-        if self._own.position is None:  # `with` has started it
+        if self._engine.position is None:  # `with` has started it
             return None if self.over else self.steps_completed
         return super()._next_step()
 
     def _queue(self) -> StepQueue | None:
         if (
             self._phase is not _Phase.INSIDE
-            or self._own.outcome is not None
-            or self._own.position is None
+            or self._engine.outcome is not None
+            or self._engine.position is None
         ):
             return None
-        return self._own.position.queue
+        return self._engine.position.queue
 
     def _begin_pass(self, epoch: int | None) -> None:
-        self._own.begin_pass(epoch)
+        self._engine.begin_pass(epoch)
 
     def _note_shards(self) -> None:
         """Prepare for a program that may divide its data by hand."""
@@ -685,15 +689,15 @@ class SiteRun(Registration):
 
     def _on_result(self, done: Future[dict[str, Any]]) -> None:
         if not self._watchdog.ends_program:
-            self._own.end(EndOfPart.of(done))
+            self._engine.end(EndOfPart.of(done))
 
     def _raise_failure(self) -> None:
-        assert self._own.outcome is not None
+        assert self._engine.outcome is not None
         if self._watchdog.is_interrupted:
             with contextlib.suppress(Interrupted):
-                self._own.outcome.raise_error()
+                self._engine.outcome.raise_error()
             raise KeyboardInterrupt
-        self._own.outcome.raise_error()
+        self._engine.outcome.raise_error()
 
     def _leave(self, error: BaseException | None = None) -> None:
         """Stop the network thread, and wait until it has ended.
@@ -703,7 +707,7 @@ class SiteRun(Registration):
         """
         self._watchdog.is_leaving = True
         is_aborted = (
-            isinstance(error or sys.exception(), KeyboardInterrupt) and not self._own.outcome
+            isinstance(error or sys.exception(), KeyboardInterrupt) and not self._engine.outcome
         )
         forget_loop(self)
         self._at_exit.cancel()
@@ -712,7 +716,7 @@ class SiteRun(Registration):
             assert self._loop is not None
             with contextlib.suppress(RuntimeError):  # it has ended in this moment
                 self._loop.call_soon_threadsafe(self._stop, error)
-            self._own.end(EndOfPart())
+            self._engine.end(EndOfPart())
         self._thread.shutdown(wait=True)
         if is_aborted and self._process is not None:
             notify("interrupted", f"interrupted: {self._process.stop_note()}", severity="info")
@@ -721,7 +725,7 @@ class SiteRun(Registration):
         if self._phase is not _Phase.LEFT and self._site.is_leader:
             self._options.events("end", {"summary": self._summary()})
         self._options.events.close()
-        self._own.close()
+        self._engine.close()
         self._watchdog.leave_ranks()
         self._site.close()
         self._after_leaving.close()
@@ -738,7 +742,7 @@ class SiteRun(Registration):
 
     def _run_network_thread(self) -> dict[str, Any]:
         """Run this worker; its arithmetic on a device does not queue behind the user's steps."""
-        with own_stream(self._own.replica.parameters.device):
+        with own_stream(self._engine.replica.parameters.device):
             return asyncio.run(self._take_part())
 
     async def _take_part(self) -> dict[str, Any]:
@@ -748,9 +752,9 @@ class SiteRun(Registration):
         self._begun.set()
         options = self._options
         reserved = self._reservation()
-        self._own.length = self._length()
+        self._engine.length = self._length()
         self._note_shards()
-        if warning := length_warning(self._schedule_steps, self._own.length):
+        if warning := length_warning(self._schedule_steps, self._engine.length):
             notify("schedule_length", warning)
         assert self._holder is not None
         with self._holder:
@@ -760,7 +764,7 @@ class SiteRun(Registration):
                 training=options.training(self._settings),
                 settings=options.shared_settings(self._settings),
                 checkpoint_every=options.checkpoint_every,
-                own=self._own,
+                engine=self._engine,
                 tokenizer=self._tokenizer,
             )
             self._process = UserWorkerProcess(
@@ -776,21 +780,21 @@ class SiteRun(Registration):
                 evaluates=True,
                 program=ProgramHooks(
                     notices=options.events.notices,
-                    position=self._own.position,
+                    position=self._engine.position,
                     loader_length=self._state.loader_length(),
-                    used_rates=lambda: self._own.rates.used,
+                    used_rates=lambda: self._engine.rates.used,
                     on_step_offset=self._set_step_offset,
                     write_template=work.write_template,
-                    await_conclusion=self._own.await_conclusion if self._concludes else None,
+                    await_conclusion=self._engine.await_conclusion if self._concludes else None,
                 ),
             )
             self._watchdog.watch_worker(self._process, self._in_network_thread, self._stop)
             announce: Callable[..., None] = self._process.announce
-            self._own.on_changes = partial(self._loop.call_soon_threadsafe, announce)
+            self._engine.on_changes = partial(self._loop.call_soon_threadsafe, announce)
             progress = self._process.progress
-            self._own.shared_model = self._process.shared_model
+            self._engine.shared_model = self._process.shared_model
             process = self._process  # a resumed one may keep the settings of its checkpoints
-            self._own.scales_steps = lambda: process.job.method.scales_steps
-            self._own.count_rounds = lambda: progress.rounds_completed
-            self._own.copying = partial(progress.working, "copying its model", is_awaited=True)
+            self._engine.scales_steps = lambda: process.job.method.scales_steps
+            self._engine.count_rounds = lambda: progress.rounds_completed
+            self._engine.copying = partial(progress.working, "copying its model", is_awaited=True)
             return await self._process.run()

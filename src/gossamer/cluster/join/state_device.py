@@ -54,7 +54,7 @@ def choose_state_device(
 
     Raises `ConfigError` if "device" is asked for, and the parameters are on several.
     """
-    parts = [local_part(own) for own in parameters]
+    parts = [local_part(parameter) for parameter in parameters]
     devices = list(dict.fromkeys(part.device for part in parts))
     device = devices[0] if len(devices) == 1 else _HOST
     obstacle = None
@@ -73,7 +73,7 @@ def choose_state_device(
             'state_on: "device" needs all trained parameters of a process on one device, and they '
             "are on several; leave `state_on=` out"
         )
-    if all(own.type in ("cpu", "meta") for own in devices):
+    if all(device.type in ("cpu", "meta") for device in devices):
         return StateDevice(_HOST)
     state = f"the outer state (about {format_bytes(STATE_VECTORS * vector_bytes)})"
     if num_obstacles:

@@ -28,7 +28,7 @@ class StepCheck:
 
     def __init__(self, model: nn.Module, *, sees_overflows: bool = False) -> None:
         self._model = model
-        is_sharded = any(hasattr(own, "to_local") for own in model.parameters())
+        is_sharded = any(hasattr(parameter, "to_local") for parameter in model.parameters())
         self._looks = not (is_sharded or sees_overflows)
         self._limit = _IN_A_ROW_IF_SHARDED if is_sharded and not sees_overflows else _IN_A_ROW
         self._thread = get_ident()
@@ -62,6 +62,6 @@ class StepCheck:
 
 def _holds_gradients(model: nn.Module) -> bool:
     """Return whether a model's gradients are all finite, and not all zero."""
-    gradients = [own.grad for own in model.parameters() if own.grad is not None]
+    gradients = [parameter.grad for parameter in model.parameters() if parameter.grad is not None]
     parts = [part for gradient in gradients for part in dense_parts(gradient)]
     return all(part.isfinite().all() for part in parts) and any(part.any() for part in parts)

@@ -11,7 +11,7 @@ from gossamer.cluster.join.commands import SiteCommand
 from gossamer.cluster.join.optimizer import UserOptimizer
 from gossamer.cluster.join.scaled_steps import ScaledSteps
 from gossamer.cluster.join.site import Site, notify_of_site
-from gossamer.cluster.process.position import ENDLESS, Course, Position
+from gossamer.cluster.process.position import ENDLESS, DataPlan, Position
 from gossamer.notices import notify
 from gossamer.training.step_factor import safe_rate
 
@@ -42,12 +42,12 @@ class StepCut:
         self._steps = ScaledSteps(() if optimizer is None else optimizer.stepping())
         self._steps.always = always
         self._planned = 1.0  # the cut with the planned sites, at equal speeds
-        self._course: Course | None = None  # if the program's own length ends the run
-        if position is not None and position.course.steps not in (None, ENDLESS):
-            course = self._course = position.course
-            if course.is_by_epochs and has_whole_data:
-                largest = max(course.batching.sizes)
-                self._planned = _epoch_steps_alone(course, largest) / course.batching.epoch_steps
+        self._data_plan: DataPlan | None = None  # if the program's own length ends the run
+        if position is not None and position.data_plan.steps not in (None, ENDLESS):
+            plan = self._data_plan = position.data_plan
+            if plan.is_by_epochs and has_whole_data:
+                largest = max(plan.batching.sizes)
+                self._planned = _epoch_steps_alone(plan, largest) / plan.batching.epoch_steps
         self._speedup: float | None = None  # None: no factor
         self._has_optimizer = optimizer is not None
         self._has_begun = self._knows_safe = False
@@ -55,7 +55,7 @@ class StepCut:
 
     def follow(self, command: SiteCommand) -> None:
         """Take a command's speedup and state; the model has the run's weights."""
-        self._speedup = command.speedup if self._course and self._has_optimizer else None
+        self._speedup = command.speedup if self._data_plan and self._has_optimizer else None
         if command.schedule and STORED in command.schedule:
             self._steps.load(command.schedule[STORED])
             self._knows_safe = True
@@ -73,11 +73,11 @@ class StepCut:
 
     def prepare_step(self) -> None:
         """Set the cut of the next step, once that is queued."""
-        course, position = self._course, self._position
-        if self._speedup is None or course is None or position is None or position.queue is None:
+        plan, position = self._data_plan, self._position
+        if self._speedup is None or plan is None or position is None or position.queue is None:
             return
-        if course.is_asynchronous:
-            self._steps.cut = self._planned * self._speedup / len(course.batching.sizes)
+        if plan.is_asynchronous:
+            self._steps.cut = self._planned * self._speedup / len(plan.batching.sizes)
         else:
             self._steps.cut = self._planned * position.queue.stride
 
@@ -106,32 +106,32 @@ class StepCut:
         self._steps.close()
 
     def _describe_steps(self) -> str | None:
-        if (course := self._course) is None or course.steps is None:
+        if (plan := self._data_plan) is None or plan.steps is None:
             return None
-        sizes, alone = course.batching.sizes, f"{course.steps} steps"
-        if course.is_by_epochs and self._has_whole_data:
-            epochs = course.steps / course.batching.epoch_steps
-            alone = f"{round(epochs * _epoch_steps_alone(course, course.size))} steps"
-        elif course.is_by_epochs:
+        sizes, alone = plan.batching.sizes, f"{plan.steps} steps"
+        if plan.is_by_epochs and self._has_whole_data:
+            epochs = plan.steps / plan.batching.epoch_steps
+            alone = f"{round(epochs * _epoch_steps_alone(plan, plan.size))} steps"
+        elif plan.is_by_epochs:
             alone = "only this site's data"
-        whole, own = f"{sum(sizes)}", f"a batch of {course.size}"
-        if self._has_whole_data is None or course.counts_batches:
-            whole, own = f"{len(sizes)} times the program's", "its own batch"
+        whole, site_batch = f"{sum(sizes)}", f"a batch of {plan.size}"
+        if self._has_whole_data is None or plan.counts_batches:
+            whole, site_batch = f"{len(sizes)} times the program's", "its own batch"
         return (
-            f"{course.steps} steps for each of {len(sizes)} site{'s' * (len(sizes) > 1)}, with a "
-            f"global batch of {whole} (the program alone: {alone}, with {own})"
+            f"{plan.steps} steps for each of {len(sizes)} site{'s' * (len(sizes) > 1)}, "
+            f"with a global batch of {whole} (the program alone: {alone}, with {site_batch})"
         )
 
     def _describe_factor(self, *, is_on: bool) -> str | None:
         if not is_on:
-            return "no step factor" if self._course else None
-        if self._course is None:
+            return "no step factor" if self._data_plan else None
+        if self._data_plan is None:
             return "no step factor, as --rounds or train.tokens give the run's length"
         if self._planned <= 1:
             return "no step factor, as these sites take no steps away"
         return self._steps.describe(self._planned)
 
 
-def _epoch_steps_alone(course: Course, size: int) -> int:
-    steps = course.batching.examples / size
-    return math.floor(steps) if course.batching.drops_last else math.ceil(steps)
+def _epoch_steps_alone(plan: DataPlan, size: int) -> int:
+    steps = plan.batching.examples / size
+    return math.floor(steps) if plan.batching.drops_last else math.ceil(steps)

@@ -28,12 +28,16 @@ def data_rank(model: object, rank: int, site_size: int) -> tuple[int, int]:
 
 def _same_batch(model: nn.Module, site_size: int) -> tuple[int, int]:
     """Return the number of ranks that train on each batch, and how far apart they are."""
-    sharded = [own for own in named_parameters(model).values() if hasattr(own, "device_mesh")]
+    sharded = [
+        parameter
+        for parameter in named_parameters(model).values()
+        if hasattr(parameter, "device_mesh")
+    ]
     wrapped = (module for module in model.modules() if hasattr(module, "reshard"))
-    of_fsdp = {id(own) for module in wrapped for own in module.parameters()}
-    degrees = [_degrees(own, has_fsdp=id(own) in of_fsdp) for own in sharded]
-    data = max((own[0] for own in degrees), default=1)
-    tensor, stride = max((own[1:] for own in degrees), default=(1, 1))
+    of_fsdp = {id(parameter) for module in wrapped for parameter in module.parameters()}
+    degrees = [_degrees(parameter, has_fsdp=id(parameter) in of_fsdp) for parameter in sharded]
+    data = max((degree[0] for degree in degrees), default=1)
+    tensor, stride = max((degree[1:] for degree in degrees), default=(1, 1))
     # Experts may be cut over ranks that are data-parallel for all other parameters.
     return max(1, min(tensor, site_size // data)), stride
 

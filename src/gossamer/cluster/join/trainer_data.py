@@ -63,7 +63,7 @@ class TrainerData:
                 return None
             if run._state.has_position_of(loader):
                 obstacle = "`state=` has the data's position"
-            elif any(hasattr(own, "repeat_count") for own in samplers_of(loader)):
+            elif any(hasattr(sampler, "repeat_count") for sampler in samplers_of(loader)):
                 obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
             try:
                 is_other = (user := UserLoader(loader)).is_plain  # perhaps a list of loaders

@@ -116,7 +116,7 @@ class TrainerRun:
         if is_site(run):
             run._yields_to_rounds = run._concludes = True
             if compares:
-                run._own.tokenizer = tokenizer
+                run._engine.tokenizer = tokenizer
         steps = math.ceil((last_step - self.first_step) / self.data.optimizer_steps)
         epochs = epochs if self.data.epoch_steps and not self.first_step else None
         if given is not None and (steps < 1 or (given in (steps, last_step) and not epochs)):
@@ -159,7 +159,9 @@ class TrainerRun:
         """The part of a whole site's count that each rank gives to `count_step` or `report`."""
         run = self.run
         return (
-            run._own.ranks_per_batch / run._site.size if is_site(run) else 1 / run._data_rank()[1]
+            run._engine.ranks_per_batch / run._site.size
+            if is_site(run)
+            else 1 / run._data_rank()[1]
         )
 
     def count_step(
@@ -197,7 +199,7 @@ class TrainerRun:
     def expect_sparse_rewards(self) -> None:
         """Tell the update guard that rounds may lack a gradient, so that norms may jump."""
         if is_site(self.run):
-            self.run._own.replica.sparse_steps = self.data.optimizer_steps
+            self.run._engine.replica.sparse_steps = self.data.optimizer_steps
 
     def end_pause(self) -> None:
         """End the announced work."""
@@ -207,7 +209,7 @@ class TrainerRun:
         """Return a context in which the model has the run's weights, to evaluate or save them."""
         if not is_site(self.run):
             return nullcontext()
-        return self.run._own.using_shared_model(is_at_boundary=self.run._is_at_boundary)
+        return self.run._engine.using_shared_model(is_at_boundary=self.run._is_at_boundary)
 
     def report(self, means: Mapping[str, float], count: float) -> None:
         """Pool this rank's held-out "loss" and other means of `count` examples with the sites'."""
@@ -241,11 +243,11 @@ class TrainerRun:
         assert is_site(run)
         if not (run.over or run._has_given_rounds):
             run._complete_round()
-        if run._own.outcome is None or run._own.outcome.summary is None:
+        if run._engine.outcome is None or run._engine.outcome.summary is None:
             return False
         if run._process is not None:
             run._process.best_metric = metric
-        values = run._own.values
+        values = run._engine.values
         last, score = values.copy_on_host(), load()
         run._conclude(math.inf if score is None else score)
         if (best := run.summary.get("best")) is not None:

@@ -24,7 +24,7 @@ from gossamer.cluster.job import Losses, Queued
 from gossamer.cluster.join.commands import SiteCommand
 from gossamer.cluster.join.engine import OVERWRITTEN, UserEngine
 from gossamer.cluster.join.exchange import Exchange
-from gossamer.cluster.join.handoff import Asked
+from gossamer.cluster.join.handoff import EngineRequest
 from gossamer.cluster.join.site import Shapes
 from gossamer.cluster.join.write_checks import WriteChecks
 from gossamer.errors import ConfigError
@@ -66,7 +66,11 @@ class TurnEngine(UserEngine):
         """See `gossamer.cluster.job.TurnTaker`."""
         self._turn, self._tell = turn, tell
         self._prepared = mark_queued(self.values.device) if self.site.size == 1 else None
-        what = Asked("train", 1, on_step, in_parts=True) if turn.limit else Asked("exchange")
+        what = (
+            EngineRequest("train", 1, on_step, in_parts=True)
+            if turn.limit
+            else EngineRequest("exchange")
+        )
         what.is_turn = True
         return self._turns.submit(what)
 
@@ -77,7 +81,7 @@ class TurnEngine(UserEngine):
         losses, self._losses = self._losses, Losses()
         return losses
 
-    def _ask(self, asked: Asked) -> Any:
+    def _ask(self, asked: EngineRequest) -> Any:
         answer = super()._ask(asked)
         wait, self._await_answer = self._await_answer, None
         if wait is not None:
@@ -92,7 +96,7 @@ class TurnEngine(UserEngine):
         self._checks = WriteChecks(self.values, self.site.size, self._to_host)
         self._known_slots: dict[tuple[tuple[int, int], ...], list[int]] = {}
 
-    def _command_for(self, asked: Asked, command: SiteCommand) -> SiteCommand:
+    def _command_for(self, asked: EngineRequest, command: SiteCommand) -> SiteCommand:
         if not asked.is_turn:
             return super()._command_for(asked, command)
         if self.site.size > 1 and not self._is_ahead:  # the flat vector is about to be read
@@ -211,7 +215,9 @@ class TurnEngine(UserEngine):
 
     def _leave_wait(self, then: Callable[[], float]) -> Callable[[], float]:
         """Return a function that waits for what all ranks have queued, and sums their `then()`."""
-        events = [mark_queued(own) for own in dict.fromkeys((self._device, self.values.device))]
+        events = [
+            mark_queued(device) for device in dict.fromkeys((self._device, self.values.device))
+        ]
 
         def wait() -> float:
             for event in filter(None, events):

@@ -65,21 +65,21 @@ class UserState:
             raise ConfigError(
                 f'state: give objects by name, such as {{"data": loader}}; got {given!r:.60}'
             )
-        for name, own in given.items():
-            if not all(hasattr(own, needed) for needed in ("state_dict", "load_state_dict")):
+        for name, stateful in given.items():
+            if not all(hasattr(stateful, needed) for needed in ("state_dict", "load_state_dict")):
                 raise ConfigError(
                     f"state[{name!r}]: needs `state_dict` and `load_state_dict`, as torchdata's "
-                    f"StatefulDataLoader has them; got {type(own).__name__}"
+                    f"StatefulDataLoader has them; got {type(stateful).__name__}"
                 )
         self.objects = dict(sorted({**self.objects, **given}.items()))
 
     def loaders(self) -> list[Stateful]:
         """Return the objects that yield data."""
-        return [own for own in self.objects.values() if _is_loader(own)]
+        return [stateful for stateful in self.objects.values() if _is_loader(stateful)]
 
     def has_position_of(self, loader: object) -> bool:
         """Return whether a data loader, or the dataset that it reads, is among the objects."""
-        if loader is None or any(loader is own for own in self.objects.values()):
+        if loader is None or any(loader is stateful for stateful in self.objects.values()):
             return loader is not None
         return self.has_position_of(getattr(loader, "dataset", None))
 
@@ -89,9 +89,9 @@ class UserState:
         first = self._site.broadcast(lambda: {"names": names})["names"]
         if self._site.sum([names != first])[0]:
             raise ConfigError(f"state: give the same names on all ranks; rank 0 has {first}")
-        for name, own in self.objects.items():
+        for name, stateful in self.objects.items():
             encoded = self._encoded(name)
-            if _is_loader(own):
+            if _is_loader(stateful):
                 self._first[name] = encoded
 
     def stepped(self) -> None:
@@ -148,8 +148,8 @@ class UserState:
             )
         self._load_objects(states, told["origin"], told["resliced"] if is_resized else None)
         if self.generators is not None:  # last, as a loader draws from them when it is restored
-            own = decode_state(self._site.hand_out(drawn)) if told["goes_on"] else None
-            if own is None or not self.generators.restore(own):
+            generator_state = decode_state(self._site.hand_out(drawn)) if told["goes_on"] else None
+            if generator_state is None or not self.generators.restore(generator_state):
                 self.generators.restart(*told["stream"])
 
     def loader_length(self) -> int | None:
@@ -159,24 +159,26 @@ class UserState:
     def _lengths(self) -> dict[str, int]:
         """Return the lengths of the loaders that have one."""
         lengths = {}
-        for name, own in self.objects.items():
-            if _is_loader(own) and isinstance(own, Sized):
+        for name, stateful in self.objects.items():
+            if _is_loader(stateful) and isinstance(stateful, Sized):
                 with suppress(TypeError, NotImplementedError):  # of a stream
-                    lengths[name] = len(own)
+                    lengths[name] = len(stateful)
         return lengths
 
     def _load_objects(
         self, states: RankStates, source: str | None, resliced: Sequence[str] | None
     ) -> None:
         """Restore the objects; after a resize, `resliced` names the loaders of another length."""
-        num_ranks = self._site.broadcast(lambda: {name: len(own) for name, own in states.items()})
+        num_ranks = self._site.broadcast(
+            lambda: {name: len(by_rank) for name, by_rank in states.items()}
+        )
         for name in sorted(num_ranks.keys() - self.objects.keys()):
             notify_of_site(
                 self._site,
                 "state_dropped",
                 f"{source} has a state {name!r}, which is dropped: `state=` has no such name",
             )
-        for name, own in self.objects.items():
+        for name, stateful in self.objects.items():
             why = None
             if source is None:
                 why = "this worker has no checkpoint of its own"
@@ -197,7 +199,7 @@ class UserState:
                     is_beyond = self._site.sum([isinstance(error.__cause__, StopIteration)])[0]
                     if name not in self._first or (resliced is None and not is_beyond):
                         raise
-                    own.load_state_dict(decode_state(self._first[name]))
+                    stateful.load_state_dict(decode_state(self._first[name]))
                     why = _OF_OTHER_SHARD
             if why is not None:
                 anew = f"state[{name!r}] is not restored, and stays as the program has made it"
@@ -205,12 +207,12 @@ class UserState:
 
     def _continue(self, name: str, encoded: Tensor, source: str) -> None:
         """Restore an object, and an iteration over it that is under way."""
-        own = self.objects[name]
-        running = _running_iterator(own) if self._has_stepped else None
+        stateful = self.objects[name]
+        running = _running_iterator(stateful) if self._has_stepped else None
         self._restore(name, encoded, source)
         if running is not None:
-            _redirect(running, own)
-        elif self._has_stepped and _is_loader(own) and not isinstance(own, Iterator):
+            _redirect(running, stateful)
+        elif self._has_stepped and _is_loader(stateful) and not isinstance(stateful, Iterator):
             notify_of_site(
                 self._site,
                 "iteration_continues",
@@ -219,14 +221,14 @@ class UserState:
             )
 
     def _restore(self, name: str, encoded: Tensor, source: str) -> None:
-        own = self.objects[name]
+        stateful = self.objects[name]
         advice = "build the object as when it was saved, or give it another name to begin anew"
         with self._on_all_ranks(f"state[{name!r}] cannot be restored from {source}", advice):
-            own.load_state_dict(decode_state(encoded, partial(self._placed, name)))
-            if getattr(own, "next_iter_state", None):
+            stateful.load_state_dict(decode_state(encoded, partial(self._placed, name)))
+            if getattr(stateful, "next_iter_state", None):
                 # A StatefulDataLoader would refuse it only in the user's loop, so it has a trial.
-                own.state_dict()
-                own.load_state_dict(decode_state(encoded, partial(self._placed, name)))
+                stateful.state_dict()
+                stateful.load_state_dict(decode_state(encoded, partial(self._placed, name)))
         self._loaded[name] = encoded
 
     def _encoded(self, name: str) -> Tensor:
@@ -237,21 +239,21 @@ class UserState:
         with self._on_all_ranks(f"state[{name!r}] cannot be stored", advice):
             return encode_state(self.objects[name].state_dict(), partial(self._local, name))
 
-    def _local(self, name: str, path: str, own: Any) -> Tensor:
+    def _local(self, name: str, path: str, tensor: Any) -> Tensor:
         """Return this rank's part of a tensor, and note its device and sharding."""
-        if hasattr(own, "to_local"):
+        if hasattr(tensor, "to_local"):
             on_mesh = partial(
-                type(own).from_local,
-                device_mesh=own.device_mesh,
-                placements=own.placements,
-                shape=own.shape,
-                stride=own.stride(),
+                type(tensor).from_local,
+                device_mesh=tensor.device_mesh,
+                placements=tensor.placements,
+                shape=tensor.shape,
+                stride=tensor.stride(),
             )
-            device = own.device  # not the mesh's, with CPU offload
+            device = tensor.device  # not the mesh's, with CPU offload
             self._places[name, path] = lambda local: on_mesh(local).to(device)
-        elif not own.is_cpu:
-            self._places[name, path] = partial(Tensor.to, device=own.device)
-        return local_part(own)
+        elif not tensor.is_cpu:
+            self._places[name, path] = partial(Tensor.to, device=tensor.device)
+        return local_part(tensor)
 
     def _placed(self, name: str, path: str, local: Tensor) -> Tensor:
         place = self._places.get((name, path))
@@ -270,13 +272,15 @@ class UserState:
             raise ConfigError(f"{what} {' '.join(why.split())}; {advice}") from failure
 
 
-def _is_loader(own: object) -> bool:
-    return isinstance(own, Iterable) and not isinstance(own, torch.nn.Module | PreparedLoader)
+def _is_loader(stateful: object) -> bool:
+    return isinstance(stateful, Iterable) and not isinstance(
+        stateful, torch.nn.Module | PreparedLoader
+    )
 
 
-def _running_iterator(own: object) -> Any:
+def _running_iterator(loader: object) -> Any:
     """Return the iterator that a StatefulDataLoader has given to the loop; None for others."""
-    return getattr(own, "_iterator", None) if hasattr(own, "next_iter_state") else None
+    return getattr(loader, "_iterator", None) if hasattr(loader, "next_iter_state") else None
 
 
 def _redirect(running: Any, loader: Any) -> None:

@@ -16,7 +16,7 @@ from contextvars import copy_context
 from typing import Any, NamedTuple, NoReturn
 
 from gossamer.cluster.join.engine import UserEngine
-from gossamer.cluster.join.hangs import WAITS_FOR_SITE, Position, hanging, name_hung, position_of
+from gossamer.cluster.join.hangs import WAITS_FOR_SITE, StackSample, hanging, name_hung, position_of
 from gossamer.cluster.join.heartbeats import BEAT_S, Heartbeat, Heartbeats
 from gossamer.cluster.join.signals import CaughtSignals, die_by
 from gossamer.cluster.process.trainer import print_stacks
@@ -66,7 +66,7 @@ class RankWatchdog:
         self._parent = os.getppid()
         self._signal = 0  # that any rank has received
         self._signalled_s = self._ended_s = self._still_s = 0.0  # for how long
-        self._positions: dict[int, Position] = {}
+        self._positions: dict[int, StackSample] = {}
         self._closed = threading.Event()
         self._beats = Heartbeats({}, self._exit)
         self._follows_interrupt = False
@@ -112,7 +112,7 @@ class RankWatchdog:
             if beats.heard:
                 beats.count(BEAT_S)
                 position = position_of(self.loop_thread, self._engine.steps_here)
-                beats.own = Heartbeat(
+                beats.sent = Heartbeat(
                     number,
                     position,
                     self._allowed_s(),
@@ -214,7 +214,7 @@ class RankWatchdog:
 
     def _silence(self) -> str | None:
         """Return which ranks have been silent for too long, if any have."""
-        allowed_s = self._beats.own.allowed_s
+        allowed_s = self._beats.sent.allowed_s
         ranks = self._silent_for(allowed_s)
         return f"{hanging(ranks)}: no heartbeat for {allowed_s:.0f} s" if ranks else None
 
@@ -223,7 +223,7 @@ class RankWatchdog:
         if self._network is None or self.result is None:
             return None
         process, beats, before = self._network.process, self._beats, self._positions
-        now = self._positions = {r: b.position for r, b in {0: beats.own, **beats.heard}.items()}
+        now = self._positions = {r: b.position for r, b in {0: beats.sent, **beats.heard}.items()}
         is_out = self._trains and (process.is_given_up or self.result.done())
         self._still_s = self._still_s + BEAT_S if is_out and now == before else 0.0
         if self._still_s <= self._timeout_s():
@@ -250,7 +250,7 @@ class RankWatchdog:
         if message:
             notify("site_ends", message)
         if self._engine.site.is_leader and self._beats.heard:
-            self._beats.own = Heartbeat(end=(code, message if code > 0 else ""))
+            self._beats.sent = Heartbeat(end=(code, message if code > 0 else ""))
             self._beats.close(NOTICE_S)
         if code < 0:
             die_by(-code)

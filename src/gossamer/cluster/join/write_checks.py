@@ -51,11 +51,11 @@ class WriteChecks:
         is_of_others = self.trial and self._watched.keys().isdisjoint(slots)
         if self._overwrites.is_over or len(self._trials) >= _TRIALS or is_of_others:
             return
-        numel_of, owns = self._numels.__getitem__, self._values.tensors()
+        numel_of, tensors = self._numels.__getitem__, self._values.tensors()
         chosen = nlargest(_TENSORS, slots, key=numel_of)
         if sum(map(numel_of, chosen)) < self._enough:
-            chosen += nlargest(_TENSORS, owns, key=numel_of)
-        self._watched = {slot: owns[slot] for slot in chosen}
+            chosen += nlargest(_TENSORS, tensors, key=numel_of)
+        self._watched = {slot: tensors[slot] for slot in chosen}
         self.trial = [self._sample(self._watched.values())]
 
     def after_write(self, slots: Collection[int]) -> None:
@@ -93,10 +93,10 @@ class WriteChecks:
     def _sample_frozen(self, written: Collection[int]) -> None:
         slots = self.frozen[:_TENSORS]
         if any(slot in written for slot in slots):
-            owns = self._values.tensors()
-            self._of_frozen.append(self._sample(owns[slot] for slot in slots))
+            tensors = self._values.tensors()
+            self._of_frozen.append(self._sample(tensors[slot] for slot in slots))
 
-    def _sample(self, owns: Iterable[Tensor]) -> Tensor:
-        few = [sampled(own) for own in owns]
+    def _sample(self, tensors: Iterable[Tensor]) -> Tensor:
+        few = [sampled(tensor) for tensor in tensors]
         values = torch.cat([each.to(few[0].device) for each in few])
         return self._to_host(values.to(self._values.flat.dtype))

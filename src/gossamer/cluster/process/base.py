@@ -26,15 +26,15 @@ from gossamer.cluster.net.channels import ProcessLink, connections_of
 from gossamer.cluster.net.expiry import ExpiryNotes
 from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome, resuming_command
 from gossamer.cluster.process.continuing import method_in, task_in, with_defaults_of
-from gossamer.cluster.process.keeping import Keeper
 from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.process.outer_values import changed_outer_warning, with_outer_of_run
 from gossamer.cluster.process.rate_log import RateLog
+from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.process.run_end import left_alone, too_late
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer, print_stacks
 from gossamer.cluster.process.versions import gpus_of, platform_of
 from gossamer.cluster.process.wait_log import WaitLog
-from gossamer.cluster.progress_lines import Position, showing_progress
+from gossamer.cluster.progress_lines import ProgressPoint, showing_progress
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.site_name import site_name
 from gossamer.cluster.storage.checkpoint import Checkpoints
@@ -177,7 +177,7 @@ class Process(Participant):
         """Report this process's progress to the coordinator, until cancelled."""
 
     @abstractmethod
-    def _position(self) -> Position | None:
+    def _position(self) -> ProgressPoint | None:
         """Return the position for the progress lines; None while there is no training."""
 
     def _expect_checkpoints(self) -> None:
@@ -473,16 +473,18 @@ class Process(Participant):
 
     def _use_folder(self, home: Home, name: str, *, stem: str) -> Path:
         """Use the folder `name` in a run's home, and return it; see `UrlCopy` for `stem`."""
-        own = home.below(name, run_id=self.run_id)
-        self.root = own.folder
+        process_home = home.below(name, run_id=self.run_id)
+        self.root = process_home.folder
         self._runs_home = home.folder
         self._tape = None
         claim = Claim(self._link.credentials)
-        self._copies = None if own.url is None else UrlCopy(own, stem=stem, claim=claim)
+        self._copies = (
+            None if process_home.url is None else UrlCopy(process_home, stem=stem, claim=claim)
+        )
         if self._copies is not None:
             self._copies.on_copied = partial(self.progress.mark, "upload")
             self._copies.rate = self._link.rate
-        return own.folder
+        return process_home.folder
 
     def _keep(self, checkpoints: Checkpoints) -> None:
         """Keep these checkpoints by the run's rules, and report them."""
@@ -770,8 +772,8 @@ class Process(Participant):
         credentials = self._link.credentials
         said = {""}
         while True:
-            own = notes.due({} if credentials is None else credentials.ends)
-            for message in (*own, self._client.answer.expiry):
+            due = notes.due({} if credentials is None else credentials.ends)
+            for message in (*due, self._client.answer.expiry):
                 if message not in said:
                     said.add(message)
                     notify("certificate_expires", message)

@@ -13,10 +13,10 @@ from typing import Any, TypeVar
 from gossamer.cluster.coordinator.client import Client
 from gossamer.membership.protocol import View
 from gossamer.order.account import Account
-from gossamer.order.messages import Answer, Grant, Wish
+from gossamer.order.messages import Answer, DataRequest, Grant
 from gossamer.order.queue import SLACK_LEAST
 from gossamer.order.ranges import Ranges
-from gossamer.order.stream_places import StreamGrant, StreamWish
+from gossamer.order.stream_places import StreamGrant, StreamRequest
 
 T = TypeVar("T")
 
@@ -71,7 +71,9 @@ class DataClaims:
             return answer.overdue
         if sharers:  # they have trained the absent sites' shards too
             return self.account.answer.overdue
-        there = {own.worker for own in self._view().peers if own.phase in ("running", "finished")}
+        there = {
+            peer.worker for peer in self._view().peers if peer.phase in ("running", "finished")
+        }
         return self.account.missed({*range(len(self.account.claim.batching.sizes))} - there)
 
     async def enter(self) -> None:
@@ -94,20 +96,20 @@ class DataClaims:
             self.has_news.clear()
             await self.send()
 
-    def ask_soon(self, wish: Wish) -> Future[Grant]:
+    def ask_soon(self, request: DataRequest) -> Future[Grant]:
         """Begin to ask for places, from the user's thread."""
-        return self._begin(self._ask(wish))
+        return self._begin(self._ask(request))
 
     def result_of(self, asked: Future[Grant]) -> Grant:
         """Wait for a grant; it is empty if the network thread ends, which the step reports."""
         return self._wait(asked) or Grant()
 
-    def ask_for_stream(self, wish: StreamWish, beyond_ends: Ranges) -> StreamGrant:
+    def ask_for_stream(self, request: StreamRequest, beyond_ends: Ranges) -> StreamGrant:
         """Tell where shards have ended, and wait for places of a stream; in the user's thread."""
-        if grant := self._wait(self._begin(self._ask_for_stream(wish, beyond_ends))):
+        if grant := self._wait(self._begin(self._ask_for_stream(request, beyond_ends))):
             return grant
         self.account.end_shards(beyond_ends)  # the loop needs a batch to get to its step
-        return self.account.grant_stream_alone(wish)
+        return self.account.grant_stream_alone(request)
 
     def _begin(self, asking: Coroutine[Any, Any, T]) -> Future[T]:
         try:
@@ -122,43 +124,43 @@ class DataClaims:
                 return asked.result(_POLL_S)
         return None
 
-    async def _ask_for_stream(self, wish: StreamWish, beyond_ends: Ranges) -> StreamGrant:
+    async def _ask_for_stream(self, request: StreamRequest, beyond_ends: Ranges) -> StreamGrant:
         self.account.end_shards(beyond_ends)
         answer = None
         with suppress(TimeoutError):  # the next claim frees a grant that comes too late
             async with asyncio.timeout(PATIENCE_S):
                 if not self._is_alone:
-                    answer = await self.send(wish, until=lambda answer: answer.has_all)
+                    answer = await self.send(request, until=lambda answer: answer.has_all)
         if answer is not None and answer.stream_grant is not None:
             return answer.stream_grant
         self._is_alone = True
-        return self.account.grant_stream_alone(wish)
+        return self.account.grant_stream_alone(request)
 
-    async def _ask(self, wish: Wish) -> Grant:
+    async def _ask(self, request: DataRequest) -> Grant:
         """Return places from the coordinator, or what the site may train without it."""
         account = self.account
         if account.claim.is_asynchronous and account.num_steps:
-            wish = self._lasting(wish)
+            request = self._lasting(request)
             with suppress(TimeoutError):  # the next claim frees a grant that comes too late
                 async with asyncio.timeout(_SILENCE_S + _ROUND_TRIPS * self._round_trip_s):
                     if not self._is_alone:
-                        return await self._await_grant(wish)
+                        return await self._await_grant(request)
             self._is_alone = True
-            if (grant := account.grant_alone(wish)).places:
+            if (grant := account.grant_alone(request)).places:
                 return grant
-        return await self._await_grant(wish)
+        return await self._await_grant(request)
 
-    async def _await_grant(self, wish: Wish) -> Grant:
-        answer = await self.send(wish, until=lambda answer: answer.has_all)
-        return self.account.grant_alone(wish) if answer is None else answer.grant
+    async def _await_grant(self, request: DataRequest) -> Grant:
+        answer = await self.send(request, until=lambda answer: answer.has_all)
+        return self.account.grant_alone(request) if answer is None else answer.grant
 
-    def _lasting(self, wish: Wish) -> Wish:
+    def _lasting(self, request: DataRequest) -> DataRequest:
         """Return a wish for so many steps that the next grant comes before they are trained."""
         lasted_s, self._asked_s = self._loop.time() - self._asked_s, self._loop.time()
         wanted_s = 2 * _PAUSE_S + _ROUND_TRIPS * self._round_trip_s
         steps = round(self._steps * wanted_s / max(lasted_s, wanted_s / 2))
-        self._steps = max(wish.steps or 1, min(steps, wish.steps_max))
-        return replace(wish, steps=self._steps)
+        self._steps = max(request.steps or 1, min(steps, request.steps_max))
+        return replace(request, steps=self._steps)
 
     def _take(self, answer: Answer, sent_s: float) -> None:
         """Enter an answer. A site that has misjudged the run's step asks again sooner."""
@@ -174,7 +176,7 @@ class DataClaims:
 
     async def send(
         self,
-        wish: Wish | StreamWish | None = None,
+        request: DataRequest | StreamRequest | None = None,
         *,
         until: Callable[[Answer], bool] = lambda _: True,
     ) -> Answer | None:
@@ -183,7 +185,7 @@ class DataClaims:
         while self._client.connected and not self.is_closed:
             async with self._turn:
                 sent_s = self._loop.time()
-                answer = await self._client.claim_data(self.account.next_claim(wish))
+                answer = await self._client.claim_data(self.account.next_claim(request))
                 if answer is None:
                     break
                 self._take(answer, sent_s)

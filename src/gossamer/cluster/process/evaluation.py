@@ -168,19 +168,21 @@ class Evaluator:
         return result
 
     def _held_out(self, shared: Tensor | None) -> Sums | None:
-        engine, own = self._engine, self._replica
+        engine, replica = self._engine, self._replica
         if isinstance(engine, Engine):  # without data weights all sites have the same batches
-            parameters = own.parameters if shared is None else shared
-            vectors = engine.renewed(parameters, own.buffers, own.counters, own.worker)
-            report = engine.evaluate(*vectors, own.worker)
+            parameters = replica.parameters if shared is None else shared
+            vectors = engine.renewed(parameters, replica.buffers, replica.counters, replica.worker)
+            report = engine.evaluate(*vectors, replica.worker)
             named = [item for item in report.metrics.items() if is_name(item[0])][:NAMES_MAX]
             return {name: (value, 1) for name, value in (*named, ("loss", report.loss))}
         return engine.held_out() if isinstance(engine, EvaluatingEngine) else None
 
     def _sketches(self) -> tuple[Tensor, Tensor | None]:
-        engine, own = self._engine, self._replica
+        engine, replica = self._engine, self._replica
         log_probs = engine.probe(POSITIONS) if isinstance(engine, EvaluatingEngine) else None
         if isinstance(engine, Engine) and engine.predicts:
-            log_probs = engine.predict(own.parameters, own.buffers, own.counters, POSITIONS)
+            log_probs = engine.predict(
+                replica.parameters, replica.buffers, replica.counters, POSITIONS
+            )
         probs = None if log_probs is None else sketch_predictions(log_probs)
-        return sketch_parameters(own.parameters), probs
+        return sketch_parameters(replica.parameters), probs

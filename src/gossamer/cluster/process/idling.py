@@ -17,7 +17,7 @@ IDLE_S = 10.0
 
 
 def idle_warning(
-    own: int, others: Mapping[int, int], num_rounds: int, round_s: float
+    rounds_done: int, others: Mapping[int, int], num_rounds: int, round_s: float
 ) -> str | None:
     """Return a warning if a learner would idle for long, at the speeds so far.
 
@@ -28,11 +28,11 @@ def idle_warning(
     if not others:
         return None
     slowest = min(others, key=others.__getitem__)
-    speed = (others[slowest] + 1) / own  # at most: it may be about to end a round
+    speed = (others[slowest] + 1) / rounds_done  # at most: it may be about to end a round
     if speed > 1 - IDLE_SHARE or num_rounds * round_s * (1 / speed - 1) < IDLE_S:
         return None
     return (
-        f"this worker has done {own} of {num_rounds} rounds and worker {slowest} has done "
+        f"this worker has done {rounds_done} of {num_rounds} rounds and worker {slowest} has done "
         f"{others[slowest]}, so it would idle for {1 - speed:.0%} of the run or more. Start runs "
         f"of unequal sites with `--set train.tokens=N`, the sum of `num_samples` over all workers: "
         f"all then train until the end"

@@ -91,8 +91,8 @@ def remainder_of(replica: Replica, state: MethodState) -> Tensor:
     """Return a learner's state without its weights and its inner optimizer, as bytes."""
     named = tensors_by_name(replica, shared_tensors(state)) | kept_of(replica)
     tensors = {
-        name: gathered(own).to("cpu", copy=True).contiguous()
-        for name, own in named.items()
+        name: gathered(tensor).to("cpu", copy=True).contiguous()
+        for name, tensor in named.items()
         if name not in _WEIGHTS
     }
     document = {"state": state_scalars(state), "model": replica.model, "schedule": replica.schedule}
@@ -136,7 +136,7 @@ def _as_tensor(content: bytes) -> Tensor:
 
 def put_weights(replica: Replica, piece: Sequence[slice], values: Tensor) -> None:
     """Write a fragment of a syncer's weights to the replica. Raises `PayloadCorrupt`."""
-    if values.shape != (sum(own.stop - own.start for own in piece),):
+    if values.shape != (sum(span.stop - span.start for span in piece),):
         raise PayloadCorrupt("a syncer has sent weights that do not fit this program's model")
     scatter(replica.parameters, piece, values)
 

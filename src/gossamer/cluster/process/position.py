@@ -13,22 +13,23 @@ from gossamer.cluster.process.stream_claims import Broadcast, Gather, StreamClai
 from gossamer.cluster.storage.checkpoint import ORDER
 from gossamer.errors import ConfigError
 from gossamer.membership.length import ends_at_multiples
+from gossamer.migrations.modules import former_names
 from gossamer.notices import notify
 from gossamer.order.account import Account, division_from_json, stored_order
 from gossamer.order.cursor import Cursor, cursors_in, has_cursors
 from gossamer.order.division import Batching
-from gossamer.order.messages import Claim, Grant, Wish
+from gossamer.order.messages import Claim, DataRequest, Grant
 from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
 from gossamer.order.ranges import NONE, Ranges, Spans
 from gossamer.order.shares import share
-from gossamer.order.stream_places import STREAM, StreamWish, first_place
+from gossamer.order.stream_places import STREAM, StreamRequest, first_place
 from gossamer.training.replica import Replica
 
 ENDLESS = 1 << 40  # more steps or examples than any run has
 
 
 @dataclass(frozen=True, kw_only=True)
-class Course:
+class DataPlan:
     """A program's data and length, as the sites have agreed on them.
 
     Args:
@@ -59,8 +60,8 @@ class Course:
     counts_batches: bool = False
     has_ranks: bool = False
 
-    def by_cursor(self) -> Course:
-        """Return the course of a run that has begun with cursors."""
+    def by_cursor(self) -> DataPlan:
+        """Return the plan of a run that has begun with cursors."""
         if self.former_cursor is None:
             return self
         batching = replace(self.batching, is_interleaved=False)
@@ -86,9 +87,9 @@ class Position:
     _done_at_entry: Ranges
 
     def __init__(
-        self, course: Course, broadcast: Broadcast, gather: Gather = lambda value: [value]
+        self, plan: DataPlan, broadcast: Broadcast, gather: Gather = lambda value: [value]
     ) -> None:
-        self.course = course
+        self.data_plan = plan
         self.queue: StepQueue | None = None
         self._broadcast, self._gather = broadcast, gather
         self._entered: DataClaims | None = None  # those of `queue`, on rank 0
@@ -107,35 +108,35 @@ class Position:
         self, replica: Replica, round_index: int, connect: Callable[[Account], DataClaims]
     ) -> None:
         """Continue from the state that the replica has. Raises `ConfigError` for other data."""
-        course, saved = self.course, replica.schedule.get(ORDER)
+        plan, saved = self.data_plan, replica.schedule.get(ORDER)
         if saved and has_cursors(Ranges.of(saved["done"])):
-            course = self.course = course.by_cursor()
-        old = division_from_json(saved["division"]).batching if saved else course.batching
-        is_same = saved and old.examples == course.batching.examples
-        if course.is_by_epochs and not is_same and old.examples < ENDLESS:
+            plan = self.data_plan = plan.by_cursor()
+        old = division_from_json(saved["division"]).batching if saved else plan.batching
+        is_same = saved and old.examples == plan.batching.examples
+        if plan.is_by_epochs and not is_same and old.examples < ENDLESS:
             # As many epochs are done as with the old data.
-            replica.steps_completed *= course.batching.epoch_steps
+            replica.steps_completed *= plan.batching.epoch_steps
             replica.steps_completed //= old.epoch_steps
-        division, done = stored_order(saved, course.batching, replica.steps_completed)
-        if old.is_interleaved and course.cursor is not None:
+        division, done = stored_order(saved, plan.batching, replica.steps_completed)
+        if old.is_interleaved and plan.cursor is not None:
             notify(
                 "stream_repeated",
                 "the sites have shared this stream so far, and this one now reads it by itself, "
                 "from its start; to continue it, resume with `--workers` and `shard` as before",
             )
-        if replica.steps_completed and course.shares_data and not is_same:
+        if replica.steps_completed and plan.shares_data and not is_same:
             notify(
                 "data_changed",
-                f"the run was not trained on a prepared dataset of {course.batching.examples} "
+                f"the run was not trained on a prepared dataset of {plan.batching.examples} "
                 f"examples so far, so this epoch may skip and repeat some",
             )
         self._check_shards(done)
         claim = Claim(
             division=division,
-            batching=course.batching,
+            batching=plan.batching,
             skipped_steps=replica.skipped_steps,
-            rescales=course.is_by_epochs,
-            is_asynchronous=course.is_asynchronous,
+            rescales=plan.is_by_epochs,
+            is_asynchronous=plan.is_asynchronous,
             round=round_index,
             step=replica.steps_completed,
             done=done.spans,
@@ -144,19 +145,19 @@ class Position:
         claims = self.claims = connect(Account(replica.worker, claim))
         await claims.enter()
         claim = claims.account.claim
-        if claim.batching.examples != course.batching.examples:
+        if claim.batching.examples != plan.batching.examples:
             raise ConfigError(
-                f"run.prepare: worker {replica.worker} has {course.batching.examples} examples, "
+                f"run.prepare: worker {replica.worker} has {plan.batching.examples} examples, "
                 f"and the run has {claim.batching.examples}; give all sites the whole dataset, "
                 f"or pass `shard=False` if each has its own"
             )
         self._check_size(replica.worker, claim.batching)
         self._done_at_entry = Ranges(claim.done)
         replica.steps_completed = claim.step
-        offset = 0 if course.is_asynchronous else claim.step - round_index * course.inner_steps
-        last_step = course.steps or course.rounds * course.inner_steps + offset
-        claims.account.claim = replace(claim, inner_steps=course.inner_steps, last_step=last_step)
-        if course.is_asynchronous:  # the run may have gone on since this state
+        offset = 0 if plan.is_asynchronous else claim.step - round_index * plan.inner_steps
+        last_step = plan.steps or plan.rounds * plan.inner_steps + offset
+        claims.account.claim = replace(claim, inner_steps=plan.inner_steps, last_step=last_step)
+        if plan.is_asynchronous:  # the run may have gone on since this state
             answer = claims.account.answer
             self._done_at_entry |= cursors_in(Ranges(answer.taken))
             replica.steps_completed = max(claim.step, min(answer.step, last_step - 1))
@@ -168,35 +169,35 @@ class Position:
             "step": claim.step,
             "last_step": last_step,
             "read": self._read_at_entry(claim.division.skipped_steps, division.skipped_steps),
-            "has_cursor": course.cursor is not None,
+            "has_cursor": plan.cursor is not None,
         }
-        is_regular = ends_at_multiples(round_index, claim.step, course.inner_steps)
+        is_regular = ends_at_multiples(round_index, claim.step, plan.inner_steps)
         self._origin = (0, 0) if is_regular else (round_index, claim.step)
         self._entry["origin"] = self._origin
         replica.rounds_passed = self._rounds_passed(replica.steps_completed, last_step)
 
     def _check_shards(self, done: Ranges) -> None:
-        shards, first = self.course.shards, first_place(self.course.shards)
+        shards, first = self.data_plan.shards, first_place(self.data_plan.shards)
         if shards and cursors_in(done) and not done & Ranges.between(first, first + STREAM):
             text = "the stream had another number of shards so far, so it is read from its start"
             notify("data_changed", text)
 
     def _check_size(self, worker: int, batching: Batching) -> None:
-        course, is_newcomer = self.course, worker >= len(batching.sizes)
-        if course.is_asynchronous:
+        plan, is_newcomer = self.data_plan, worker >= len(batching.sizes)
+        if plan.is_asynchronous:
             return
-        if (planned := batching.size_of(worker)) != course.size:
+        if (planned := batching.size_of(worker)) != plan.size:
             less = "fewer or smaller batches" if is_newcomer else "smaller batches"
-            effect = less if planned < course.size else "more steps in each round"
+            effect = less if planned < plan.size else "more steps in each round"
             how = f" with --workers {worker + 1}" * is_newcomer
             notify(
                 "batch_differs",
-                f"this site's steps have {course.size} examples, and its shard is cut for "
+                f"this site's steps have {plan.size} examples, and its shard is cut for "
                 f"{planned}, so it gets {effect}; stop and resume the run{how} to divide the data "
                 f"again",
             )
         is_fixed = batching.drops_last or sum(batching.sizes) < (worker + 1) * batching.least
-        if is_newcomer and course.shares_data and course.keeps_steps and is_fixed:
+        if is_newcomer and plan.shares_data and plan.keeps_steps and is_fixed:
             notify(
                 "batches_filled",
                 f"with this method an added site makes all batches smaller, and `drop_last` or "
@@ -206,9 +207,9 @@ class Position:
 
     def _read_at_entry(self, skipped_steps: int, skipped_before: int) -> int:
         """Return `QueueSettings.read`."""
-        if self.course.shards:
-            return (skipped_steps - skipped_before) * self.course.size
-        if (cursor := self.course.cursor) is None:
+        if self.data_plan.shards:
+            return (skipped_steps - skipped_before) * self.data_plan.size
+        if (cursor := self.data_plan.cursor) is None:
             return 0
         if cursor.is_estimated(self._done_at_entry):
             notify(
@@ -216,11 +217,11 @@ class Position:
                 "the stream is now divided over other sites, ranks or loader processes; each goes "
                 "on from its share of what was read, so some examples are skipped or repeated",
             )
-        return cursor.position(self._done_at_entry) + skipped_steps * self.course.size
+        return cursor.position(self._done_at_entry) + skipped_steps * self.data_plan.size
 
     def _settle(self, replica: Replica, num_steps: int, are_lost: bool) -> None:
         """See `Replica.on_settled`. A site that loses its last steps trains again."""
-        are_lost &= self.course.shares_data  # a cursor cannot go back
+        are_lost &= self.data_plan.shares_data  # a cursor cannot go back
         if not self.claims.account.settle(num_steps, are_lost=are_lost):
             return
         self.claims.has_news.set()
@@ -231,11 +232,11 @@ class Position:
 
     def _take_places(self, queue: StepQueue) -> tuple[Ranges, Ranges]:
         """Return the places that the site has trained and skipped since the last call."""
-        course, (trained, skipped) = self.course, queue.end_round()
-        if not (course.shares_data or course.is_asynchronous):  # nobody makes up for others' steps
+        plan, (trained, skipped) = self.data_plan, queue.end_round()
+        if not (plan.shares_data or plan.is_asynchronous):  # nobody makes up for others' steps
             trained |= queue.settings.division.due_by(queue.step)
-        if course.cursor is not None:
-            trained |= course.cursor.advanced(self._done_at_entry, queue.read - queue.settings.read)
+        if plan.cursor is not None:
+            trained |= plan.cursor.advanced(self._done_at_entry, queue.read - queue.settings.read)
         return trained, skipped
 
     async def pass_boundary(
@@ -262,15 +263,15 @@ class Position:
             queue.skip_to(replica.steps_completed)
             replica.steps_completed = queue.step
             claims.account.settle(claims.account.num_steps - unmerged)
-            places = (NONE, NONE) if self.course.is_asynchronous else self._take_places(queue)
+            places = (NONE, NONE) if self.data_plan.is_asynchronous else self._take_places(queue)
             is_kept = is_last and (all_leave or queue.is_over)  # by a resume or the final average
             is_spread = is_kept or not self._num_members or reaches_all(self._num_members)
             claims.account.complete_round(round_index, queue.step, *places, is_spread=is_spread)
             claims.has_news.set()
-            has_data = self.course.shares_data or self.course.cursor is not None
+            has_data = self.data_plan.shares_data or self.data_plan.cursor is not None
             if is_last and has_data:  # the run may resume without the other sites
-                waits = all_leave or not self.course.is_asynchronous
-                await claims.send(until=lambda own: own.is_settled or not waits)
+                waits = all_leave or not self.data_plan.is_asynchronous
+                await claims.send(until=lambda answer: answer.is_settled or not waits)
         replica.schedule[ORDER] = claims.account.state()
 
     def lose_unmerged(self) -> None:
@@ -279,10 +280,10 @@ class Position:
 
     async def check_coverage(self) -> str | None:
         """Tell of examples that were not trained on; return a failure if they exceed a round."""
-        queue, course = self.queue, self.course
+        queue, plan = self.queue, self.data_plan
         if queue is None or not queue.is_over:
             return None
-        if course.cursor is not None and course.is_by_epochs and not course.is_asynchronous:
+        if plan.cursor is not None and plan.is_by_epochs and not plan.is_asynchronous:
             run = queue.settings
             first = run.step if run.read == 0 else 0  # a site that was added later missed nothing
             if queue.read < (planned := len(share(run.division, run.site, (), first, queue.step))):
@@ -291,7 +292,7 @@ class Position:
                     f"this site has trained on {queue.read} of its {planned} planned examples: it "
                     f"was late, away or slow, and no other site reads its data",
                 )
-        if not course.shares_data or not (count := await self.claims.count_skipped(queue.sharers)):
+        if not plan.shares_data or not (count := await self.claims.count_skipped(queue.sharers)):
             return None
         text = (
             f"{count} examples were not trained on: their site was lost or cut off in the last "
@@ -299,7 +300,7 @@ class Position:
             f"them"
         )
         notify("examples_skipped", text)
-        return text if count > course.inner_steps * sum(course.batching.sizes) else None
+        return text if count > plan.inner_steps * sum(plan.batching.sizes) else None
 
     # ---------------------------------------------------------------------------- the user's thread
 
@@ -308,7 +309,7 @@ class Position:
         entry, self._entry = self._entry, None
         if entry is not None:
             self._entered = self.claims
-        if entry is not None and self.course.is_asynchronous:
+        if entry is not None and self.data_plan.is_asynchronous:
             self._account = self.claims.account
         if self._account is None:
             return entry
@@ -316,26 +317,28 @@ class Position:
 
     def follow(self, entry: dict[str, Any] | None, step: int) -> None:
         """Take over what the network thread has done since the last turn."""
-        course, entry = self.course, dict(entry or {})
+        plan, entry = self.data_plan, dict(entry or {})
         run_step = entry.pop("run_step", None)
         if entry:
             self._origin = tuple(entry.pop("origin"))
             settings = QueueSettings(
                 **entry | {"division": division_from_json(entry["division"])},
-                size=course.size,
-                inner_steps=course.inner_steps,
-                prefetched=course.prefetched,
-                keeps_steps=course.keeps_steps,
+                size=plan.size,
+                inner_steps=plan.inner_steps,
+                prefetched=plan.prefetched,
+                keeps_steps=plan.keeps_steps,
             )
-            kind = AsynchronousQueue if course.is_asynchronous else StepQueue
+            kind = AsynchronousQueue if plan.is_asynchronous else StepQueue
             self.queue, self._round = kind(settings, self._ask), None
             if settings.has_cursor:
-                self.course = course.by_cursor()
-            elif shards := course.shards:
+                self.data_plan = plan.by_cursor()
+            elif shards := plan.shards:
                 sites = settings.division.stride
                 home = -(-(settings.site % sites) * shards // sites)
-                wish = StreamWish(shards=shards, ranks=(), home=home)
-                self.queue.supply = StreamClaims(self._entered, self._gather, self._broadcast, wish)
+                request = StreamRequest(shards=shards, ranks=(), home=home)
+                self.queue.supply = StreamClaims(
+                    self._entered, self._gather, self._broadcast, request
+                )
         elif self.queue is not None:
             self._has_skipped |= step > self._turn_end
             self.queue.skip_to(step)
@@ -348,9 +351,9 @@ class Position:
 
         The last round takes all that are left.
         """
-        queue, course = self.queue, self.course
+        queue, plan = self.queue, self.data_plan
         assert queue is not None
-        if course.shares_data and not course.is_asynchronous and round_index != self._round:
+        if plan.shares_data and not plan.is_asynchronous and round_index != self._round:
             self._round = round_index
             told = self._broadcast(
                 lambda: {"members": self.claims.members(round_index), "done": self._done()}
@@ -359,8 +362,8 @@ class Position:
             queue.begin_round(told["members"])
             self._num_members = len(told["members"])
         self._turn_end = queue.step + num_steps
-        ends_round = (self._turn_end - queue.settings.step) % course.inner_steps == 0
-        is_last = round_index + 1 == course.rounds and course.steps != ENDLESS  # tokens end that
+        ends_round = (self._turn_end - queue.settings.step) % plan.inner_steps == 0
+        is_last = round_index + 1 == plan.rounds and plan.steps != ENDLESS  # tokens end that
         if is_last and (ends_round or self._has_skipped):
             self._turn_end = queue.settings.last_step
         queue.prepare()
@@ -388,7 +391,7 @@ class Position:
 
     def _advance_learner(self, queue: AsynchronousQueue) -> None:
         account = self._account
-        if account is not None and not self.course.has_ranks:  # they hear it in turns and grants
+        if account is not None and not self.data_plan.has_ranks:  # they hear it in turns and grants
             queue.run_step = account.run_step()
         queue.advance()
         if account is None:
@@ -403,19 +406,19 @@ class Position:
         replica.rounds_passed = self._rounds_passed(self.queue.step, self.queue.settings.last_step)
 
     def _rounds_passed(self, step: int, last_step: int) -> int | None:
-        course = self.course
-        if not course.is_asynchronous:
+        plan = self.data_plan
+        if not plan.is_asynchronous:
             return None
         rounds, first = self._origin
-        passed = min(rounds + (step - first) // course.inner_steps, course.rounds - 1)
-        return course.rounds if step >= last_step else passed
+        passed = min(rounds + (step - first) // plan.inner_steps, plan.rounds - 1)
+        return plan.rounds if step >= last_step else passed
 
-    def _ask(self, wish: Wish) -> Grant:
-        if not (self.course.shares_data or self.course.is_asynchronous):
+    def _ask(self, request: DataRequest) -> Grant:
+        if not (self.data_plan.shares_data or self.data_plan.is_asynchronous):
             return Grant()
         told = self._broadcast(
             lambda: (
-                vars(self._granted(wish))
+                vars(self._granted(request))
                 | {"run_step": self.claims.account.run_step(), "done": self._done()}
             )
         )
@@ -424,16 +427,19 @@ class Position:
         return Grant(told["places"], told["due"])
 
     def _done(self) -> Spans:
-        return self.claims.account.claim.done if self.course.batching.is_interleaved else ()
+        return self.claims.account.claim.done if self.data_plan.batching.is_interleaved else ()
 
-    def _granted(self, wish: Wish) -> Grant:
+    def _granted(self, request: DataRequest) -> Grant:
         assert self.queue is not None
-        is_asynchronous = self.course.is_asynchronous
-        is_at_end = wish.until == self.queue.settings.last_step
+        is_asynchronous = self.data_plan.is_asynchronous
+        is_at_end = request.until == self.queue.settings.last_step
         if not is_asynchronous and not is_at_end and self.claims.is_calm(self.queue.sharers):
             return Grant()
         asked, self._next_grant = self._next_grant, None
-        grant = self.claims.result_of(asked or self.claims.ask_soon(wish))
+        grant = self.claims.result_of(asked or self.claims.ask_soon(request))
         if is_asynchronous and grant.places:  # so that training never waits for a round trip
-            self._next_grant = self.claims.ask_soon(wish)
+            self._next_grant = self.claims.ask_soon(request)
         return grant
+
+
+__getattr__ = former_names(__name__)

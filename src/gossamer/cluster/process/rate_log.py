@@ -42,11 +42,11 @@ class RateLog:
 
     def for_report(self) -> dict[str, Any]:
         """Return the fields of a `ProgressReport` about pairs."""
-        own = self._transport.worker
+        worker = self._transport.worker
         pairs = [
             PairRate(
                 source=route.worker,
-                destination=own,
+                destination=worker,
                 bytes_per_s=route.achieved.recent_rate,
                 path=route.path,
             )

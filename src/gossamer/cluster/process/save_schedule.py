@@ -47,12 +47,12 @@ class SaveSchedule:
 
     def warn_of_conflict(self, plan: CheckpointPlan) -> None:
         """Say which interval applies, if the worker and the run were given different ones."""
-        own = self._fixed.given
-        if None not in (own, plan.given) and own != plan.given:
-            used = plan.given if self.own_rounds is None else own
+        given = self._fixed.given
+        if None not in (given, plan.given) and given != plan.given:
+            used = plan.given if self.own_rounds is None else given
             notify_once(
                 "setting_replaced",
-                f"checkpoint_every is {own} in this worker's program or recipe, and {plan.given} "
+                f"checkpoint_every is {given} in this worker's program or recipe, and {plan.given} "
                 f"in the run; this worker uses {used}. Set it for the run only",
             )
 

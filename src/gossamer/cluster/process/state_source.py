@@ -14,8 +14,8 @@ from gossamer.cluster.changes import Changes
 from gossamer.cluster.job import StatefulEngine, StepEngine, Work
 from gossamer.cluster.process import lending
 from gossamer.cluster.process.continuing import changes_since
-from gossamer.cluster.process.keeping import Keeper
 from gossamer.cluster.process.member import Member
+from gossamer.cluster.process.retention import Keeper
 from gossamer.cluster.process.syncer_link import BORROWING, SyncerLink
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home, UrlCopy

@@ -10,7 +10,13 @@ from typing import Any
 
 from gossamer.cluster.process.data_claims import DataClaims
 from gossamer.order.ranges import NONE, Ranges
-from gossamer.order.stream_places import SLOT, RankReport, ReaderWish, StreamWish, rest_of_slot
+from gossamer.order.stream_places import (
+    SLOT,
+    RankReport,
+    ReaderRequest,
+    StreamRequest,
+    rest_of_slot,
+)
 
 Broadcast = Callable[[Callable[[], dict[str, Any]]], dict[str, Any]]
 Gather = Callable[[Any], list[Any]]
@@ -20,9 +26,18 @@ class StreamClaims:
     """The `StreamSupply` of one entry into the run. Only rank 0 has `claims`."""
 
     def __init__(
-        self, claims: DataClaims | None, gather: Gather, broadcast: Broadcast, wish: StreamWish
+        self,
+        claims: DataClaims | None,
+        gather: Gather,
+        broadcast: Broadcast,
+        request: StreamRequest,
     ) -> None:
-        self._claims, self._gather, self._broadcast, self._wish = claims, gather, broadcast, wish
+        self._claims, self._gather, self._broadcast, self._request = (
+            claims,
+            gather,
+            broadcast,
+            request,
+        )
         self._drawn = NONE
         self._longest = 0  # examples of a shard
 
@@ -48,10 +63,10 @@ class StreamClaims:
         told = {"ranks": (), "all_have_batches": all(report.batch for report in reports)}
         if not ends and not any(report.is_short for report in reports):
             return told
-        wish = replace(
-            self._wish,
-            ranks=tuple(tuple(starmap(ReaderWish, report.wishes)) for report in reports),
+        request = replace(
+            self._request,
+            ranks=tuple(tuple(starmap(ReaderRequest, report.wishes)) for report in reports),
             shards_left=self._longest and examples_left // self._longest,
         )
         beyond_ends = Ranges.union(map(rest_of_slot, ends))
-        return told | {"ranks": self._claims.ask_for_stream(wish, beyond_ends).ranks}
+        return told | {"ranks": self._claims.ask_for_stream(request, beyond_ends).ranks}

@@ -43,7 +43,7 @@ from gossamer.cluster.process.user_learners import (
     decode_layout,
     pieces_of,
 )
-from gossamer.cluster.progress_lines import Position, position_of
+from gossamer.cluster.progress_lines import ProgressPoint, position_of
 from gossamer.cluster.storage.checkpoint import REMAINDER_STEM, Remainder, SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
@@ -108,7 +108,7 @@ class SyncerProcess(Process):
     _share: SyncerShare | None = None  # what its state holds of the model; None: it has a replica
     _model: nn.Module | None = None  # a recipe's, until its first values are taken
 
-    _run_position: Position | None = None
+    _run_position: ProgressPoint | None = None
     _outliving: asyncio.Task[None] | None = None  # its learners, after a signal
 
     def __init__(
@@ -203,8 +203,8 @@ class SyncerProcess(Process):
         )
         self._others_train = status.phase == "running"
         if self._copies is not None:
-            own = self._home.below(name, run_id=self.run_id)
-            self._at_url = SyncerCopies(own, self._rounds, self._copies)
+            syncer_home = self._home.below(name, run_id=self.run_id)
+            self._at_url = SyncerCopies(syncer_home, self._rounds, self._copies)
         self._keep(self._rounds)
         self._journal = self._new_journal(root)
 
@@ -282,7 +282,7 @@ class SyncerProcess(Process):
                     async with asyncio.timeout(self._report_every_s):
                         self._run_position = position_of(await self._client.status())
 
-    def _position(self) -> Position | None:
+    def _position(self) -> ProgressPoint | None:
         """Return the run's position, as a syncer has no steps and no loss of its own."""
         return self._run_position if self.summary is None else None
 
@@ -500,8 +500,8 @@ class SyncerProcess(Process):
 
     def _saves_each_merge(self, state: MethodState) -> bool:
         """Return whether a merge is saved before it is sent, and not only for a round."""
-        own = (self.job.checkpoint_every, *self._intervals.values())
-        is_asked = 1 in (self._newest_view().checkpoints.given, *own)
+        intervals = (self.job.checkpoint_every, *self._intervals.values())
+        is_asked = 1 in (self._newest_view().checkpoints.given, *intervals)
         return not state.recovers_merges or (is_asked and not self._merges_often)
 
     @property

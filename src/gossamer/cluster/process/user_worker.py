@@ -200,7 +200,7 @@ class UserWorkerProcess(WorkerProcess):
         leaves, is_end = self._is_last(state), state.rounds_completed >= ctx.num_rounds
         # Unmerged steps reach a mean of the replicas. Own data resumes only with this checkpoint.
         is_averaged = is_end and not self._method.starts_from_syncers(ctx.num_workers)
-        keeps = is_averaged or ((leaves or is_end) and not position.course.shares_data)
+        keeps = is_averaged or ((leaves or is_end) and not position.data_plan.shares_data)
         view = self._newest_view()
         await position.pass_boundary(
             self._replica,

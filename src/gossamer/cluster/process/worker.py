@@ -40,7 +40,7 @@ from gossamer.cluster.process.shutdown import (
 )
 from gossamer.cluster.process.state_source import SavedStates, StateSource, pack_for_joiner
 from gossamer.cluster.process.syncer_link import SyncerLink
-from gossamer.cluster.progress_lines import Position, print_progress
+from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
@@ -459,11 +459,11 @@ class WorkerProcess(Process, Worker):
         rounds = self.progress.rounds_completed + min(1.0, steps / self._method.inner_steps)
         return min(1.0, rounds / max(1, self._last_round))
 
-    def _position(self) -> Position | None:
+    def _position(self) -> ProgressPoint | None:
         progress = self.progress
         if progress.starting or not (self._in_method or self.summary):
             return None
-        return Position(
+        return ProgressPoint(
             rounds_completed=progress.rounds_completed,
             num_rounds=self._last_round,
             step=self._replica.steps_completed,
@@ -810,15 +810,15 @@ class WorkerProcess(Process, Worker):
         if isinstance(self._engine, Engine):
             return DatasetSize.of_task(self._engine, self._replica)
         agreement = self._newest_view().agreement
-        own = dict(enumerate(agreement.sites if agreement else ())).get(self.peer_id)
-        if not (examples := self._client.own_data.examples) or own is None:
+        site_data = dict(enumerate(agreement.sites if agreement else ())).get(self.peer_id)
+        if not (examples := self._client.own_data.examples) or site_data is None:
             return DatasetSize(examples, self.loader_length)
-        return DatasetSize(examples, examples / (own.batch * own.accumulate))
+        return DatasetSize(examples, examples / (site_data.batch * site_data.accumulate))
 
     def _goodput(self) -> float | None:
         """Return this site's goodput so far, with its earlier processes and the time between."""
-        own = SiteTime(useful_s=self.progress.useful_s(), time_s=self.progress.elapsed_s())
-        return (self._client.answer.earlier + own).goodput
+        site_time = SiteTime(useful_s=self.progress.useful_s(), time_s=self.progress.elapsed_s())
+        return (self._client.answer.earlier + site_time).goodput
 
     def _report_boundary(self, fields: dict[str, Any]) -> None:
         """Report a round when the checkpoints up to it are written: listeners read them."""

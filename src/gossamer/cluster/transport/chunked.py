@@ -16,7 +16,7 @@ from torch import Tensor
 
 from gossamer.cluster.transport.copier import Copy
 from gossamer.cluster.transport.inbox import IncomingMessage
-from gossamer.cluster.transport.pacing import Meter, RateLimiter, Turn
+from gossamer.cluster.transport.pacing import Meter, RateLimiter, WriteTurn
 from gossamer.cluster.transport.route import Route
 from gossamer.cluster.transport.stream import PROGRESS_S, WAITS, ReceivingStream, SendingStream
 from gossamer.cluster.transport.wire import (
@@ -48,7 +48,7 @@ class ChunkWriter:
     def __init__(self, route: Route, limiter: RateLimiter) -> None:
         self._route = route
         self._limiter = limiter
-        self._turn = Turn(route.turn)
+        self._turn = WriteTurn(route.turn)
         self._eager_bytes = 0  # of the route's, until the receiver's "go"
 
     async def write(self, stream: SendingStream, payload: Tensor | Copy) -> None:
@@ -82,7 +82,7 @@ class ChunkWriter:
     def end_attempt(self) -> None:
         """See `Writer.end_attempt`."""
         self._give_back()
-        self._turn = Turn(self._route.turn)
+        self._turn = WriteTurn(self._route.turn)
 
     def end(self) -> None:
         """Do nothing, as chunks end with their stream."""

@@ -7,6 +7,8 @@ import math
 import threading
 from collections.abc import Awaitable, Callable
 
+from gossamer.migrations.modules import former_names
+
 _CONTINUES_S = 0.1
 """A sender that returns within this time was busy or woken late: the link was not idle."""
 
@@ -90,7 +92,7 @@ class Meter:
         return self._recent_bytes * math.exp(self.moved_at - now)
 
 
-class Turn:
+class WriteTurn:
     """One message's turn to write to a peer.
 
     Messages that were written concurrently would share the link and all complete at the end.
@@ -170,3 +172,6 @@ class Watchdog:
                 return
             self._due = now + self._period_s / 8
         self._timer = self._loop.call_at(self._due, self._check)
+
+
+__getattr__ = former_names(__name__)

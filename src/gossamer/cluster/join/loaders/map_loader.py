@@ -151,10 +151,12 @@ class KeyedLoader(PreparedLoader):
 
     def _batches_of(self, queue: StepQueue, index: int) -> list[list[int]]:
         """Return this rank's places in each batch of a queued step; repeated if there are few."""
-        *before, step = (own for own in map(queue.peek, range(index + 1)) if own is not None)
+        *before, step = (
+            queued for queued in map(queue.peek, range(index + 1)) if queued is not None
+        )
         places = list(step.places)
         if self.cursor is not None:
-            start = queue.read + sum(len(own.places) for own in before)
+            start = queue.read + sum(len(queued.places) for queued in before)
             places = list(range(start, start + len(places)))
         rank, ranks = self._share
         parts = self.accumulate * ranks

@@ -63,7 +63,7 @@ class PreparedLoader(DataLoader[Any], ABC):
         has_told_length: the program has asked for `len`.
         shown_length: what `len` gives for now, in place of the site's share.
         cursor: of examples that only this site reads; None if any site can train them.
-        former_cursor, dealt_shards, counts_batches: see `Course`.
+        former_cursor, dealt_shards, counts_batches: see `DataPlan`.
     """
 
     accumulate = optimizer_steps = site_batch = 1
@@ -170,9 +170,9 @@ class PreparedLoader(DataLoader[Any], ABC):
         """
         if is_final not in self._sites:
             self._sites[is_final] = self._run.exchange(self.site_data, is_final=is_final)
-        sites = [(own, (own if is_final else self).accumulate) for own in self._sites[is_final]]
-        sizes = tuple(own.batch * count for own, count in sites)
-        counts = [self._examples] if self._is_shared else [own.examples for own, _ in sites]
+        sites = [(site, (site if is_final else self).accumulate) for site in self._sites[is_final]]
+        sizes = tuple(site.batch * count for site, count in sites)
+        counts = [self._examples] if self._is_shared else [site.examples for site, _ in sites]
         examples = min(ENDLESS, sum(ENDLESS if count is None else count for count in counts))
         if examples == ENDLESS and self._is_by_epochs:
             raise ConfigError(
@@ -183,9 +183,9 @@ class PreparedLoader(DataLoader[Any], ABC):
                 f"run.prepare: the dataset has {examples} examples, and one step needs "
                 f"{needed}; give more data, or use smaller batches or `drop_last=False`"
             )
-        least = max(own.ranks * count for own, count in sites)
+        least = max(site.ranks * count for site, count in sites)
         # `drop_last` drops no whole batch, which a `len` before `accumulate` may have counted.
-        has_last_batch = examples % sum(sizes) >= sum(own.batch for own, _ in sites)
+        has_last_batch = examples % sum(sizes) >= sum(site.batch for site, _ in sites)
         drops_last = self._drops_last and not has_last_batch
         return Batching(
             examples,

@@ -46,7 +46,7 @@ def generators_kept() -> Iterator[None]:
 
 def stock_name(sampler: object) -> str | None:
     """Return the library's class by which a sampler iterates; None for a custom sampler."""
-    kind = next((own for own in type(sampler).__mro__ if "__iter__" in vars(own)), object)
+    kind = next((base for base in type(sampler).__mro__ if "__iter__" in vars(base)), object)
     return kind.__name__ if kind.__module__.partition(".")[0] in _LIBRARIES else None
 
 

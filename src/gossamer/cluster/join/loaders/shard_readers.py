@@ -126,7 +126,7 @@ class ShardReaders:
         self._results: Iterator[_Result] | None = None
 
     def wishes(self, count: int) -> list[tuple[int | None, int]]:
-        """Return each reader's `ReaderWish`, such that `count` more places even out their work."""
+        """Return each `ReaderRequest`, such that `count` more places even out the readers' work."""
         batch, counts = self._shards.batch, [0] * len(self._tasks)
         loads = [len(waiting) for waiting in self._tasks]
         for left in range(count, 0, -batch):

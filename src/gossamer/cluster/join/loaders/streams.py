@@ -25,10 +25,10 @@ _UNEVEN_SHARDS_MIN = 8  # for each reader; with fewer, one more shard is too une
 _KEPT = 4  # batches that a loop may look at and draw again
 
 
-def length_of(own: Any) -> int | None:
+def length_of(data: Any) -> int | None:
     """Return the length of a dataset or sampler; None if it has none."""
     try:
-        return len(own)
+        return len(data)
     except (TypeError, NotImplementedError):
         return None
 

@@ -18,13 +18,13 @@ _SETTINGS = ("batch_size", "drop_last", "collate_fn", "num_workers", "pin_memory
 _MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # which a copy replaces
 
 
-def shallow_copy(own: Any) -> Any:
+def shallow_copy(original: Any) -> Any:
     """Return `copy.copy(own)`, even of a wrapper whose `__getattr__` reads its own attribute."""
     try:
-        return copy.copy(own)
+        return copy.copy(original)
     except RecursionError:
-        new = object.__new__(type(own))
-        vars(new).update(vars(own))
+        new = object.__new__(type(original))
+        vars(new).update(vars(original))
         return new
 
 
@@ -33,8 +33,8 @@ def is_of(value: object, library: str, name: str) -> bool:
     return isinstance(value, getattr(sys.modules.get(library), name, ()))
 
 
-def _is_of_accelerate(own: object) -> bool:
-    return type(own).__module__ == "accelerate.data_loader"
+def _is_of_accelerate(value: object) -> bool:
+    return type(value).__module__ == "accelerate.data_loader"
 
 
 def start_on_cpu(loader: DataLoader[Any]) -> None:

@@ -93,7 +93,7 @@ class ZeroParameters(UserParameters):
     def _follow_masters(self, slots: Sequence[int], shares: Tensor | None = None) -> None:
         """Round each part where its master weights are; `shares` need not be sent again."""
         for slot in slots:
-            master, weight = self._master_views[slot], local_part(self._owns[slot])
+            master, weight = self._master_views[slot], local_part(self._by_slot[slot])
             if self._is_partitioned or not isinstance(master, Partitioned):
                 weight.copy_(local_part(master))
                 continue
