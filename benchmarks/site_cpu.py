@@ -35,7 +35,7 @@ from torch.distributed.fsdp import fully_shard
 import gossamer as gm
 from gossamer.cluster.coordinator.server import serve
 from gossamer.cluster.job import user_configuration
-from gossamer.cluster.join.site import local_part
+from gossamer.cluster.join.ranks.site import local_part
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.user_syncer import UserSyncerJob, UserSyncerProcess
 from gossamer.cluster.settings import CoordinatorSettings

@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from gossamer.cluster.export import read_average, read_vectors
-from gossamer.cluster.join.parameters import plain_parts, unwrapped
-from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.cluster.join.state.parameters import plain_parts, unwrapped
 from gossamer.cluster.storage.selection import read_label, select_models
 from gossamer.errors import ConfigError
 from gossamer.exporting import shapes_in

@@ -64,6 +64,8 @@ NAMES = {
     "gossamer:TaskSettings": "tasks.settings",
     "gossamer.cluster.join:Run": "cluster.join.run",
     "gossamer.cluster.join:join": "cluster.join.joining",
+    "gossamer.cluster.join.engine:UserEngine": "cluster.join.engine.engine",
+    "gossamer.cluster.join.watchdog:RankWatchdog": "cluster.join.watchdog.watchdog",
     "gossamer.comm.context:TrainReport": "training.replica",
     "gossamer.config:load_recipe": "recipe.loading",
     "gossamer.training.causal_lm:CausalLMTask": "tasks.causal_lm",

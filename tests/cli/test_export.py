@@ -17,7 +17,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.export import export_averaged, worker_folder
-from gossamer.cluster.join.engine import UserEngine
+from gossamer.cluster.join.engine.engine import UserEngine
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints

@@ -21,7 +21,7 @@ import torch
 import torch.distributed as dist
 
 import gossamer as gm
-from gossamer.cluster.join import watchdog
+from gossamer.cluster.join.watchdog import watchdog
 from gossamer.errors import Interrupted
 from gossamer.methods import build_method
 from gossamer.sharding import channels

@@ -30,13 +30,13 @@ from torch.distributed.tensor.parallel import (
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
-from gossamer.cluster.join.closure import ClosureEngine
-from gossamer.cluster.join.copies import CopyCheck
-from gossamer.cluster.join.optimizer import UserOptimizer, forms_of
-from gossamer.cluster.join.parameters import UserParameters
-from gossamer.cluster.join.process_group import GroupSite
+from gossamer.cluster.join.engine.closure import ClosureEngine
+from gossamer.cluster.join.ranks.process_group import GroupSite
+from gossamer.cluster.join.ranks.site import ALONE
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.join.state.copies import CopyCheck
+from gossamer.cluster.join.state.optimizer import UserOptimizer, forms_of
+from gossamer.cluster.join.state.parameters import UserParameters
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.notices import Channel

@@ -27,7 +27,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
-from gossamer.cluster.join.process_group import GroupSite
+from gossamer.cluster.join.ranks.process_group import GroupSite
 from gossamer.errors import ConfigError, Interrupted
 from gossamer.methods import build_method
 

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.join.process_group import GroupSite
-from gossamer.cluster.join.site import ALONE, Site, share_of
+from gossamer.cluster.join.ranks.process_group import GroupSite
+from gossamer.cluster.join.ranks.site import ALONE, Site, share_of
 from gossamer.sharding.channels import connect_channels
 from gossamer.utils.seeding import torch_stream
 from harnesses.joining import coordinator_and_syncers

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.job import Losses, Queued
-from gossamer.cluster.join.handoff import EndOfPart
-from gossamer.cluster.join.site import ALONE
-from gossamer.cluster.join.turns import TurnEngine
+from gossamer.cluster.join.engine.handoff import EndOfPart
+from gossamer.cluster.join.engine.turns import TurnEngine
+from gossamer.cluster.join.ranks.site import ALONE
 from gossamer.sharding import gathered
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write

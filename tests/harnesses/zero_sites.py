@@ -22,8 +22,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.join.exchange import Exchange
-from gossamer.cluster.join.process_group import site_of
+from gossamer.cluster.join.engine.exchange import Exchange
+from gossamer.cluster.join.ranks.process_group import site_of
 from gossamer.cluster.join.zero.parameters import ZeroParameters
 from gossamer.cluster.join.zero.partitions import partitions_of
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers

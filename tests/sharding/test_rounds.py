@@ -10,8 +10,8 @@ import pytest
 import torch
 
 import gossamer as gm
-from gossamer.cluster.join.engine import UserEngine
-from gossamer.cluster.join.exchange import Exchange
+from gossamer.cluster.join.engine.engine import UserEngine
+from gossamer.cluster.join.engine.exchange import Exchange
 from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.site_path import SitePath
 from harnesses.thread_sites import train_sites

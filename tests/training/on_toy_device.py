@@ -26,8 +26,8 @@ from torch.distributed.tensor import DeviceMesh, DTensor, Shard
 
 import gossamer as gm
 from gossamer.cluster.job import Job
-from gossamer.cluster.join.process_group import GroupSite
-from gossamer.cluster.join.sample_counts import SampleCounts
+from gossamer.cluster.join.engine.sample_counts import SampleCounts
+from gossamer.cluster.join.ranks.process_group import GroupSite
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.logged import LoggedValues, checked_values
 from gossamer.cluster.process.syncer import SyncerProcess

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.engine import UserEngine
+from gossamer.cluster.join.engine.engine import UserEngine
 from gossamer.cluster.process.trainer import ProcessProgress, ThreadTrainer
 from gossamer.comm.context import Context, Round
 from gossamer.errors import ConfigError, NonFiniteError

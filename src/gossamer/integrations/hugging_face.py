@@ -14,10 +14,10 @@ from typing import Any
 from torch import nn
 from torch.utils.data import IterableDataset
 
-from gossamer.cluster.join.hyperparameters import values_in, warn_of_restored
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.run_length import LENGTHS_APART
+from gossamer.cluster.join.schedule.hyperparameters import values_in, warn_of_restored
+from gossamer.cluster.join.schedule.run_length import LENGTHS_APART
 from gossamer.cluster.join.trainer_data import shuffle_anew
 from gossamer.cluster.join.trainer_run import MARK, TrainerRun
 from gossamer.errors import ConfigError, RunFailed

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset
 
-from gossamer.cluster.join.hyperparameters import values_in, warn_of_restored
 from gossamer.cluster.join.loaders.streams import nodes_of
 from gossamer.cluster.join.run import Run
+from gossamer.cluster.join.schedule.hyperparameters import values_in, warn_of_restored
 from gossamer.cluster.join.trainer_data import shuffle_anew
 from gossamer.cluster.join.trainer_run import MARK, TrainerRun
 from gossamer.cluster.process.position import ENDLESS

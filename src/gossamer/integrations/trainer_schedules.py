@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Self
 
-from gossamer.cluster.join.schedules import evaluate_within
+from gossamer.cluster.join.schedule.schedules import evaluate_within
 from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
 

@@ -26,6 +26,32 @@ MOVED = {
     "cluster.control": "cluster.coordinator.client",
     "cluster.handshake": "cluster.net.tls_diagnosis",
     "cluster.inbox": "cluster.transport.inbox",
+    "cluster.join.closure": "cluster.join.engine.closure",
+    "cluster.join.commands": "cluster.join.ranks.commands",
+    "cluster.join.copies": "cluster.join.state.copies",
+    "cluster.join.evaluation": "cluster.join.engine.evaluation",
+    "cluster.join.generators": "cluster.join.state.generators",
+    "cluster.join.handoff": "cluster.join.engine.handoff",
+    "cluster.join.hangs": "cluster.join.watchdog.hangs",
+    "cluster.join.heartbeats": "cluster.join.watchdog.heartbeats",
+    "cluster.join.hyperparameters": "cluster.join.schedule.hyperparameters",
+    "cluster.join.kept_state": "cluster.join.state.kept_state",
+    "cluster.join.loop_rates": "cluster.join.schedule.loop_rates",
+    "cluster.join.master_weights": "cluster.join.state.master_weights",
+    "cluster.join.optimizer": "cluster.join.state.optimizer",
+    "cluster.join.parameters": "cluster.join.state.parameters",
+    "cluster.join.process_group": "cluster.join.ranks.process_group",
+    "cluster.join.rate_checks": "cluster.join.schedule.rate_checks",
+    "cluster.join.run_length": "cluster.join.schedule.run_length",
+    "cluster.join.schedule_pacing": "cluster.join.schedule.schedule_pacing",
+    "cluster.join.scheduler_kinds": "cluster.join.schedule.scheduler_kinds",
+    "cluster.join.schedules": "cluster.join.schedule.schedules",
+    "cluster.join.signals": "cluster.join.watchdog.signals",
+    "cluster.join.site": "cluster.join.ranks.site",
+    "cluster.join.state_device": "cluster.join.state.state_device",
+    "cluster.join.step_check": "cluster.join.engine.step_check",
+    "cluster.join.tensor_parallel": "cluster.join.ranks.tensor_parallel",
+    "cluster.join.user_state": "cluster.join.state.user_state",
     "cluster.journal": "cluster.storage.journal",
     "cluster.keeper": "launch.reaper",
     "cluster.launch": "launch.supervisor",
@@ -35,11 +61,11 @@ MOVED = {
     "cluster.listener_thread": "cluster.join.events",
     "cluster.on_ray": "launch.ray_backend",
     "cluster.outbox": "cluster.transport.sender",
-    "cluster.overwrites": "cluster.join.master_weights",
-    "cluster.own_model": "cluster.join.engine",
-    "cluster.own_optimizer": "cluster.join.optimizer",
-    "cluster.own_signals": "cluster.join.signals",
-    "cluster.own_values": "cluster.join.parameters",
+    "cluster.overwrites": "cluster.join.state.master_weights",
+    "cluster.own_model": "cluster.join.engine.engine",
+    "cluster.own_optimizer": "cluster.join.state.optimizer",
+    "cluster.own_signals": "cluster.join.watchdog.signals",
+    "cluster.own_values": "cluster.join.state.parameters",
     "cluster.own_work": "cluster.join.job",
     "cluster.pacing": "cluster.transport.pacing",
     "cluster.placement": "cluster.environment",
@@ -50,15 +76,15 @@ MOVED = {
     "cluster.reservations": "cluster.coordinator.reservations",
     "cluster.results": "cluster.storage.results",
     "cluster.route": "cluster.transport.route",
-    "cluster.site": "cluster.join.site",
-    "cluster.site_errors": "cluster.join.site",
-    "cluster.site_group": "cluster.join.process_group",
+    "cluster.site": "cluster.join.ranks.site",
+    "cluster.site_errors": "cluster.join.ranks.site",
+    "cluster.site_group": "cluster.join.ranks.process_group",
     "cluster.store": "cluster.coordinator.store",
     "cluster.syncer": "cluster.process.syncer",
     "cluster.tape": "cluster.storage.tape",
     "cluster.tensor_file": "cluster.storage.tensor_file",
     "cluster.trainer": "cluster.process.trainer",
-    "cluster.turns": "cluster.join.handoff",
+    "cluster.turns": "cluster.join.engine.handoff",
     "cluster.url_copy": "cluster.storage.remote",
     "cluster.wait_notes": "cluster.process.wait_log",
     "cluster.wire": "cluster.transport.wire",
@@ -169,8 +195,8 @@ MOVED = {
 }
 # By the present name of the module that had them.
 RENAMED = {
-    "cluster.join.handoff:Asked": "cluster.join.handoff:EngineRequest",
-    "cluster.join.hangs:Position": "cluster.join.hangs:StackSample",
+    "cluster.join.engine.handoff:Asked": "cluster.join.engine.handoff:EngineRequest",
+    "cluster.join.watchdog.hangs:Position": "cluster.join.watchdog.hangs:StackSample",
     "cluster.join.run:join": "cluster.join.joining:join",
     "cluster.process.position:Course": "cluster.process.position:DataPlan",
     "cluster.progress_lines:Position": "cluster.progress_lines:ProgressPoint",
@@ -178,13 +204,20 @@ RENAMED = {
     "order.messages:Wish": "order.messages:DataRequest",
     "runtime.remedies:Exchange": "runtime.remedies:RoundSeconds",
 }
+_NOW_PACKAGES = {
+    "cluster.join.engine": "cluster.join.engine.engine",
+    "cluster.join.watchdog": "cluster.join.watchdog.watchdog",
+}
 
 
 def former_names(module: str) -> Callable[[str], Any]:
-    """Return the `__getattr__` of a module that has entries in `RENAMED`."""
+    """Return the `__getattr__` of a module that is in `RENAMED`, or has become a package."""
+    path = module.removeprefix(_PREFIX)
 
     def find(name: str) -> Any:
-        if (now := RENAMED.get(f"{module.removeprefix(_PREFIX)}:{name}")) is None:
+        if path in _NOW_PACKAGES:
+            return getattr(importlib.import_module(_PREFIX + _NOW_PACKAGES[path]), name)
+        if (now := RENAMED.get(f"{path}:{name}")) is None:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         home, _, name = now.partition(":")
         return getattr(importlib.import_module(_PREFIX + home), name)

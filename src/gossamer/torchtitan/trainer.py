@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossamer.cluster.join.joining import join
+from gossamer.cluster.join.ranks.site import local_part
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.site import local_part
 from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.errors import ConfigError
 from gossamer.notices import notify

@@ -15,7 +15,7 @@ from torch import nn
 import gossamer as gm
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.store import Store
-from gossamer.cluster.join.evaluation import sums_of
+from gossamer.cluster.join.engine.evaluation import sums_of
 from gossamer.measure.pooled import pool
 
 

@@ -14,9 +14,9 @@ from torch.optim import lr_scheduler as lr
 import gossamer as gm
 from gossamer.cluster.changes import check_changes
 from gossamer.cluster.coordinator.step_offsets import StepOffsets
-from gossamer.cluster.join.hyperparameters import Hyperparameters
-from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
-from gossamer.cluster.join.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.schedule.hyperparameters import Hyperparameters
+from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.settings import CoordinatorSettings
 from gossamer.errors import ConfigError
 from gossamer.methods import Method

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.join.evaluation import sums_of
+from gossamer.cluster.join.engine.evaluation import sums_of
 from gossamer.cluster.storage.selection import select_models
 from gossamer.comm.syncers.reports import Unmerged
 from gossamer.measure.sketches import sketch_parameters

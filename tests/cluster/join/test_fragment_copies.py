@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.job import Job
-from gossamer.cluster.join.engine import UserEngine
-from gossamer.cluster.join.handoff import EndOfPart
+from gossamer.cluster.join.engine.engine import UserEngine
+from gossamer.cluster.join.engine.handoff import EndOfPart
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process import base, trainer
 from gossamer.cluster.process.syncer import SyncerProcess

@@ -24,9 +24,9 @@ import gossamer as gm
 from gossamer import cli
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.clock import Clock
-from gossamer.cluster.join.engine import UserEngine
-from gossamer.cluster.join.handoff import EndOfPart
-from gossamer.cluster.join.optimizer import UserOptimizer
+from gossamer.cluster.join.engine.engine import UserEngine
+from gossamer.cluster.join.engine.handoff import EndOfPart
+from gossamer.cluster.join.state.optimizer import UserOptimizer
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, issue
 from gossamer.cluster.site_name import site_name
 from gossamer.cluster.transport.pacing import RateLimiter

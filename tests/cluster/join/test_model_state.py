@@ -17,11 +17,11 @@ from torch import Tensor, nn
 from torch.testing._internal.two_tensor import TwoTensor
 
 import gossamer as gm
-from gossamer.cluster.join.ema import Ema
-from gossamer.cluster.join.engine import UserEngine
-from gossamer.cluster.join.kept_state import KeptState
-from gossamer.cluster.join.optimizer import UserOptimizer
-from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.join.engine.engine import UserEngine
+from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.cluster.join.state.ema import Ema
+from gossamer.cluster.join.state.kept_state import KeptState
+from gossamer.cluster.join.state.optimizer import UserOptimizer
 from gossamer.cluster.process import worker as worker_module
 from gossamer.errors import ConfigError
 from gossamer.exporting import export_run

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
-from gossamer.cluster.join.optimizer import UserOptimizer
+from gossamer.cluster.join.state.optimizer import UserOptimizer
 from gossamer.errors import ConfigError
 from harnesses import optimizers
 from harnesses.joining import coordinator

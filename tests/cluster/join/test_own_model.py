@@ -16,10 +16,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from gossamer.cluster.join.engine import OVER_READS_MAX, UserEngine
-from gossamer.cluster.join.handoff import EndOfPart, Handoff
-from gossamer.cluster.join.master_weights import OverwriteCheck
-from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
+from gossamer.cluster.join.engine.engine import OVER_READS_MAX, UserEngine
+from gossamer.cluster.join.engine.handoff import EndOfPart, Handoff
+from gossamer.cluster.join.state.master_weights import OverwriteCheck
+from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.errors import ConfigError
 from gossamer.runtime.identity.description import check_model
 from gossamer.runtime.participant import Stopped

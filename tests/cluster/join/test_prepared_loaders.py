@@ -17,7 +17,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 import gossamer as gm
 from gossamer.cluster.coordinator.declarations import difference
 from gossamer.cluster.join.loaders import LoaderRun, prepared_loader, streams
-from gossamer.cluster.join.tensor_parallel import data_rank
+from gossamer.cluster.join.ranks.tensor_parallel import data_rank
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.order.division import Division
 from gossamer.order.messages import Grant

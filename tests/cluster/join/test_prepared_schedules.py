@@ -13,8 +13,8 @@ from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.join.loop_rates import LoopRates
-from gossamer.cluster.join.program_schedules import ProgramSchedules
+from gossamer.cluster.join.schedule.loop_rates import LoopRates
+from gossamer.cluster.join.schedule.program_schedules import ProgramSchedules
 from gossamer.errors import ConfigError, TooLate
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled

@@ -18,9 +18,9 @@ from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.join.generators import GlobalGenerators
-from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
-from gossamer.cluster.join.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.state.generators import GlobalGenerators
+from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.errors import TooLate
 from harnesses.joining import PATIENCE_S, coordinator, coordinator_and_syncers
 from harnesses.tiers import scheduled

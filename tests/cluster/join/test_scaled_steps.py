@@ -11,8 +11,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from gossamer.cluster.join.scaled_steps import ScaledSteps
-from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.cluster.join.schedule.scaled_steps import ScaledSteps
 from gossamer.cluster.storage.selection import read_label
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.order.queue import StepQueue
@@ -163,7 +163,7 @@ def test_a_falling_rate_of_sgd_is_held_only_on_request(tmp_path, setting, later)
 
 def test_the_guard_expects_the_longer_updates_of_a_run_that_grows(tmp_path, monkeypatch):
     monkeypatch.setattr(StepQueue, "stride", property(lambda own: 20 if own.step >= 3 * H else 1))
-    monkeypatch.setattr("gossamer.cluster.join.step_cut.safe_rate", lambda _: 1.0)
+    monkeypatch.setattr("gossamer.cluster.join.schedule.step_cut.safe_rate", lambda _: 1.0)
     assert factors_of(tmp_path, DILOCO)[0][-1] == 40
     journal = "".join(path.read_text() for path in tmp_path.glob("run/worker-*/*.jsonl"))
     assert journal and "updates_jumped" not in journal and "update_rejected" not in journal

@@ -14,8 +14,8 @@ from torch import nn
 from torch.optim import lr_scheduler as schedulers
 
 import gossamer as gm
-from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
-from gossamer.cluster.join.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from harnesses.joining import coordinator
 from harnesses.notices import noticed
 

@@ -18,9 +18,9 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.testing import assert_close
 
 import gossamer as gm
-from gossamer.cluster.join.ema import Ema
-from gossamer.cluster.join.models import as_module, outside_parameters
-from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.cluster.join.state.ema import Ema
+from gossamer.cluster.join.state.models import as_module, outside_parameters
 from gossamer.errors import ConfigError
 from gossamer.exporting import export_run
 from gossamer.methods import METHODS

@@ -19,8 +19,8 @@ from transformers import Trainer, TrainingArguments
 
 import gossamer as gm
 from gossamer.cluster.join import Run
-from gossamer.cluster.join.parameters import UserParameters
-from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.cluster.join.state.parameters import UserParameters
 from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
 from gossamer.exporting import export_run
 from gossamer.integrations import GossamerCallback, LightningCallback

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 
-from gossamer.cluster.join import process_group
-from gossamer.cluster.join.process_group import GroupSite
+from gossamer.cluster.join.ranks import process_group
+from gossamer.cluster.join.ranks.process_group import GroupSite
 from gossamer.errors import RunFailed
 
 
@@ -52,7 +52,7 @@ def test_a_long_wait_names_it_too(
 
 NEVER_ENTERED = """
 import os, sys, torch, torch.distributed as dist
-from gossamer.cluster.join.process_group import GroupSite
+from gossamer.cluster.join.ranks.process_group import GroupSite
 from gossamer.sharding import group
 group.TICK_S = 0.05
 child = os.fork()

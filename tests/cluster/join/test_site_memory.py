@@ -19,10 +19,10 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.cluster.export import save_model
-from gossamer.cluster.join.models import tensors_to_save
-from gossamer.cluster.join.optimizer import UserOptimizer
-from gossamer.cluster.join.parameters import UserParameters
-from gossamer.cluster.join.site import ALONE, Site
+from gossamer.cluster.join.ranks.site import ALONE, Site
+from gossamer.cluster.join.state.models import tensors_to_save
+from gossamer.cluster.join.state.optimizer import UserOptimizer
+from gossamer.cluster.join.state.parameters import UserParameters
 from gossamer.comm.state import state_tensors
 from gossamer.methods import METHODS
 from gossamer.training.layout import copy_of

@@ -41,7 +41,9 @@ def test_no_streams_race(name: str, tmp_path: Path) -> None:
 
 
 def test_a_missing_wait_is_found(tmp_path: Path) -> None:
-    (rank,), _ = run_sanitized(tmp_path, Case(without=("gossamer.cluster.join.turns.mark_queued",)))
+    (rank,), _ = run_sanitized(
+        tmp_path, Case(without=("gossamer.cluster.join.engine.turns.mark_queued",))
+    )
     assert any("on stream 0" in race and "cluster.join" in race for race in rank.races)
 
 

@@ -16,7 +16,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import gossamer as gm
-from gossamer.cluster.join.tensor_parallel import ranks_per_batch
+from gossamer.cluster.join.ranks.tensor_parallel import ranks_per_batch
 from harnesses.joining import PATIENCE_S, with_syncers
 
 

@@ -18,8 +18,8 @@ from transformers import Trainer, TrainingArguments
 
 import gossamer as gm
 from gossamer.cluster.join import Run
-from gossamer.cluster.join.run_length import RunLength, TokenCheck
-from gossamer.cluster.join.schedules import length_warning, steps_left_in
+from gossamer.cluster.join.schedule.run_length import RunLength, TokenCheck
+from gossamer.cluster.join.schedule.schedules import length_warning, steps_left_in
 from gossamer.cluster.process import idling
 from gossamer.integrations import GossamerCallback, LightningCallback
 from gossamer.launch.program_recipe import of_user_loops, program_settings

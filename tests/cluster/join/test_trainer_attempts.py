@@ -15,7 +15,7 @@ from transformers import Trainer, TrainerCallback, TrainingArguments, get_schedu
 
 import gossamer as gm
 from gossamer.cluster.join import Run
-from gossamer.cluster.join.schedules import check_pace
+from gossamer.cluster.join.schedule.schedules import check_pace
 from gossamer.integrations import GossamerCallback
 from harnesses.joining import coordinator
 from harnesses.notices import noticed

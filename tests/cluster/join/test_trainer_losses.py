@@ -12,9 +12,9 @@ from torch import nn
 from torch._dynamo.testing import CompileCounter
 from torch.utils.data import DataLoader, IterableDataset
 
-from gossamer.cluster.join.site import ALONE
+from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.cluster.join.state.user_state import UserState
 from gossamer.cluster.join.trainer_data import shuffle_anew
-from gossamer.cluster.join.user_state import UserState
 from gossamer.integrations.hooks import StepFigures
 from harnesses.notices import noticed
 

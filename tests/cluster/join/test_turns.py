@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from gossamer.cluster.join.optimizer import UserOptimizer
+from gossamer.cluster.join.state.optimizer import UserOptimizer
 from gossamer.errors import ConfigError
 from gossamer.training.turn import Turn
 from harnesses.joining import PATIENCE_S

@@ -25,9 +25,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer as gm
 from gossamer.cluster.coordinator.state_copies import StateCopies
-from gossamer.cluster.join.generators import GlobalGenerators
-from gossamer.cluster.join.site import ALONE
-from gossamer.cluster.join.user_state import UserState
+from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.cluster.join.state.generators import GlobalGenerators
+from gossamer.cluster.join.state.user_state import UserState
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import write_tensors

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 import gossamer as gm
-from gossamer.cluster.join.engine import UserEngine
+from gossamer.cluster.join.engine.engine import UserEngine
 from gossamer.errors import RunFailed
 from gossamer.methods import METHODS, Method
 from gossamer.runtime.guard.alarms import GUARD_EVENTS

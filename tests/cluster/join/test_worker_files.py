@@ -15,7 +15,7 @@ from torch import nn
 import gossamer as gm
 from gossamer import cli
 from gossamer.cluster.export import save_model
-from gossamer.cluster.join.engine import UserEngine
+from gossamer.cluster.join.engine.engine import UserEngine
 from gossamer.cluster.storage.journal import Journal
 from gossamer.report.run_folder import RunFolder
 from harnesses.joining import coordinator

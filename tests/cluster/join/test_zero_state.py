@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 import gossamer as gm
-from gossamer.cluster.join.optimizer import UserOptimizer, UserSchedule
+from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.errors import ConfigError
 from harnesses.joining import coordinator
 from harnesses.zero_state import (

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.export import save_model
-from gossamer.cluster.join.site import LoneProcess
+from gossamer.cluster.join.ranks.site import LoneProcess
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage import tensor_file
 from gossamer.membership.protocol import Report

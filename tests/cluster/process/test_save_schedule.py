@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 import gossamer as gm
-from gossamer.cluster.join import parameters
+from gossamer.cluster.join.state import parameters
 from gossamer.cluster.process import save_schedule, saving, shutdown
 from gossamer.cluster.process.save_schedule import SaveSchedule
 from gossamer.errors import Interrupted

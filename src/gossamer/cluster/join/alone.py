@@ -13,10 +13,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from gossamer.cluster.join.alone_results import AloneResults
-from gossamer.cluster.join.closure import Closure
-from gossamer.cluster.join.ema import Ema
-from gossamer.cluster.join.engine import Optimizers, Schedulers
-from gossamer.cluster.join.evaluation import (
+from gossamer.cluster.join.engine.closure import Closure
+from gossamer.cluster.join.engine.engine import Optimizers, Schedulers
+from gossamer.cluster.join.engine.evaluation import (
     Evaluate,
     evaluation_mode,
     leaving_no_trace,
@@ -24,14 +23,15 @@ from gossamer.cluster.join.evaluation import (
     sums_of,
 )
 from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break
-from gossamer.cluster.join.loop_rates import LoopRates
-from gossamer.cluster.join.models import Models, as_module, outside_parameters, with_outside
 from gossamer.cluster.join.options import NEEDS_ADDRESS
-from gossamer.cluster.join.parameters import unwrapped
+from gossamer.cluster.join.ranks.tensor_parallel import data_rank, ranks_per_batch
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.tensor_parallel import data_rank, ranks_per_batch
-from gossamer.cluster.join.user_state import Stateful
-from gossamer.cluster.join.zero.engines import optimizer_and_scheduler
+from gossamer.cluster.join.schedule.loop_rates import LoopRates
+from gossamer.cluster.join.state.ema import Ema
+from gossamer.cluster.join.state.models import Models, as_module, outside_parameters, with_outside
+from gossamer.cluster.join.state.parameters import unwrapped
+from gossamer.cluster.join.state.user_state import Stateful
+from gossamer.cluster.join.state.zero_engines import optimizer_and_scheduler
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError

@@ -13,11 +13,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossamer.cluster.join.ema import Ema
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.job import save_user_model
-from gossamer.cluster.join.models import tensors_to_save
-from gossamer.cluster.join.site import named_parameters
+from gossamer.cluster.join.ranks.site import named_parameters
+from gossamer.cluster.join.state.ema import Ema
+from gossamer.cluster.join.state.models import tensors_to_save
 from gossamer.cluster.join.zero.outline import is_partitioned, partitioned_state
 from gossamer.cluster.process.base import Events
 from gossamer.cluster.process.evaluation import report_held_out

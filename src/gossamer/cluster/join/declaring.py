@@ -8,7 +8,7 @@ from pathlib import Path
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.join.loaders import PreparedLoader
 from gossamer.cluster.join.options import Options, ask_coordinator
-from gossamer.cluster.join.site import Site, notify_of_site
+from gossamer.cluster.join.ranks.site import Site, notify_of_site
 from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.remote import Home

@@ -20,9 +20,9 @@ from gossamer.cluster.export import (
     saving_failure,
 )
 from gossamer.cluster.job import StepEngine, user_configuration
-from gossamer.cluster.join.engine import UserEngine
-from gossamer.cluster.join.models import models_by_folder
-from gossamer.cluster.join.parameters import plain_parts, unwrapped
+from gossamer.cluster.join.engine.engine import UserEngine
+from gossamer.cluster.join.state.models import models_by_folder
+from gossamer.cluster.join.state.parameters import plain_parts, unwrapped
 from gossamer.cluster.storage.results import write_final
 from gossamer.membership.settings import Interval
 from gossamer.membership.spec import Moments, SharedSettings

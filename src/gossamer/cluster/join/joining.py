@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gossamer.cluster.join.alone import AloneRun
-from gossamer.cluster.join.closure import ClosureEngine
-from gossamer.cluster.join.engine import Optimizers, Predict, Schedulers, UserEngine
-from gossamer.cluster.join.evaluation import Evaluate, check_evaluate
+from gossamer.cluster.join.engine.closure import ClosureEngine
+from gossamer.cluster.join.engine.engine import Optimizers, Predict, Schedulers, UserEngine
+from gossamer.cluster.join.engine.evaluation import Evaluate, check_evaluate
+from gossamer.cluster.join.engine.turns import TurnEngine
 from gossamer.cluster.join.events import ListenerThread
-from gossamer.cluster.join.models import Models
 from gossamer.cluster.join.options import (
     Options,
     check_given_address,
@@ -34,14 +34,14 @@ from gossamer.cluster.join.options import (
     method_of_run,
     trains_alone,
 )
-from gossamer.cluster.join.parameters import MasterWeights
-from gossamer.cluster.join.process_group import site_of
+from gossamer.cluster.join.ranks.process_group import site_of
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.site_run import SiteRun, leave_abandoned
-from gossamer.cluster.join.state_device import checked_state_on
-from gossamer.cluster.join.turns import TurnEngine
-from gossamer.cluster.join.user_state import Stateful
-from gossamer.cluster.join.zero.engines import group_of
+from gossamer.cluster.join.state.models import Models
+from gossamer.cluster.join.state.parameters import MasterWeights
+from gossamer.cluster.join.state.state_device import checked_state_on
+from gossamer.cluster.join.state.user_state import Stateful
+from gossamer.cluster.join.state.zero_engines import group_of
 from gossamer.cluster.outcome import supervise_program
 from gossamer.cluster.process.base import Events, silent
 from gossamer.cluster.storage.remote import Home

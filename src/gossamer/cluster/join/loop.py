@@ -11,8 +11,8 @@ from typing import Any, TypeVar, overload
 
 from gossamer.cluster.join.loaders import LoaderRun, PreparedLoader, prepared_loader
 from gossamer.cluster.join.loop_exit import ExitHandler, Loop
-from gossamer.cluster.join.program_schedules import ProgramSchedules
-from gossamer.cluster.join.scheduler_kinds import is_scheduler
+from gossamer.cluster.join.schedule.program_schedules import ProgramSchedules
+from gossamer.cluster.join.schedule.scheduler_kinds import is_scheduler
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import SiteData
 from gossamer.notices import notify

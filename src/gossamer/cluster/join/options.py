@@ -16,9 +16,9 @@ import torch.distributed as dist
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.run_settings import method_of
 from gossamer.cluster.environment import PREFIX, WorkerEnvironment, sign_of_launcher
-from gossamer.cluster.join.evaluation import Evaluate
+from gossamer.cluster.join.engine.evaluation import Evaluate
 from gossamer.cluster.join.events import ListenerThread
-from gossamer.cluster.join.site import Site
+from gossamer.cluster.join.ranks.site import Site
 from gossamer.cluster.net.addresses import checked_data_port, join_address
 from gossamer.cluster.net.certs import own_credentials
 from gossamer.cluster.net.link_options import LinkOptions

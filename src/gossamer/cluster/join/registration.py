@@ -11,18 +11,18 @@ from torch import nn
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import reserve_index
 from gossamer.cluster.join import declaring, own_data
-from gossamer.cluster.join.engine import Optimizers, Schedulers
-from gossamer.cluster.join.loop_rates import LoopRates, has_former_schedule
+from gossamer.cluster.join.engine.engine import Optimizers, Schedulers
 from gossamer.cluster.join.options import (
     Options,
     ask_coordinator,
     check_method,
     check_takes_programs,
 )
+from gossamer.cluster.join.ranks.site import Site, notify_of_site
+from gossamer.cluster.join.ranks.tensor_parallel import data_rank
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.schedules import check_pace
-from gossamer.cluster.join.site import Site, notify_of_site
-from gossamer.cluster.join.tensor_parallel import data_rank
+from gossamer.cluster.join.schedule.loop_rates import LoopRates, has_former_schedule
+from gossamer.cluster.join.schedule.schedules import check_pace
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.process.position import ENDLESS, DataPlan
 from gossamer.cluster.storage.remote import Home

@@ -10,12 +10,12 @@ from typing import Any, Self
 
 from torch import Tensor
 
-from gossamer.cluster.join.closure import Closure
-from gossamer.cluster.join.engine import Optimizers, Schedulers
+from gossamer.cluster.join.engine.closure import Closure
+from gossamer.cluster.join.engine.engine import Optimizers, Schedulers
 from gossamer.cluster.join.loop import Loops
-from gossamer.cluster.join.models import Models
 from gossamer.cluster.join.options import allowance_s
-from gossamer.cluster.join.user_state import Stateful
+from gossamer.cluster.join.state.models import Models
+from gossamer.cluster.join.state.user_state import Stateful
 from gossamer.cluster.process.logged import checked_values
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import HeldOutLoss

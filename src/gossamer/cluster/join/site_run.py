@@ -23,10 +23,9 @@ from torch import Tensor, nn
 
 from gossamer.cluster.coordinator.reservations import free_port
 from gossamer.cluster.join import declaring
-from gossamer.cluster.join.closure import Closure, ClosureEngine
-from gossamer.cluster.join.ema import Ema
-from gossamer.cluster.join.engine import Optimizers, Schedulers, UserEngine
-from gossamer.cluster.join.handoff import EndOfPart
+from gossamer.cluster.join.engine.closure import Closure, ClosureEngine
+from gossamer.cluster.join.engine.engine import Optimizers, Schedulers, UserEngine
+from gossamer.cluster.join.engine.handoff import EndOfPart
 from gossamer.cluster.join.job import UserJob, saving_warning
 from gossamer.cluster.join.loop_exit import (
     is_clean_exit,
@@ -34,17 +33,24 @@ from gossamer.cluster.join.loop_exit import (
     keeping_process_group,
     uncaught,
 )
-from gossamer.cluster.join.models import Models, as_module, outside_parameters, thawed, with_outside
 from gossamer.cluster.join.options import Options, run_is_over
-from gossamer.cluster.join.parameters import MasterWeights
+from gossamer.cluster.join.ranks.site import Site, notify_of_site
 from gossamer.cluster.join.registration import Registration
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.run_length import RunLength
-from gossamer.cluster.join.schedules import check_pace, length_warning, steps_left_in
-from gossamer.cluster.join.site import Site, notify_of_site
-from gossamer.cluster.join.user_state import Stateful, UserState
-from gossamer.cluster.join.watchdog import RankWatchdog
-from gossamer.cluster.join.zero.engines import optimizer_and_scheduler
+from gossamer.cluster.join.schedule.run_length import RunLength
+from gossamer.cluster.join.schedule.schedules import check_pace, length_warning, steps_left_in
+from gossamer.cluster.join.state.ema import Ema
+from gossamer.cluster.join.state.models import (
+    Models,
+    as_module,
+    outside_parameters,
+    thawed,
+    with_outside,
+)
+from gossamer.cluster.join.state.parameters import MasterWeights
+from gossamer.cluster.join.state.user_state import Stateful, UserState
+from gossamer.cluster.join.state.zero_engines import optimizer_and_scheduler
+from gossamer.cluster.join.watchdog.watchdog import RankWatchdog
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.evaluation import DELIVERY_S
 from gossamer.cluster.process.position import Position, reads_by_cursor

@@ -22,8 +22,8 @@ from gossamer.cluster.join.loaders.sampling import EndlessSampler, Sampling
 from gossamer.cluster.join.loaders.shards import shards_in
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.cluster.join.ranks.site import notify_of_site
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.site import notify_of_site
 from gossamer.cluster.join.site_run import SiteRun, is_site
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import Declaration, Stage

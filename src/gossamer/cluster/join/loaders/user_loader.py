@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampler, IterableDataset
 
-from gossamer.cluster.join.zero.loader import as_data_loader
+from gossamer.cluster.join.loaders.zero_loader import as_data_loader
 from gossamer.errors import ConfigError
 
 _SETTINGS = ("batch_size", "drop_last", "collate_fn", "num_workers", "pin_memory")

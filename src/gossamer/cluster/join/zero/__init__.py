@@ -1,1 +1,1 @@
-"""DeepSpeed inside a site. No other folder knows its objects, and this one does not import it."""
+"""The partitioned state of DeepSpeed inside a site. Nothing here imports DeepSpeed."""

@@ -8,8 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossamer.cluster.join.optimizer import Form, KeepsSchedule, UserOptimizer, UserSchedule
-from gossamer.cluster.join.site import Site, share_of
+from gossamer.cluster.join.ranks.commands import Form
+from gossamer.cluster.join.ranks.site import Site, share_of
+from gossamer.cluster.join.state.optimizer import KeepsSchedule, UserOptimizer, UserSchedule
 from gossamer.cluster.join.zero.partitions import Partition
 from gossamer.cluster.join.zero.schedules import ZeroSchedule
 from gossamer.cluster.join.zero.support import basic_optimizer, is_elementwise

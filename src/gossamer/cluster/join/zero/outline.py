@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from gossamer.cluster.join.process_group import site_of
-from gossamer.cluster.join.site import Site, whole_of
+from gossamer.cluster.join.ranks.process_group import site_of
+from gossamer.cluster.join.ranks.site import Site, whole_of
 from gossamer.cluster.join.zero.partitions import even_partition
 
 

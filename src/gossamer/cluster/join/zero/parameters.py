@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from gossamer.cluster.join.parameters import UserParameters, unwrapped
-from gossamer.cluster.join.partitioned import Partitioned
-from gossamer.cluster.join.site import Site, local_part
+from gossamer.cluster.join.ranks.partitioned import Partitioned
+from gossamer.cluster.join.ranks.site import Site, local_part
+from gossamer.cluster.join.state.parameters import UserParameters, unwrapped
 from gossamer.cluster.join.zero.outline import Outline, is_partitioned
 from gossamer.cluster.join.zero.partitions import Partition
 from gossamer.membership.settings import StateOn

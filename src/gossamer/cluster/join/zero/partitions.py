@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.cluster.join.partitioned import Partitioned
-from gossamer.cluster.join.site import ALONE, Site
+from gossamer.cluster.join.ranks.partitioned import Partitioned
+from gossamer.cluster.join.ranks.site import ALONE, Site
 from gossamer.errors import ConfigError
 from gossamer.training.layout import plain_name
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from gossamer.cluster.join.optimizer import KeepsSchedule, UserOptimizer, UserSchedule
-from gossamer.cluster.join.scheduler_kinds import LAST_BATCH, count_of, schedulers_in
+from gossamer.cluster.join.schedule.scheduler_kinds import LAST_BATCH, count_of, schedulers_in
+from gossamer.cluster.join.state.optimizer import KeepsSchedule, UserOptimizer, UserSchedule
 
 
 class _WholeState:

@@ -1,0 +1,333 @@
+"""The engine of `gm.join` for methods that make their own steps: a closure gives the gradients."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from gossamer.cluster.join.engine.engine import Optimizers, Predict, Schedulers, UserEngine
+from gossamer.cluster.join.engine.evaluation import leaving_no_trace
+from gossamer.cluster.join.ranks.commands import SiteCommand
+from gossamer.cluster.join.ranks.site import Site, is_same_memory, named_parameters
+from gossamer.cluster.join.state.parameters import MasterWeights, Slots, UserParameters
+from gossamer.errors import ConfigError, NonFiniteError
+from gossamer.membership.settings import StateOn
+from gossamer.methods.base import Method
+from gossamer.training.devices import Generators
+from gossamer.training.layout import new_like
+from gossamer.training.replica import Replica, TrainReport
+from gossamer.training.settings import Training
+from gossamer.utils.forks import private
+from gossamer.utils.tensors import is_finite
+
+Closure = Callable[[], Tensor | float]
+
+_PLAIN_SGD = "`optimizer=torch.optim.SGD(model.parameters(), lr=...)`"
+
+
+class PointParameters(UserParameters):
+    """The values of a model that computes gradients at a method's points.
+
+    The model shares no memory with the flat vector, which only the method writes to.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        master_weights: MasterWeights | None,
+        site: Site,
+        state_on: StateOn = "auto",
+    ) -> None:
+        super().__init__(model, master_weights, site, state_on)
+        for parameter, _, flat, _ in self._parameters() if site.size == 1 else ():
+            if is_same_memory(parameter, flat.view(parameter.shape)):
+                parameter.data = parameter.data.clone()
+
+    def take_parameters(self, slots: Slots = None) -> None:
+        """Do nothing: training changes no parameter of this model."""
+
+    def evaluate(self, closure: Closure, points: Sequence[Tensor]) -> tuple[list[Tensor], float]:
+        """Return the closure's gradient at each point, and its loss at the first one.
+
+        Points and gradients are this process's shares, like `flat`.
+        All calls begin with the same buffers and random state, and the buffers of the first one are
+        kept. Afterwards the model has the method's parameters again, also after an error.
+        """
+        parameters = [parameter for parameter, *_ in self._parameters()]
+        generators = [
+            Generators(device)
+            for device in dict.fromkeys(parameter.device for parameter in parameters)
+        ]
+        drawn = [each.states() for each in generators]
+        self.take_buffers()
+        floats, integers = torch.empty_like(self.floats), torch.empty_like(self.integers)
+        gradients: list[Tensor] = []
+        losses: list[float] = []
+        try:
+            for point in points:
+                self._put(parameters, point)
+                for each, states in zip(generators, drawn, strict=True):
+                    each.restore(states)
+                with torch.enable_grad():
+                    losses.append(_loss_of(closure()))
+                if not gradients:
+                    self._buffers.store(self.model, floats, integers)
+                gradients.append(self._gradient(parameters))
+            self.floats.copy_(floats)
+            self.integers.copy_(integers)
+        finally:
+            self._put(parameters, self.flat)
+        return gradients, losses[0]
+
+    def _put(self, parameters: Sequence[Tensor], point: Tensor) -> None:
+        """Give the model the parameters `point` [P] and the stored buffers, and no gradients."""
+        named_parameters(self.model)  # which makes `fully_shard` drop its whole copies
+        for index, parameter in enumerate(parameters):
+            _, part, values, _ = self._locate(parameter, index, point)
+            self._site.write(parameter, part, values)
+            parameter.grad = None
+        self._buffers.load(self.model, self.floats, self.integers)
+        torch.clear_autocast_cache()  # it holds casts of the last point's weights
+
+    def _gradient(self, parameters: Sequence[Tensor]) -> Tensor:
+        """Return the model's gradient [P]; 0 for parameters that the loss does not depend on."""
+        if all(parameter.grad is None for parameter in parameters):
+            raise ConfigError(
+                "run.step: the closure has left no gradient in the model; it must call "
+                "`loss.backward()`, and zero the gradients before that, not after"
+            )
+        gradient = private(new_like(self.flat), surely=True)
+        for index, parameter in enumerate(parameters):
+            grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            grad = grad.to_dense() if grad.is_sparse else grad
+            _, part, values, _ = self._locate(parameter, index, gradient)
+            values.copy_(self._site.read(grad, part))
+        return gradient
+
+
+def _loss_of(returned: object) -> float:
+    """Return the result of a closure as a number. Raises `ConfigError` if it is none."""
+    if isinstance(returned, Tensor) and returned.numel() == 1:
+        return float(returned.detach())
+    if isinstance(returned, int | float):
+        return float(returned)
+    raise ConfigError(
+        f"run.step: the closure must return the loss, one number; got {type(returned).__name__}"
+    )
+
+
+class ClosureEngine(UserEngine):
+    """The engine of a user's loop whose steps the method makes.
+
+    A turn is one call of `Context.gradients`. The user's thread calls `step_with` once for each of
+    the turn's batches, which calls the closure once for each point. The user's optimizer never
+    steps: it only holds the learning rate, which the user's scheduler may change.
+    """
+
+    _values_type = PointParameters
+    values: PointParameters
+    _method: Method
+    _points: Sequence[Tensor] = ()
+    _sums: Sequence[Tensor] = ()  # of the turn's gradients at each point
+    _own_points: Sequence[Tensor] = ()  # this process's shares of both, during the turn
+    _own_sums: Sequence[Tensor] = ()
+    _announced_rate: float | None = None  # what the method was told of the next step
+    _hooks: Sequence[RemovableHandle] = ()
+
+    @classmethod
+    def for_method(
+        cls,
+        method: Method,
+        model: nn.Module,
+        optimizer: Optimizers,
+        scheduler: Schedulers,
+        *,
+        predict: Predict | None,
+        site: Site,
+        state_on: StateOn = "auto",
+    ) -> ClosureEngine:
+        """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
+        engine = cls.of(
+            model,
+            optimizer,
+            scheduler,
+            predict=predict,
+            master_weights=None,
+            site=site,
+            state_on=state_on,
+        )
+        assert isinstance(engine, cls)
+        engine._method = method
+        if engine.rates.schedule is not None:
+            engine.rates.schedule.expects_late_calls = True
+        if engine.optimizer is not None:  # otherwise `Run.use` may still give one
+            engine._check_optimizer()
+        return engine
+
+    # --------------------------------------------------------------------------- the network thread
+
+    def learning_rate(self, replica: Replica) -> float:
+        """Return the rate of the next step; `step_with` checks that it still holds then."""
+        self._announced_rate = self._rate()
+        return self._announced_rate
+
+    def gradients(
+        self,
+        replica: Replica,
+        points: Sequence[Tensor],
+        num_batches: int,
+        on_step: Callable[[], None] | None = None,
+    ) -> tuple[list[Tensor], TrainReport]:
+        """Return the mean gradients [P] at `points` over the next batches of the user's loop."""
+        self._points = points
+        try:
+            report = self.train(replica, num_batches, on_step)
+            means = [total.div_(max(1, report.num_steps)) for total in self._sums]
+        finally:
+            self._points = self._sums = ()
+        if not report.num_steps:  # a short last round has no batch left, and so takes no step
+            replica.learning_rate = 0.0
+            return [new_like(point).zero_() for point in points], report
+        if not math.isfinite(report.loss) or not all(is_finite(mean) for mean in means):
+            raise NonFiniteError(
+                "gradient" if math.isfinite(report.loss) else "training loss",
+                worker=replica.worker,
+                step=replica.steps_completed - 1,
+                learning_rate=replica.learning_rate,
+            )
+        return means, report
+
+    # --------------------------------------------------------------------------- the user's thread
+
+    def begin(self) -> None:
+        """Read the model again, and refuse steps of the optimizer from now on."""
+        self._check_optimizer()
+        super().begin()
+        self._hooks = [
+            optimizer.register_step_pre_hook(self._refuse_step) for optimizer in self._optimizers()
+        ]
+        for (
+            optimizer
+        ) in self._optimizers():  # or a scheduler warns that the optimizer has not stepped
+            vars(optimizer)["_opt_called"] = True
+
+    def close(self) -> None:
+        """Stop watching the user's loop."""
+        super().close()
+        for hook in self._hooks:
+            hook.remove()
+
+    def step_with(self, closure: Closure, num_samples: Tensor | int) -> bool:
+        """Add the gradients of one batch, and continue as `step` does."""
+        points = self._own_points
+        if self.outcome is not None or self._num_steps == 0 or not points:  # no turn is under way
+            return self.step(math.nan, num_samples)
+        self.rates.before_step()
+        rate = self._rate()
+        if self._announced_rate not in (None, rate):
+            raise ConfigError(
+                f"{self._method.name} needs a step's learning rate before your loop begins that "
+                f"step, so with `gm.join` the rate must be constant; it has changed from "
+                f"{self._announced_rate:g} to {rate:g}. Remove the scheduler, or use a recipe"
+            )
+        if self.values.withheld:
+            self._try_own_weights(closure)
+        is_checked = self._num_done + 1 == self._num_steps and self.site.size > 1
+        gradients, loss = self.values.evaluate(
+            partial(self._call_and_note, closure) if is_checked else closure, points
+        )
+        if is_checked:  # the weights are the method's, so only gradients can differ
+            self._copies.check_gradients()
+        self._announced_rate = None
+        if not self._num_done:
+            self._own_sums = gradients
+        else:
+            for total, gradient in zip(self._own_sums, gradients, strict=True):
+                total.add_(gradient)
+        del points, gradients  # `step` may wait for a whole exchange
+        return self.step(loss, num_samples)
+
+    def _call_and_note(self, closure: Closure) -> Tensor | float:
+        loss = closure()
+        self._copies.note_gradients()
+        return loss
+
+    def _try_own_weights(self, closure: Closure) -> None:
+        """Decide on withheld weights by one more call of the closure, before any point is set."""
+        self.values.take_buffers()
+        with leaving_no_trace(self.values.model), torch.enable_grad():
+            self._call_and_note(closure)
+        self._give_withheld()
+
+    def _begin_turn(self, command: SiteCommand) -> None:
+        super()._begin_turn(command)
+        self._own_points = self.site.divide([(p, self.values.shapes) for p in self._points])
+
+    def _end_turn(self) -> None:
+        if not self._num_done:  # the loop has ended, so the method's remaining steps move nothing
+            self._own_sums = [torch.zeros_like(point) for point in self._own_points]
+            self.replica.learning_rate = 0.0
+        sums = [self.site.combine(total, self.values.shapes) for total in self._own_sums]
+        self._sums = sums if self.site.is_leader else ()
+        self._own_points = self._own_sums = ()
+        del sums
+        super()._end_turn()
+
+    def _optimizers(self) -> list[torch.optim.Optimizer]:
+        """Return the user's optimizers, without the wrapper of Accelerate."""
+        given = () if self.optimizer is None else self.optimizer.optimizers
+        return [getattr(optimizer, "optimizer", optimizer) for optimizer in given]
+
+    def _refuse_step(self, *_: object) -> None:
+        raise ConfigError(
+            f"{self._method.name} makes the steps itself, in `run.step(closure)`; remove "
+            f"`optimizer.step()` from your loop"
+        )
+
+    def _check_optimizer(self) -> None:
+        """Raise `ConfigError` unless the optimizer describes the steps that the method makes."""
+        name = self._method.name
+        if self.optimizer is None:
+            raise ConfigError(
+                f"{name} takes its learning rate from an optimizer; give {_PLAIN_SGD}"
+            )
+        if unknown := self.optimizer.unknown():
+            raise ConfigError(
+                f"{name} trains all parameters that are not frozen, and the optimizer lacks "
+                f"{unknown[0]!r}; add it, or freeze it (`requires_grad_(False)`) before `gm.join`"
+            )
+        known = {id(parameter) for parameter in self.values.model.parameters()}
+        groups = [group for optimizer in self._optimizers() for group in optimizer.param_groups]
+        if any(id(parameter) not in known for group in groups for parameter in group["params"]):
+            raise ConfigError(
+                f"{name} trains only the model's parameters, and the optimizer has others too; "
+                f"make them a part of `model=`"
+            )
+        if (rate := self._rate()) > 0:
+            self._method.validate_training(Training(learning_rate=rate))
+
+    def _rate(self) -> float:
+        """Return the learning rate. Raises `ConfigError` for a setting that would be ignored."""
+        ignored: list[str] = []
+        rates: set[float] = set()
+        for optimizer in self._optimizers():
+            if not isinstance(optimizer, torch.optim.SGD):
+                ignored.append(type(optimizer).__name__)
+                break
+            for group in optimizer.param_groups:
+                rates.add(float(group["lr"]))
+                names = ("momentum", "weight_decay", "maximize")
+                ignored += [f"{name}={group[name]}" for name in names if group[name]]
+        if len(rates) > 1:
+            ignored.append(f"different learning rates, {min(rates):g} and {max(rates):g},")
+        if ignored:
+            raise ConfigError(
+                f"optimizer: {ignored[0]} would be ignored: {self._method.name} makes the steps "
+                f"itself, and takes only one learning rate; give {_PLAIN_SGD}"
+            )
+        return rates.pop()

@@ -1,0 +1,883 @@
+"""The training engine of `gm.join`: the user's own loop, model and optimizer do the steps."""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.changes import Changes
+from gossamer.cluster.join.engine.evaluation import (
+    Evaluate,
+    evaluation_mode,
+    leaving_no_trace,
+    over_ranks,
+    sums_of,
+)
+from gossamer.cluster.join.engine.handoff import EndOfPart, EngineRequest, Handoff
+from gossamer.cluster.join.engine.sample_counts import SampleCounts
+from gossamer.cluster.join.engine.step_check import StepCheck
+from gossamer.cluster.join.ranks.commands import SiteCommand
+from gossamer.cluster.join.ranks.site import ALONE, Site, described, notify_of_site, raisable
+from gossamer.cluster.join.ranks.tensor_parallel import ranks_per_batch
+from gossamer.cluster.join.schedule.loop_rates import LoopRates
+from gossamer.cluster.join.schedule.run_length import RunLength, TokenCheck
+from gossamer.cluster.join.schedule.step_cut import StepCut
+from gossamer.cluster.join.state.copies import CopyCheck
+from gossamer.cluster.join.state.ema import Ema
+from gossamer.cluster.join.state.generators import GlobalGenerators
+from gossamer.cluster.join.state.kept_state import FrozenCheck, KeptState
+from gossamer.cluster.join.state.master_weights import OverwriteCheck
+from gossamer.cluster.join.state.models import models_by_folder, tensors_to_save
+from gossamer.cluster.join.state.optimizer import (
+    KeepsSchedule,
+    UserMoments,
+    UserOptimizer,
+    UserSchedule,
+)
+from gossamer.cluster.join.state.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
+from gossamer.cluster.join.state.user_state import UserState
+from gossamer.cluster.join.state.zero_engines import is_engine
+from gossamer.cluster.join.zero.optimizer import ZeroOptimizer
+from gossamer.cluster.join.zero.parameters import ZeroParameters
+from gossamer.cluster.join.zero.partitions import partitions_of
+from gossamer.cluster.join.zero.support import check_engine
+from gossamer.cluster.process.position import Position
+from gossamer.cluster.storage.user_state import RankStates, StateSource
+from gossamer.errors import ConfigError, NonFiniteError, RunFailed
+from gossamer.measure.pooled import Sums
+from gossamer.membership.protocol import OwnData
+from gossamer.membership.settings import StateOn
+from gossamer.migrations.outside_parameters import FOLDERS
+from gossamer.runtime.identity.description import SETTINGS
+from gossamer.runtime.participant import Stopped
+from gossamer.training.devices import to_device, to_host
+from gossamer.training.layout import new_like
+from gossamer.training.probes import log_probabilities
+from gossamer.training.replica import Replica, TrainReport
+from gossamer.utils.streams import finish_queued
+from gossamer.utils.tensors import is_finite
+
+T = TypeVar("T")
+Predict = Callable[[nn.Module], Tensor]
+Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
+Schedulers = KeepsSchedule | Sequence[KeepsSchedule] | None
+
+OVER_READS_MAX = 1000  # reads of `Run.over` without a step between them: the loader is empty
+OVERWRITTEN = (
+    "the optimizer has overwritten the average of the workers: it keeps its own copy of the "
+    "weights (master weights), and writes that to the model. Pass `master_weights=`, a function "
+    "that returns these copies by parameter name, so that they are updated too"
+)
+
+
+class UserEngine:
+    """The engine of a worker process whose training loop is the user's.
+
+    Two threads take turns. The network thread asks for a number of inner steps (`train`) and waits.
+    The user's thread does them and calls `step` after each; after the last one `step` waits until
+    more are asked for. Only the user's thread touches the model: the network thread asks it for
+    values.
+
+    Each process of a site has a `UserEngine`, whose user's thread does the same. Only rank 0 has a
+    network thread, and broadcasts its requests to the others.
+
+    After `train_in_parts` the model is ahead of the flat vector, and only the parameters that the
+    method asks for are copied. Each process derives from the commands which those are.
+    """
+
+    own_data = OwnData()
+    _values_type = UserParameters
+    _turn_goes_on = False
+    evaluate: Evaluate | None = None
+    length: RunLength | None = None
+    """Set before the first step, on all processes of a site."""
+    position: Position | None = None
+    """Turns the method's steps into the loop's, if the program has given its length or loader."""
+    has_whole_data: bool | None = None
+    """See `StepCut`."""
+    share_of_run: float | None = None
+    """Of the tokens that end the run, as of this turn; None if rounds end it."""
+    step_offset: int | None = None
+    """See `gossamer.cluster.changes.step_offset`; known once the worker has a state."""
+    on_changes: Callable[[Changes], object] | None = None
+    """Announces the program's changed hyperparameters; set on a site's rank 0."""
+    ranks_per_batch = 1
+    """Processes of the site that train on the same batch; known from `begin` on."""
+    is_concluding = False
+    """The run is over for the loop, while its worker waits for `conclude`."""
+    tokenizer: object = None
+    """A Trainer's, whose vocabulary workers compare."""
+    lacks_outside = False
+    """See `gossamer.migrations.outside_parameters`."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: UserOptimizer | None = None,
+        predict: Predict | None = None,
+        *,
+        schedule: UserSchedule | None = None,
+        master_weights: MasterWeights | None = None,
+        site: Site = ALONE,
+        state_on: StateOn = "auto",
+        values: UserParameters | None = None,
+    ) -> None:
+        self.site = site
+        self.user_state, self.ema = UserState(site), Ema()
+        self._to_load = StateSource()  # of a request to load it
+        self._predict = predict
+        self.optimizer = optimizer
+        self.rates = LoopRates(optimizer, schedule, site)
+        self._tokens, self._samples = TokenCheck(), SampleCounts()
+        self.values = values or self._values_type(model, master_weights, site, state_on)
+        self._has_copies = master_weights is not None  # the optimizer may have only these
+        self.layout = self.values.layout
+        self._turns = Handoff()
+        self._moments = None if optimizer is None else UserMoments(self._ask_moments)
+        self.replica = Replica(
+            worker=0,
+            layout=self.layout,
+            parameters=self.values.whole,
+            buffers=self.values.floats,
+            counters=self.values.integers,
+            optimizer=self._moments,
+            buffer_sizes=self.values.buffer_sizes,
+        )
+        # Any other was copied from a donor or checkpoint.
+        self._own_schedule = self.replica.schedule
+        self._own_kept = self.replica.kept
+        self._kept: KeptState | None = None  # from `begin` on
+        self._cut = StepCut(model, None, site, None, has_whole_data=None, always=False)  # likewise
+        self._frozen = FrozenCheck()
+        self._scratch: Tensor | None = None
+        self._overwrites = OverwriteCheck()
+        self._watched: set[int] | None = None  # slots that the check samples; None: all
+        self._all_slots = frozenset(range(len(self.layout.slots)))
+        self._behind: set[int] = set()  # slots that the model has newer values of than the vector
+        self._written = set(self._all_slots)  # slots that the method may have changed
+        self.copies_parameters = True
+        self._in_parts = False  # of the present turn
+        self._method_is_new = False  # and the site's processes have not been told
+        self._copies = CopyCheck(self.values, site)
+        self.outcome: EndOfPart | None = None
+        """How this worker's part has ended; set on all processes of a site at the same step."""
+        self.rounds_completed = 0
+        self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's rank 0
+        self.scales_steps: Callable[[], bool] = lambda: False  # likewise
+        self.shared_model: Callable[[bool], Tensor | None] = lambda _: None
+        """See `WorkerProcess.shared_model`; set on a site's rank 0."""
+        self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
+        """Counts copies from and to the model as progress; set on a site's rank 0."""
+        self.loop_s = 0.0
+        self._turn_began_s = 0.0
+        self._on_step: Callable[[], None] = lambda: None
+        self._num_done = 0  # steps of the loop in this turn
+        self._is_stopped = False  # no more steps are wanted in this turn
+        self.steps_here = 0  # that this process has done
+        self._loss_sum: Tensor | float = 0.0
+        self._num_steps = self._num_samples = 0
+        self._is_overwritten = False
+        self._steps: StepCheck | None = None  # inside the run's `with`
+        self._num_over_reads = 0  # calls of `is_over` since the last step
+
+    @classmethod
+    def of(
+        cls,
+        model: nn.Module,
+        optimizer: Optimizers,
+        scheduler: Schedulers,
+        *,
+        predict: Predict | None,
+        master_weights: MasterWeights | None,
+        site: Site,
+        state_on: StateOn = "auto",
+    ) -> UserEngine:
+        """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
+        optimizers, schedulers = _each(optimizer), _each(scheduler)
+        state: UserOptimizer | None = None
+        schedule = values = None
+        if is_engine(model):
+            check_engine(model)
+            if master_weights is not None or cls._values_type is not UserParameters:
+                raise ConfigError(
+                    "DeepSpeed makes the steps and keeps the master weights: leave "
+                    "`master_weights=` out, and choose a method that takes no closure"
+                )
+            partitions = partitions_of(model, site)
+            values = ZeroParameters(model, partitions, site, state_on)
+            state = ZeroOptimizer(model, partitions, site=site)
+        elif optimizers:
+            state = UserOptimizer(
+                *optimizers, model=unwrapped(model, site), site=site, master_weights=master_weights
+            )
+        if schedulers:
+            if state is None:
+                raise ConfigError(
+                    "scheduler: it sets the rates of an optimizer; give `optimizer=` too"
+                )
+            schedule = state.schedule_of(schedulers)
+        return cls(
+            model,
+            state,
+            predict,
+            schedule=schedule,
+            master_weights=master_weights,
+            site=site,
+            state_on=state_on,
+            values=values,
+        )
+
+    # --------------------------------------------------------------------------- the network thread
+
+    def new_replicas(self, num_workers: int) -> tuple[Tensor, list[Replica]]:
+        """Return the flat parameters, and the process's only replica.
+
+        If it has trained, the run begins again from its first round, and so do the step count, the
+        schedule and the optimizer. The weights stay: a copy of the first ones would take as much
+        memory again in every run, and training has only brought them forward.
+        """
+        replica = self.replica
+        if replica.steps_completed:
+            replica.steps_completed = replica.samples_completed = 0
+            replica.learning_rate = 0.0
+            replica.schedule = dict(self.rates.first_state)
+            if self._moments is not None:
+                self._moments.load_state_tensors({})
+        return replica.parameters.unsqueeze(0), [replica]
+
+    def train(
+        self, replica: Replica, num_steps: int, on_step: Callable[[], None] | None = None
+    ) -> TrainReport:
+        """Let the user's loop do `num_steps` inner steps; `on_step` is called after each.
+
+        Raises `ConfigError` if the optimizer has overwritten the average of the workers.
+        """
+        return self._train(EngineRequest("train", num_steps, on_step or (lambda: None)))
+
+    def train_in_parts(self, num_steps: int, on_step: Callable[[], None]) -> TrainReport:
+        """Do steps as `train` does, but leave the new parameters in the model; see `refresh`."""
+        return self._train(EngineRequest("train", num_steps, on_step, in_parts=True))
+
+    def refresh(self, slices: Sequence[slice] | None, *, to_write: bool) -> None:
+        """See `gossamer.cluster.job.PartsEngine`."""
+        slots = None if slices is None else self.layout.slots_in(slices)
+        self._ask(EngineRequest("refresh", slots=slots, to_write=to_write))
+
+    def begin_method(self) -> None:
+        """See `gossamer.cluster.job.PartsEngine`."""
+        self._method_is_new = True
+
+    def _ask(self, asked: EngineRequest) -> Any:
+        """Return the answer of the user's thread, which may use another stream of the device."""
+        self.site.finish_arithmetic(self.values.device)
+        return self._turns.submit(asked).result()
+
+    def _ask_moments(self) -> Any:
+        return self._ask(EngineRequest("moments"))
+
+    def _train(self, asked: EngineRequest) -> TrainReport:
+        num_steps, loss, num_samples, is_overwritten = self._ask(asked)
+        if is_overwritten:
+            raise ConfigError(OVERWRITTEN)
+        return TrainReport(num_steps, loss, num_samples)
+
+    def check_finite(self, parts: Sequence[Tensor]) -> None:
+        """See `gossamer.cluster.job.PartsEngine`."""
+        replica = self.replica
+        if not all(map(is_finite, parts)):
+            raise NonFiniteError(
+                "a parameter",
+                worker=replica.worker,
+                step=replica.steps_completed,
+                learning_rate=replica.learning_rate,
+            )
+
+    def scratch(self) -> Tensor:
+        """Return a vector [P] for temporary values; the gradients belong to the user's loop."""
+        if self._scratch is None:
+            self._scratch = new_like(self.replica.parameters)
+        return self._scratch
+
+    def predict(
+        self,
+        parameters: Tensor,
+        buffers: Tensor,
+        counters: Tensor,
+        positions_max: int | None = None,
+    ) -> Tensor:
+        """Return the log-probabilities from the user's `predict`, fp32 [positions, classes]."""
+        if self._predict is None:
+            raise ConfigError(
+                "this method compares predictions: give `predict=`, a function of the model that "
+                "returns its logits on a fixed batch, the same on all workers"
+            )
+        log_probs = log_probabilities(self._ask(EngineRequest("predict")), positions_max)
+        return to_device(log_probs.cpu(), self.replica.parameters.device)
+
+    def held_out(self) -> Sums | None:
+        """See `gossamer.cluster.process.evaluation.EvaluatingEngine`."""
+        return None if self.evaluate is None else self._ask(EngineRequest("evaluate"))
+
+    def probe(self, positions_max: int) -> Tensor | None:
+        """See `gossamer.cluster.process.evaluation.EvaluatingEngine`."""
+        if self._predict is None:
+            return None
+        logits = self._ask(EngineRequest("probe"))
+        has_classes = logits.ndim > 0 and logits.shape[-1] > 1
+        return log_probabilities(logits, positions_max) if has_classes else None
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the model's state by name, with the parameters that the workers have agreed on."""
+        named: dict[str, Tensor] = self._ask(EngineRequest("state"))
+        return named
+
+    def take_user_state(self) -> RankStates:
+        """See `gossamer.cluster.job.StatefulEngine`."""
+        states: RankStates = self._ask(EngineRequest("save"))
+        return states
+
+    def load_user_state(
+        self, checkpoint: Path | None, copy: bytes = b"", *, has_donor: bool = False
+    ) -> None:
+        """See `gossamer.cluster.job.StatefulEngine`."""
+        self._to_load = StateSource(checkpoint, copy, has_donor)
+        self._ask(EngineRequest("load"))
+
+    def await_conclusion(self, summary: dict[str, Any]) -> float | None:
+        """End the run for the loop, and return what the program passes to `conclude`."""
+        score: float | None = self._ask(EngineRequest("conclude", summary=summary))
+        return score
+
+    def end(self, outcome: EndOfPart) -> None:
+        """End the run, or this worker's part in it: `step` returns False from now on."""
+        self._turns.end(outcome)
+
+    # --------------------------------------------------------------------------- the user's thread
+
+    def begin(self) -> None:
+        """Read the model again: the user may have loaded weights since `gm.join`."""
+        self.user_state.check()
+        self.values.read()
+        self.copies_parameters = not self.values.is_shared()
+        self.ranks_per_batch = ranks_per_batch(self.values.model, self.site.size)
+        # Tensor-parallel ranks average no gradients, so copies that differ would look like experts.
+        self._copies.begin(withholds=self.ranks_per_batch == 1)
+        for warning in self._copies.frozen_warnings():
+            notify_of_site(self.site, "frozen_copies", warning)
+        self.replica.model = self.values.about(self.tokenizer)
+        weights = self.values.runnable.parameters()
+        self.replica.model_device = next((p.device for p in weights if not p.is_cpu), None)
+        device = self.replica.model_device or torch.device("cpu")
+        self.user_state.generators = GlobalGenerators(device)
+        self._kept = KeptState(self.values.model, self.site, self.values.names, self.ema)
+        self.replica.ema_shapes = self.ema.shapes
+        settings = self.replica.model[SETTINGS]
+        settings["the size of `ema=`"] = str(sum(map(math.prod, self.ema.shapes.values())))
+        if not self.lacks_outside:
+            settings[FOLDERS] = json.dumps(list(models_by_folder(self.values.model)))
+        self.replica.kept_numel_max = self._kept.numel_max
+        given = self.values.model, self.optimizer, self.site, self.position
+        self._cut = StepCut(
+            *given, has_whole_data=self.has_whole_data, always=self.replica.always_scales
+        )
+        sees_overflows = self.optimizer is not None and self.optimizer.steps_on_overflow
+        self._steps = StepCheck(self.values.model, sees_overflows=sees_overflows)
+        if self.optimizer is not None:
+            self.optimizer.mark_points()
+        finish_queued(self.values.device)
+        self.site.barrier()
+
+    def close(self) -> None:
+        """Stop watching the user's loop."""
+        self._copies.close()
+        self.rates.close()
+        if self.user_state.generators is not None:
+            self.user_state.generators.close()
+        if self._steps is not None:
+            self._steps.end()
+            self._cut.close()
+
+    def is_over(self) -> bool:
+        """Return whether the run is over; warn a loop that asks again and again without a step."""
+        self._num_over_reads += 1
+        if self.outcome is None and self._num_over_reads == OVER_READS_MAX:
+            warnings.warn(
+                "this loop does no steps, and the other workers wait for it: its data loader gives "
+                "no batches. It may be a generator, which ends after one epoch, or have fewer "
+                "examples than a batch, with `drop_last`",
+                stacklevel=3,  # the caller of `Run.over`
+            )
+        return self.outcome is not None
+
+    def check_loop(self) -> None:
+        """Warn of mistakes in the user's loop; call it once for each step, before `step`."""
+        if not self.steps_here:
+            self.rates.check_passed(self.user_state.objects.values())
+        if self._steps is not None and self._steps.called():
+            notify_of_site(
+                self.site,
+                "steps_miscounted",
+                "`run.step` is called several times for each step of the optimizer, so that rounds "
+                "are shorter than planned: with gradient accumulation, call it after "
+                "`optimizer.step()` only (with an engine: after the last micro-batch)",
+            )
+        if self.steps_here or self.optimizer is None or self._has_copies:
+            return
+        if unknown := self.optimizer.unknown():
+            notify_of_site(
+                self.site,
+                "parameters_not_trained",
+                f"the optimizers that `gm.join` was given do not train {unknown[0]!r} and "
+                f"{len(unknown) - 1} other parameters, which the workers exchange in each round. "
+                f"If they are trained, pass all optimizers of this model; if not, freeze them "
+                f"(`requires_grad_(False)`) before `gm.join`",
+            )
+
+    def begin_pass(self, epoch: int | None) -> None:
+        """Prepare the schedule and the generators for a pass of `Run.epochs` or `Run.steps`.
+
+        Each epoch, or else each round, has seeds of its own. So sites draw different numbers, and
+        a restart misses none that the loop draws after `run.step`, as for an evaluation.
+        """
+        if epoch is not None:
+            self.rates.begin_epoch(epoch)
+        part = self.rounds_completed if epoch is None else epoch
+        generators, replica = self.user_state.generators, self.replica
+        assert generators is not None
+        generators.begin_stream(replica.worker, replica.skipped_steps, part)
+
+    def step(self, loss: Tensor | float, num_samples: Tensor | int) -> bool:
+        """Count an inner step, and return whether the run continues; wait between rounds."""
+        self._num_over_reads = 0
+        if self.outcome is not None:  # undo further steps, to keep the run's result
+            self.values.give()
+            self.ema.undo_updates()
+            return False
+        if self._num_steps == 0:
+            raise ConfigError("run.step: enter the run first, with `with gm.join(...) as run:`")
+        if not self.steps_here:  # the first batch may resize them: do not waste a round
+            self.values.check_buffers()
+        if self.values.withheld:
+            self.values.take_buffers()
+            self._give_withheld()
+        replica = self.replica
+        self.steps_here += 1
+        self.ema.steps += 1
+        self.user_state.stepped()
+        num_samples = self._samples.count(num_samples)
+        replica.samples_completed += num_samples
+        if self.optimizer is not None:
+            # A scheduler has set the next step's rate by now.
+            rate = replica.learning_rate or self.optimizer.learning_rate
+            replica.step_factor = self._cut.stepped()
+            replica.rate_sum += rate * replica.step_factor
+            replica.learning_rate = self.optimizer.learning_rate
+            self.optimizer.stepped()
+        if isinstance(loss, Tensor):
+            # Losses on a device are added there: reading one would wait for all of its work.
+            loss = loss.detach().float() if loss.device.type != "cpu" else float(loss.detach())
+        if replica.steps_completed == self._num_done == 0:
+            replica.first_loss = float(loss)
+        replica.note_loss(loss)
+        self._loss_sum = self._loss_sum + loss
+        self._num_samples += num_samples
+        if self._overwrites.awaits_steps and self._overwrites.stepped(self._sample()):
+            self._is_overwritten = True
+        self._advance()
+        try:
+            self._on_step()
+        except Stopped:
+            self._is_stopped = True
+        if self._turn_goes_on:
+            # All processes of a site have to do the same number of steps.
+            ends = self._is_stopped or self._turns.outcome is not None or self._is_overwritten
+            if self.site.size > 1 or not ends:
+                return True
+        self._end_turn()
+        return self.wait()
+
+    def conclude(self, score: float | None = None) -> None:
+        """Let the worker finish, after a Trainer's last evaluation and save.
+
+        Args:
+            score: offers the model as the run's result, which the lowest score becomes; infinite:
+                only takes that result; None: the program keeps no best model.
+        """
+        self.is_concluding = False
+        if score is not None:
+            self.values.rejoin_model()
+            self.values.read()
+            self._written = set(self._all_slots)
+        self._answer(score)
+        self.wait()
+
+    def skip_turn(self) -> bool:
+        """End the turn without its remaining steps, and wait as `step` does."""
+        self._turn_goes_on = False
+        if self.replica.rounds_passed is not None:
+            self.replica.rounds_passed = self.rounds_completed + 1
+        self._end_turn()
+        return self.wait()
+
+    def _advance(self) -> None:
+        """Advance the run's step after one of the loop's, and the schedule with it."""
+        self._num_done += 1
+        self.rates.after_step()
+        if self.position is None:
+            self.replica.steps_completed += 1
+            self._turn_goes_on = self._num_done < self._num_steps
+        else:
+            self._turn_goes_on = self.position.advance()
+            self.position.show_in(self.replica)
+            if self.share_of_run is None:
+                self.rates.move_to(self.replica.steps_completed)
+            if self._turn_goes_on:
+                self._cut.prepare_step()
+            if self._turn_goes_on and not self.position.is_regular:
+                self.rates.expect_repeat()
+
+    def wait(self) -> bool:
+        """Wait until more steps are asked for. Returns False if the run is over."""
+        while True:
+            command = SiteCommand(**self.site.broadcast(lambda: vars(self._next_command())))
+            if command.what == "wait":
+                continue
+            self._prepare_for(command)
+            if command.what in ("over", "conclude"):
+                has_result = self.outcome is not None and not self._written
+                self.is_concluding = command.what == "conclude"
+                self.outcome = EndOfPart(command.summary, raisable(command.error))
+                if self.site.is_leader and not self.is_concluding:
+                    self.outcome = self._turns.outcome
+                if has_result:
+                    return False
+                self.rounds_completed = command.rounds_completed
+                if command.summary is None:  # an error may have ended a round
+                    self.values.take_parameters(self._behind)
+                self._behind = set()
+                self._written = set(self._all_slots)
+                self._load_state(command)
+                self.values.part_from_model()
+                self.ema.end()
+                return False
+            if command.what == "train":
+                self.rounds_completed = command.rounds_completed
+                with self.copying():
+                    self._begin_turn(command)
+                self._turn_began_s = time.monotonic()
+                if self._turn_goes_on:
+                    return True
+                self._end_turn()  # the method asks for more steps than a short last round has
+            elif command.what in ("refresh", "exchange"):
+                self._serve(command)
+            else:
+                with self.values.in_use(by_user=True):
+                    self._serve(command)
+
+    def _prepare_for(self, command: SiteCommand) -> None:
+        if command.method_is_new:
+            self._behind = set()
+            self._written = set(self._all_slots)
+        if self._kept is not None and command.kept:
+            with self.copying():
+                self._kept.give(command.kept, self.replica.kept)
+
+    def _serve(self, command: SiteCommand) -> None:
+        """Answer a request that takes no steps."""
+        if command.what == "refresh":
+            with self.copying():
+                self._refresh(command.slots, to_write=command.to_write)
+            if command.slots is None and self.optimizer is not None:
+                self.optimizer.check()
+            self._answer(None)
+        if command.what == "moments":
+            assert self.optimizer is not None
+            with self.copying():
+                moments = self.optimizer.state_tensors()
+            self._answer(moments)
+        if command.what == "predict":
+            self._answer(self._call_on_model(self._predict))
+        if command.what == "probe":
+            self._answer(self._measure(self._predict))
+        if command.what == "evaluate":
+            self.rounds_completed = command.rounds_completed
+            evaluate = None if self.evaluate is None else self._evaluate
+            self._answer(self.over_site(self._measure(evaluate)))
+        if command.what == "state":
+            with self.copying():
+                self.values.give(self._all_slots - self._behind)
+                tensors = tensors_to_save(self.values.model) | self.ema.tensors()
+                state = self.values.state_dict(tensors)
+            self._answer(state)
+        if command.what == "save":
+            self._answer(self.user_state.take())
+        if command.what == "load":
+            replica = self.replica
+            stream = replica.worker, replica.skipped_steps, replica.steps_completed
+            self.user_state.load(self._to_load, stream)
+            self._answer(None)
+
+    def _answer(self, value: object) -> None:
+        """Answer the network thread, which may use another stream of the device."""
+        finish_queued(self.values.device)
+        self.site.barrier()  # it is about to use the shares of all processes
+        self._turns.answer(value)
+
+    def _next_command(self) -> SiteCommand:
+        """Return the next command for the site's processes; called on rank 0 only."""
+        asked = self._turns.next(self.site.sign_every_s)
+        if asked is None:
+            return SiteCommand("wait")
+        if isinstance(asked, EndOfPart) and self.site.size > 1:
+            with suppress(RunFailed) if asked.error else nullcontext():  # the first error counts
+                self.site.finish_arithmetic(self.values.device)
+        replica = self.replica
+        kept = None
+        if replica.kept is not self._own_kept:
+            self._own_kept = replica.kept
+            kept = {name: list(tensor.shape) for name, tensor in replica.kept.items()}
+        command = SiteCommand(
+            asked.what if isinstance(asked, EngineRequest) else "over", self._method_is_new, kept
+        )
+        command = replace(command, rounds_completed=self.count_rounds())
+        self._method_is_new = False
+        if isinstance(asked, EngineRequest):
+            command = self._command_for(asked, command)
+            if asked.what not in ("train", "conclude"):
+                return command
+        is_new = self.optimizer is not None and replica.schedule is not self._own_schedule
+        command = replace(
+            command,
+            steps_completed=replica.steps_completed,
+            share_of_run=replica.share_of_run,
+            speedup=replica.speedup if self.scales_steps() else None,
+            schedule=replica.schedule if is_new else None,
+            entry=None if self.position is None else self.position.take_entry(),
+            worker=replica.worker,
+            skipped_steps=replica.skipped_steps,
+            step_offset=self.step_offset,
+            moments=None if self._moments is None else self._moments.forms(),
+        )
+        if isinstance(asked, EndOfPart):
+            error = None if asked.error is None else described(asked.error)
+            return replace(command, summary=asked.summary, error=error)
+        self._on_step = asked.on_step
+        command = replace(command, summary=asked.summary)
+        return replace(command, num_steps=asked.num_steps, in_parts=asked.in_parts)
+
+    def _command_for(self, asked: EngineRequest, command: SiteCommand) -> SiteCommand:
+        return replace(command, slots=asked.slots, to_write=asked.to_write)
+
+    def _give_written(self, command: SiteCommand) -> None:
+        if command.steps_completed:  # a trained state replaces whatever the ranks began with
+            self._written |= self._copies.release()
+        self.values.give(self._written)
+        self._copies.note_written(self._written)
+        self._written = set()
+
+    def _load_state(self, command: SiteCommand) -> None:
+        """Copy the state that the network thread has left to model, optimizer and schedule."""
+        self._give_written(command)
+        self.ema.follow_start(self.values.model, self.site)
+        self.replica.steps_completed = command.steps_completed
+        if self.position is not None:
+            self.position.follow(command.entry, command.steps_completed)
+        if self.optimizer is not None:
+            self.optimizer.move_points()
+        if self._moments is not None and command.moments is not None:
+            assert self.optimizer is not None
+            # The optimizer moves moments to their parameters' device; step counts stay on the host.
+            given = {name: to_host(value) for name, value in self._moments.taken().items()}
+            self.optimizer.load_state_tensors(given, copy=False, forms=command.moments)
+            self.optimizer.move_points()  # from the weights that they were saved with
+        self.step_offset = command.step_offset
+        self.replica.worker, self.replica.skipped_steps = command.worker, command.skipped_steps
+        self.share_of_run = command.share_of_run
+        if command.schedule is not None:
+            self._own_schedule = self.replica.schedule
+        changes = self.rates.follow(command, self.length, self.replica.learning_rate)
+        self._cut.follow(command)
+        if changes and command.what == "train" and self.on_changes is not None:
+            self.on_changes(changes)
+
+    def _begin_turn(self, command: SiteCommand) -> None:
+        self._load_state(command)
+        if (frozen := self.values.frozen()) and self._frozen.exchanged(self.values.sample(frozen)):
+            self._warn_of_moves(frozen[0])
+        if self._overwrites.awaits_average:
+            self._overwrites.agreed(self._sample())
+        self._begin_steps(command)
+
+    def _warn_of_moves(self, frozen: int) -> None:
+        notify_of_site(
+            self.site,
+            "frozen_parameter_moves",
+            f"parameter {self.layout.names[frozen]!r} is frozen, and the method still moves it: by "
+            f"the values of other workers, or by a momentum or a codec of its own. Freeze it on "
+            f"all workers at the same step, with diloco or local_sgd, or before `gm.join`",
+        )
+
+    def _begin_steps(self, command: SiteCommand) -> None:
+        self._turn_goes_on = True
+        may_undo = command.share_of_run is not None and command.num_steps == 1
+        if self.position is not None:
+            self._turn_goes_on = self.position.begin_turn(command.num_steps, self.rounds_completed)
+            self.position.show_in(self.replica)
+            self._cut.prepare_step()
+            may_undo |= not self.position.is_regular
+        if command.schedule is not None and self._turn_goes_on:
+            self.rates.catch_up()
+        if may_undo:
+            self.rates.expect_repeat()
+        self._in_parts = command.in_parts
+        self._num_steps, self._num_done = command.num_steps, 0
+        self._is_stopped = self._is_overwritten = False
+        self._loss_sum = 0.0
+        self._num_samples = 0
+
+    def _end_turn(self) -> None:
+        """Return the changed state and the losses of the steps to the network thread."""
+        if self.optimizer is not None:
+            self.optimizer.mark_points()
+        if self._turn_goes_on and not self._is_overwritten:
+            self._turns.answer(Stopped())
+            return
+        self._correct_samples(self._num_samples)
+        # First, because the model's own process group may time out if one process is much later.
+        loss, num_samples, num_overwritten = self.site.sum(
+            [float(self._loss_sum), self._num_samples, self._is_overwritten]
+        )
+        num_samples = self._count_turn(num_samples)  # reading the loss has awaited the device
+        self._behind = set(self._all_slots)
+        with self.copying():
+            self.values.take_buffers()
+            if not self._in_parts:
+                self._refresh(None, to_write=True)
+        frozen = self.values.frozen()
+        self.replica.frozen = self.values.slices_of(frozen)
+        self._frozen.trained(self.values.sample(frozen))
+        if not self._in_parts and self.optimizer is not None:
+            self.optimizer.check()
+        mean = loss / max(1, self._num_done) / self.site.size
+        report = (self._num_done, mean, num_samples, num_overwritten > 0)
+        self._answer(Stopped() if self._is_stopped else report)
+
+    def _correct_samples(self, spare: int) -> None:
+        """Wait for the numbers of samples that are still on the device."""
+        correction = self._samples.correction(spare, waits=True)
+        self._num_samples += correction
+        self.replica.samples_completed += correction
+
+    def _count_turn(self, samples_of_ranks: float) -> int:
+        """Note the time of the turn's steps, check the first ones, and return their samples."""
+        self.loop_s = time.monotonic() - self._turn_began_s
+        num_samples = math.ceil(samples_of_ranks / self.ranks_per_batch)
+        if self.length and (warning := self._tokens.add(self.length, self._num_done, num_samples)):
+            notify_of_site(self.site, "token_budget", warning)
+        if self.steps_here == self._num_done:  # the first turn; later ones when they are copied
+            self._copies.check_weights()
+        return num_samples
+
+    def _refresh(self, slots: Sequence[int] | None, *, to_write: bool) -> None:
+        """Copy parameters to the flat vector; with None all of them, and the schedule's state."""
+        wanted = set(self._all_slots if slots is None else slots)
+        self._copies.check_weights(wanted & self._behind)
+        if to_write:
+            self._watch(wanted)
+            self._written |= wanted
+        elif slots is None:
+            # Rounded again, as in a worker that continues from this state.
+            self._written |= self.values.rounded()
+        self.values.take_parameters(wanted & self._behind)
+        self._behind -= wanted
+        if slots is None and self._kept is not None:
+            self.replica.kept = self._own_kept = self._kept.take()
+        if slots is None and self.optimizer is not None:
+            state = self.rates.state(self.replica.worker) | self._cut.state()
+            self.replica.schedule = self._own_schedule = state
+
+    def _watch(self, slots: set[int]) -> None:
+        """Begin a check for overwritten weights with these slots, unless one of others is open."""
+        check = self._overwrites
+        is_of_others = self._watched is not None and self._watched.isdisjoint(slots)
+        if check.is_over or (check.awaits_steps and is_of_others):
+            return
+        if self._num_steps == 1 and not (self._in_parts or check.awaits_steps):
+            return  # the next turn would begin it again before its second step
+        # A few values may return to their old ones by chance.
+        is_enough = (
+            sum(self.layout.slots[index].numel for index in slots) >= SAMPLED * self.site.size
+        )
+        self._watched = slots if is_enough else None
+        check.before(self._sample())
+
+    def _sample(self) -> Tensor:
+        return self.values.sample(self._watched)
+
+    def _give_withheld(self) -> None:
+        """Give the run's first values to copies that began apart. Raises `ConfigError`."""
+        self._copies.check_withheld()
+        slots = self._copies.release()
+        if self.optimizer is not None:
+            self.optimizer.mark_points()
+        with self.copying():
+            self.values.give(slots)
+        self._copies.note_written(slots)
+        if self.optimizer is not None:
+            self.optimizer.move_points()
+
+    def _call_on_model(self, function: Callable[[nn.Module], T] | None) -> T:
+        """Return a user's function of the model, which has the method's present values."""
+        assert function is not None
+        with self.copying():
+            self.values.give(self._all_slots - self._behind)
+        with evaluation_mode(self.values.runnable):
+            return function(unwrapped(self.values.runnable, None))
+
+    def _measure(self, function: Callable[[nn.Module], T] | None) -> T:
+        if function is None:
+            raise ConfigError("give `evaluate=` and `predict=` on all ranks of a site, or on none")
+        with leaving_no_trace(self.values.runnable):
+            return self._call_on_model(function)
+
+    def _evaluate(self, model: nn.Module) -> Sums:
+        assert self.evaluate is not None
+        with self.using_shared_model(is_at_boundary=True):
+            return sums_of(self.evaluate(model))
+
+    @contextmanager
+    def using_shared_model(self, *, is_at_boundary: bool) -> Iterator[None]:
+        """Give the model the values of `shared_model`, if any, within the block; on all ranks.
+
+        An update may arrive during the copy. Each value is then the syncers' old or new one.
+        """
+        shared = self.shared_model(is_at_boundary)
+        with ExitStack() as stack:
+            if self.outcome is None and self.site.sum([shared is not None])[0]:
+                whole = self.values.whole if shared is None else shared  # only rank 0's is read
+                with self.copying():
+                    stack.enter_context(self.values.replaced_by(whole))
+            yield
+
+    def over_site(self, sums: Sums) -> Sums:
+        """Return the ranks' held-out sums added up; a batch that they share counts once."""
+        return over_ranks(
+            sums, lambda each: [v / self.ranks_per_batch for v in self.site.sum(each)]
+        )
+
+
+def _each(given: T | Sequence[T] | None) -> tuple[T, ...]:
+    """Return an argument as a tuple: one item, several or none."""
+    if given is None:
+        return ()
+    return tuple(given) if isinstance(given, Sequence) else (given,)

@@ -1,0 +1,148 @@
+"""Lets the network thread and the user's training loop take turns."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from typing import Any
+
+from gossamer.cluster.join.ranks.commands import Request
+from gossamer.errors import GossamerError, Interrupted, TooLate
+from gossamer.migrations.modules import former_names
+from gossamer.notices import notify
+from gossamer.runtime.participant import Stopped
+
+
+class _Drained(Interrupted, SystemExit):
+    """A stop or drain. Uncaught, it ends the program as it ends a command: without a traceback."""
+
+    code = 130
+
+
+class _Late(TooLate, SystemExit):
+    """An end without the run's model; likewise without a traceback."""
+
+    code = 3
+
+
+@dataclass(frozen=True)
+class EndOfPart:
+    """The end of a worker's part in a run: its summary, an error, or neither if the user left."""
+
+    summary: dict[str, Any] | None = None
+    error: BaseException | None = None
+
+    @classmethod
+    def of(cls, done: Future[dict[str, Any]]) -> EndOfPart:
+        """Return the outcome for what the network thread has returned or raised."""
+        if done.cancelled():
+            return cls()
+        error = done.exception()
+        if isinstance(error, asyncio.CancelledError):  # by the user
+            return cls()
+        if isinstance(error, GossamerError):  # its text is enough; the traceback is of a thread
+            error = error.with_traceback(None)
+        return cls(error=error) if error is not None else cls(done.result())
+
+    def raise_error(self) -> None:
+        """Raise the error, if there is one, in the user's thread."""
+        if isinstance(self.error, Interrupted):
+            message = "; ".join([str(self.error), *getattr(self.error, "__notes__", ())])
+            notify("interrupted", f"interrupted: {message}", severity="info")
+            raise _Drained(message) from None
+        if isinstance(self.error, TooLate):
+            notify("too_late", str(self.error), severity="error")
+            raise _Late(str(self.error)) from None
+        if self.error is not None:
+            raise self.error
+
+
+@dataclass(eq=False)
+class EngineRequest:
+    """A request of the network thread to the user's thread.
+
+    Args:
+        num_steps: steps to train.
+        on_step: called after each of them; raises `Stopped` to end the training early.
+        in_parts: see `Context.train`.
+        is_turn: it is a `Turn`; one without steps is an "exchange".
+        slots, to_write: the parameters to refresh, None for all; see `Context.refresh_parameters`.
+        summary: the worker's, for "conclude".
+    """
+
+    what: Request
+    num_steps: int = 0
+    on_step: Callable[[], None] = lambda: None
+    in_parts: bool = False
+    is_turn: bool = False
+    slots: Sequence[int] | None = None
+    to_write: bool = False
+    summary: dict[str, Any] | None = None
+    _answer: Future[Any] = field(default_factory=Future)
+
+
+class Handoff:
+    """Passes requests from the network thread to the user's thread, which owns the model.
+
+    The network thread waits for each answer. The user's thread waits for a request when it has no
+    step to do. So only one of them uses the model at any time.
+    """
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._asked = deque[EngineRequest]()  # not answered yet
+        self._is_taken = False  # the first of them
+        self.outcome: EndOfPart | None = None
+
+    # --------------------------------------------------------------------------- the network thread
+
+    def submit(self, asked: EngineRequest) -> Future[Any]:
+        """Return the future answer of the user's thread. Raises `Stopped` if the run has ended."""
+        with self._changed:
+            if self.outcome is not None:
+                raise Stopped
+            self._asked.append(asked)
+            self._changed.notify_all()
+        return asked._answer
+
+    def end(self, outcome: EndOfPart) -> None:
+        """End the handoff: the pending request and all later ones raise `Stopped`."""
+        with self._changed:
+            if self.outcome is None:
+                self.outcome = outcome
+            while self._asked:
+                self._asked.pop()._answer.set_exception(Stopped())
+            self._changed.notify_all()
+
+    # --------------------------------------------------------------------------- the user's thread
+
+    def next(self, timeout_s: float | None) -> EngineRequest | EndOfPart | None:
+        """Wait for a request or the end, and return it; None if neither comes in time."""
+
+        def has_news() -> bool:
+            return self.outcome is not None or (bool(self._asked) and not self._is_taken)
+
+        with self._changed:
+            self._changed.wait_for(has_news, timeout_s)
+            if not has_news():
+                return None
+            self._is_taken = True
+            return self.outcome or self._asked[0]
+
+    def answer(self, value: Any) -> None:
+        """Answer the last request; an exception is raised in the thread that asked."""
+        with self._changed:
+            if not self._asked:  # the run has ended meanwhile
+                return
+            asked, self._is_taken = self._asked.popleft(), False
+            if isinstance(value, BaseException):
+                asked._answer.set_exception(value)
+            else:
+                asked._answer.set_result(value)
+
+
+__getattr__ = former_names(__name__)

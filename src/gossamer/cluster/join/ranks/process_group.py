@@ -1,0 +1,452 @@
+"""A site of several processes: those of one PyTorch process group."""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import cache, lru_cache, partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from gossamer import sharding
+from gossamer.cluster.join.ranks.partitioned import Part, Partitioned, repartition
+from gossamer.cluster.join.ranks.site import (
+    ALONE,
+    Shapes,
+    Site,
+    described,
+    joined,
+    local_part,
+    placed,
+    raisable,
+    share_of,
+    write_joined,
+)
+from gossamer.errors import ConfigError, GossamerError, RunFailed
+from gossamer.membership.protocol import LONGEST_BUSY_S
+from gossamer.migrations.site_names import ReleasedSiteNames
+from gossamer.notices import notify
+from gossamer.sharding.channels import connect_channels
+from gossamer.sharding.placement import Placement, rows_of_rank
+from gossamer.utils.streams import used_here
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+SIGN_EVERY_S = 10.0
+CONNECTED_S = 30.0  # within which processes that have all called `gm.join` find each other
+_CHANNELS_TAG, _HEARTBEATS_TAG, _FLAGS_TAG = 1, 2, 3  # `dist.send` has 0
+_LEFT = "work left to the leader"  # in `ShardGroup.kept`
+
+
+def site_of(group: dist.ProcessGroup | None) -> Site:
+    """Return the site of a process group. Raises `ConfigError` if this process is not in it."""
+    if group is None:
+        return ALONE
+    if dist.get_rank(group) < 0:
+        raise ConfigError("site: this process is not in the group; give the one that it trains in")
+    if dist.get_world_size(group) == 1:
+        return ALONE
+    return GroupSite(group)
+
+
+@contextmanager
+def _connecting() -> Iterator[None]:
+    """Explain a gloo group that fails to connect, or takes long. Raises `RunFailed`.
+
+    gloo listens at the address of the host name, which other machines often cannot reach although
+    NCCL works. Some processes then fail, and the others wait for them.
+    """
+    given = os.environ.get("GLOO_SOCKET_IFNAME")
+    advice = (
+        f"set GLOO_SOCKET_IFNAME on each machine to the network interface that leads to the "
+        f"others, such as eth0; it is {'not set' if given is None else repr(given)} here"
+    )
+    waiting = threading.Timer(
+        CONNECTED_S,
+        partial(notify, "waits_for_ranks", severity="info"),
+        [f"this process waits for the others of its site; if all have called gm.join, {advice}"],
+    )
+    waiting.start()
+    try:
+        yield
+    except RuntimeError as error:
+        raise RunFailed(
+            f"the processes of this site cannot connect by gloo ({' '.join(str(error).split())}); "
+            f"{advice}"
+        ) from error
+    finally:
+        waiting.cancel()
+
+
+@lru_cache(maxsize=256)
+def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
+    return Placement.joined(Placement.by_rows(shape, num_ranks) for shape in shapes)
+
+
+@lru_cache(maxsize=256)
+def _share_sizes(shapes: Shapes, num_ranks: int) -> list[list[int]]:
+    """Return the values that each rank has of each tensor."""
+    rows = ([rows_of_rank(shape, rank, num_ranks) for shape in shapes] for rank in range(num_ranks))
+    return [[part.stop - part.start for part in row] for row in rows]
+
+
+@cache
+def _rows_of_ranks(shape: tuple[int, ...], num_ranks: int) -> tuple[slice, ...]:
+    return tuple(rows_of_rank(shape, rank, num_ranks) for rank in range(num_ranks))
+
+
+def _ranks_by_rows(mesh: DeviceMesh, placements: tuple[object, ...]) -> list[int] | None:
+    """Return the ranks that a `DTensor`'s rows are cut over; None if it is cut in another way."""
+    from torch.distributed.tensor import Shard
+
+    cuts = [cut for cut, size in zip(placements, mesh.shape, strict=True) if size > 1]
+    is_by_rows = len(cuts) == 1 and type(cuts[0]) is Shard and cuts[0].is_shard(0)
+    return mesh.mesh.flatten().tolist() if is_by_rows else None
+
+
+@sharding.on_ranks
+def _do_left_work(group: sharding.ShardGroup) -> float:
+    work: Callable[[], float] = group.kept.pop(_LEFT)
+    return work()
+
+
+class GroupSite(ReleasedSiteNames):
+    """The processes of a process group; its rank 0 is the leader. See `Site`.
+
+    They wait for each other on the `channels` of a second group, which uses gloo. There the process
+    that waits for the other sites sends a keepalive at short intervals, and no timeout ends a long
+    wait. If a process dies, its connections close, which ends the wait of the others.
+
+    A third group carries the operations on sharded vectors, which other threads do at any time.
+
+    With `fully_shard` over the whole site a process's share of a tensor is its own shard, and
+    nothing is sent. Other tensors pass through the group that trains them, one at a time.
+    """
+
+    sign_every_s: float | None = SIGN_EVERY_S
+    heartbeat_channels = ALONE.heartbeat_channels
+
+    def __init__(self, group: dist.ProcessGroup) -> None:
+        self._group = group
+        self._ranks = dist.get_process_group_ranks(group)
+        self.size = len(self._ranks)
+        self.rank = self._ranks.index(dist.get_rank())
+        self.is_leader = self.rank == 0
+        # A group of some processes is created by these alone. PyTorch may reuse the name of a group
+        # that was destroyed, so it is kept until the process ends.
+        self._is_everybody = self.size == dist.get_world_size()
+        with _connecting():
+            self._control: dist.ProcessGroup | None = self._new_group()
+            self._for_shards = self._new_group()
+            self._channels = connect_channels(self._control, _CHANNELS_TAG) if self.size > 1 else {}
+            self._flags = connect_channels(self._control, _FLAGS_TAG) if self.size > 1 else {}
+            if self.size > 1:
+                self.heartbeat_channels = connect_channels(self._control, _HEARTBEATS_TAG)
+        self._shards: sharding.ShardGroup | None = None  # from the first `combine` on
+        self._checked: set[DeviceMesh] = set()  # membership tests only
+        self._ranks_by_rows = cache(_ranks_by_rows)  # a mesh works its ranks out anew each time
+
+    def _new_group(self) -> dist.ProcessGroup:
+        group: dist.ProcessGroup = dist.new_group(
+            self._ranks,
+            timeout=timedelta(seconds=LONGEST_BUSY_S),
+            backend="gloo",
+            use_local_synchronization=not self._is_everybody,
+        )
+        return group
+
+    def share(self, numel: int, width: int = 1) -> slice:
+        return rows_of_rank((numel // max(width, 1), width), self.rank, self.size)
+
+    def _holds_share(self, tensor: Tensor, shape: Sequence[int] | None = None) -> bool:
+        """Return whether each process's part of a tensor is its share; the same on all."""
+        from torch.distributed.tensor import DTensor  # takes a while to import
+
+        if isinstance(tensor, Partitioned):
+            return tensor.ranges == _rows_of_ranks(tensor.shape, self.size)
+        if not isinstance(tensor, DTensor) or tuple(shape or tensor.shape) != tuple(tensor.shape):
+            return False
+        return self._ranks_by_rows(tensor.device_mesh, tensor.placements) == self._ranks
+
+    @torch.no_grad()
+    def read(self, tensor: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
+        from torch.distributed.tensor import DTensor
+
+        if isinstance(tensor, Partitioned):
+            return (
+                tensor.local
+                if self._holds_share(tensor)
+                else self.read_all([tensor], [tensor.shape])
+            )
+        if not isinstance(tensor, DTensor):
+            return tensor.data.reshape(-1)[part]
+        local = local_part(tensor)
+        if self._holds_share(tensor, shape):
+            return local.reshape(-1)
+        mesh, placements = tensor.device_mesh, tensor.placements
+        self._check(mesh)
+        if local.device.type != mesh.device_type:  # offloaded to host memory
+            local = local.to(mesh.device_type)
+        whole = DTensor.from_local(
+            local, mesh, placements, run_check=False, shape=tensor.shape, stride=tensor.stride()
+        ).full_tensor()
+        return whole.data.reshape(-1)[part].clone()  # a view would keep all of it
+
+    def write(
+        self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
+    ) -> None:
+        self.write_all([tensor], [shape or tensor.shape], values.reshape(-1))
+
+    def read_all(self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
+        if isinstance(tensors[0], Partitioned) and not all(map(self._holds_share, tensors)):
+            sizes = _share_sizes(tuple(map(tuple, shapes)), self.size)[self.rank]
+            shares = tensors[0].local.new_empty(sum(sizes))
+            self._repartition(tensors, shares, writes=False)
+            return shares
+        each = zip(tensors, shapes, strict=True)
+        return joined([self.read(tensor, share_of(self, shape), shape) for tensor, shape in each])
+
+    @torch.no_grad()
+    def write_all(
+        self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
+    ) -> None:
+        targets = [local_part(tensor) for tensor in tensors]
+        if all(map(self._holds_share, tensors, shapes)):
+            write_joined(targets, values)
+            return
+        if isinstance(tensors[0], Partitioned):
+            self._repartition(tensors, values.to(targets[0]).contiguous(), writes=True)
+            return
+        sizes = _share_sizes(tuple(map(tuple, shapes)), self.size)
+        padded = targets[0].new_empty(self.size, sum(sizes[0]))  # no share is longer than the first
+        share = targets[0].new_zeros(sum(sizes[0]))
+        share[: values.numel()].copy_(values)
+        if share.numel():
+            self._all_gather(padded, share)
+        whole = padded.view(-1)  # of one tensor, only the last shares are shorter
+        if len(tensors) > 1:
+            rows = [
+                padded[rank, : sum(numels)].split_with_sizes(numels)
+                for rank, numels in enumerate(sizes)
+            ]
+            whole = torch.cat([part for parts in zip(*rows, strict=True) for part in parts])
+        if not any(hasattr(tensor, "to_local") for tensor in tensors):
+            write_joined(targets, whole)
+            return
+        for tensor, target in zip(tensors, targets, strict=True):
+            target.copy_(local_part(placed(whole[: tensor.numel()].view(tensor.shape), tensor)))
+            whole = whole[tensor.numel() :]
+
+    def _repartition(self, tensors: Sequence[Any], shares: Tensor, *, writes: bool) -> None:
+        """Copy `Partitioned` tensors to this process's joined shares of them, or back."""
+        sizes = _share_sizes(tuple(tensor.shape for tensor in tensors), self.size)[self.rank]
+        pairs = []
+        for tensor, share in zip(tensors, shares.split_with_sizes(sizes), strict=True):
+            held = Part(tensor.local, tensor.ranges)
+            rows = Part(share, _rows_of_ranks(tensor.shape, self.size))
+            pairs.append((rows, held) if writes else (held, rows))
+        with self._peers_alive():
+            repartition(pairs, self._group_for(shares) or self._group)
+
+    def _all_gather(self, rows: Tensor, row: Tensor) -> None:
+        with self._peers_alive():
+            dist.all_gather(
+                list(rows.view(torch.uint8)), row.view(torch.uint8), self._group_for(row)
+            )
+
+    def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
+        from torch.distributed.tensor import DTensor
+
+        if isinstance(like, DTensor) and shape == like.shape and self._holds_share(like):
+            local = values.to(like.device).view(local_part(like).shape)
+            mesh, placements = like.device_mesh, like.placements
+            return DTensor.from_local(
+                local, mesh, placements, run_check=False, shape=shape, stride=like.stride()
+            ).to(like.device)  # back from the mesh's device, if `like` is offloaded
+        is_counter = like is None or (shape.numel() == 1 and shape != like.shape)
+        device = "cpu" if like is None or is_counter else like.device
+        whole = torch.empty(shape, dtype=values.dtype, device=device)
+        self.write(whole, share_of(self, shape), values.reshape(-1))
+        return placed(whole, like)
+
+    def combine(self, shares: Tensor, shapes: Shapes, *, sets_device: bool = False) -> Tensor:
+        shard = sharding.LocalShard(_placement_of(shapes, self.size), shares)
+        group = self._shard_group(shares.device)
+        if sets_device and group.device != shares.device:  # an adapter fits where its base did not
+            group.device = shares.device
+        return sharding.adopted(group, shard)
+
+    def _shard_group(self, device: torch.device) -> sharding.ShardGroup:
+        if self._shards is None:
+            self._shards = sharding.ShardGroup(self._for_shards)
+            self._shards.device = device
+            # If the run is never entered: a thread that is in gloo would abort Python's exit.
+            atexit.register(self._shards.close)
+        return self._shards
+
+    def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
+        group = self._shard_group(torch.device("cpu"))
+        handles: list[sharding.ShardedTensor] = []  # keep the values until all have them
+
+        def place() -> dict[str, Any]:
+            for whole, shapes in wholes:
+                handles.append(sharding.placed(group, whole, _placement_of(shapes, self.size)))
+            group.finish()
+            return {"references": [handle.reference for handle in handles]}
+
+        references = self.broadcast(place)["references"]
+        shares = [used_here(group.shard(each).local) for each in references]
+        self.sum([0.0])
+        return shares
+
+    def finish_arithmetic(self, device: torch.device) -> None:
+        if self._shards is not None:
+            self._shards.finish()
+
+    def collect(self, tensor: Tensor) -> list[Tensor]:
+        if self.is_leader:
+            return [tensor, *map(self._receive_bytes, self._ranks[1:])]
+        self._send_bytes(tensor, self._ranks[0])
+        return []
+
+    def hand_out(self, each: Sequence[Tensor]) -> Tensor:
+        if not self.is_leader:
+            return self._receive_bytes(self._ranks[0])
+        for theirs, rank in zip(each[1:], self._ranks[1:], strict=True):
+            self._send_bytes(theirs, rank)
+        return each[0]
+
+    def _send_bytes(self, data: Tensor, rank: int) -> None:
+        with self._peers_alive():
+            dist.send(torch.tensor([len(data)], device="cpu"), rank, self._control)
+            dist.send(data, rank, self._control)
+
+    def _receive_bytes(self, rank: int) -> Tensor:
+        with self._peers_alive():
+            length = torch.empty(1, dtype=torch.int64, device="cpu")
+            dist.recv(length, rank, self._control)
+            data = torch.empty(int(length), dtype=torch.uint8, device="cpu")
+            dist.recv(data, rank, self._control)
+        return data
+
+    def copy_first(self, vector: Tensor, rank: int = 0) -> None:
+        if vector.numel():
+            with self._peers_alive():
+                dist.broadcast(vector.view(torch.uint8), self._ranks[rank], self._group_for(vector))
+
+    def barrier(self) -> None:
+        if self._shards is not None:
+            self._shards.hand_over()
+        self.sum([0.0])
+
+    def _group_for(self, tensor: Tensor) -> dist.ProcessGroup | None:
+        return self._control if tensor.is_cpu else self._group
+
+    def _check(self, mesh: DeviceMesh) -> None:
+        """Raise `ConfigError` where processes of other sites hold a part of the model."""
+        if mesh in self._checked:
+            return
+        if others := set(mesh.mesh.flatten().tolist()) - set(self._ranks):
+            raise ConfigError(
+                f"site: the model is spread over processes that are not in the group, such as rank "
+                f"{min(others)}; give the group of all processes that train it together"
+            )
+        self._checked.add(mesh)
+
+    def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        if not self.is_leader:
+            (message,) = self._hear()
+            if (error := raisable(message["error"])) is not None:
+                raise error
+            value: dict[str, Any] = message["value"]
+            return value
+        try:
+            value = work()
+            failure = None
+        except GossamerError as error:
+            value = {}
+            failure = error
+        message = {"value": value, "error": None if failure is None else described(failure)}
+        self._tell(message)
+        if failure is not None:
+            raise failure
+        return value
+
+    def gather(self, value: Any) -> list[Any]:
+        if self.is_leader:
+            return [value, *self._hear()]
+        self._tell(value)
+        return []
+
+    def announce(self, flag: bool) -> None:
+        with self._peers_alive():
+            for channel in self._flags.values():
+                channel.send(bytes(flag))
+
+    def announced(self) -> bool:
+        with self._peers_alive():
+            return bool(self._flags[0].receive())
+
+    def leave_to_leader(self, work: Callable[[], float]) -> Callable[[], float]:
+        group = self._shard_group(torch.device("cpu"))
+        group.kept[_LEFT] = work
+        self.sum([0.0])
+        return lambda: sum(group.call(_do_left_work))
+
+    def sum(self, values: Sequence[float]) -> list[float]:
+        local = [float(value) for value in values]
+        if self.is_leader:
+            totals = [sum(column) for column in zip(local, *self._hear(), strict=True)]
+            self._tell(totals)
+        else:
+            self._tell(local)
+            (totals,) = self._hear()
+        return totals
+
+    def _tell(self, message: object) -> None:
+        """Send JSON from rank 0 to the others, or from one of those to rank 0."""
+        data = json.dumps(message).encode()
+        with self._peers_alive():
+            for channel in self._channels.values():
+                channel.send(data)
+
+    def _hear(self) -> list[Any]:
+        """Return what rank 0 has told; there, what each of the others has."""
+        with self._peers_alive():
+            return [json.loads(channel.receive()) for channel in self._channels.values()]
+
+    def close(self) -> None:
+        for channels in (self._channels, self.heartbeat_channels, self._flags):
+            for channel in channels.values():
+                channel.close()
+        # A program without `run.finish` may have destroyed all groups before its end.
+        destroys = self._control is not None and self._is_everybody and dist.is_initialized()
+        if destroys:  # first, as that ends the waits of the others, and the first may yet save
+            dist.destroy_process_group(self._control)
+            self._control = None
+        if self._shards is not None:
+            self._shards.close()
+            atexit.unregister(self._shards.close)
+        if destroys:
+            dist.destroy_process_group(self._for_shards)
+            del self._for_shards
+
+    @contextmanager
+    def _peers_alive(self) -> Iterator[None]:
+        """Raise `RunFailed` if another process of the site has ended."""
+        try:
+            yield
+        except (OSError, RuntimeError) as error:
+            raise RunFailed(
+                f"a process of this site has ended, or has left the run: {error}. Start the whole "
+                f"site again, as `torchrun --max-restarts` does, and it rejoins"
+            ) from error

@@ -1,0 +1,244 @@
+"""The learning rates of a user's loop: restored with a state, kept at the run's step, reported."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from fractions import Fraction
+from typing import Any
+
+from torch.utils.hooks import RemovableHandle
+
+from gossamer.cluster.changes import Changes
+from gossamer.cluster.join.ranks.commands import SiteCommand
+from gossamer.cluster.join.ranks.site import Site, notify_of_site
+from gossamer.cluster.join.schedule.hyperparameters import Hyperparameters, overruled_warning
+from gossamer.cluster.join.schedule.rate_checks import (
+    DriftCheck,
+    call_before_steps,
+    unpassed_warning,
+)
+from gossamer.cluster.join.schedule.run_length import RunLength
+from gossamer.cluster.join.schedule.schedule_clock import ScheduleClock
+from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.schedule.schedules import EpochPlan
+from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
+from gossamer.cluster.process.position import Position
+from gossamer.membership.protocol import RATES_REPORTED, UsedRate
+
+_STEPS_SEEN = 3  # that show how a loop steps its schedulers
+RATES_APART = 2.0
+"""Learning rates that differ by a larger factor are assumed to be from different schedules."""
+
+
+def has_former_schedule(label: Mapping[str, Any]) -> bool:
+    """Return whether a worker's checkpoint has a schedule that began before 0.6.0."""
+    saved = label.get("schedule") or {}
+    return bool(saved.get("is_former", "schedulers" in saved and label.get("steps_completed")))
+
+
+class LoopRates:
+    """The part of the engine that knows the rates, in the user's thread of each rank.
+
+    Attributes:
+        used: the first rate of each recent round, which the coordinator compares.
+        is_former: see `has_former_schedule`.
+    """
+
+    is_former = False
+    _position: Position | None = None
+    _length: RunLength | None = None
+    _hooks: Sequence[RemovableHandle] = ()
+    _inner_steps = 1
+    _clock: ScheduleClock | None = None
+    _unchecked: EpochPlan | None = None
+
+    def __init__(
+        self, optimizer: UserOptimizer | None, schedule: UserSchedule | None, site: Site
+    ) -> None:
+        self._optimizer = optimizer
+        self._site = site
+        self.schedule = None if schedule is None else PacedSchedule(schedule)
+        self.first_state = {} if self.schedule is None else self.schedule.state()
+        self._program = None if optimizer is None else Hyperparameters(optimizer, self.schedule)
+        self.drift = DriftCheck(optimizer, self.schedule)
+        self.used: tuple[UsedRate, ...] = ()
+        self._step = 0.0  # the run's; between two steps if tokens end the run
+        self._epoch: int | None = None  # of `Run.epochs`
+        self._steps_here = 0
+        self._sees_optimizer = False
+        self._saved_rate = 0.0  # of an own checkpoint without a schedule, until the next step
+
+    def pace(self, plan: EpochPlan | None, clock: ScheduleClock | None) -> None:
+        """Set the program's epochs and its schedulers' clock, before `begin`."""
+        self._unchecked, self._clock = plan, clock
+        if self.schedule is not None:
+            self.schedule.has_clock = clock is not None
+
+    def begin(self, inner_steps: int, position: Position | None) -> None:
+        """Start to watch the loop."""
+        self._inner_steps, self._position = inner_steps, position
+        if self._optimizer is not None:
+            self._hooks = call_before_steps(self._optimizer, self.before_step)
+        if self.schedule is not None:
+            self.schedule.begin()
+
+    def close(self) -> None:
+        """Stop watching the loop."""
+        for hook in self._hooks:
+            hook.remove()
+
+    # -------------------------------------------------------------------------------- between turns
+
+    def state(self, worker: int) -> dict[str, Any]:
+        """Return what checkpoints and joiners get, as JSON."""
+        assert self._program is not None
+        state = self.schedule.state() | {"is_former": self.is_former} if self.schedule else {}
+        if self._length is not None:
+            state["length"] = [self._length.tokens, self._length.num_steps]
+        if self._clock is not None:
+            state["clock"] = self._clock.state()
+        return state | {"worker": worker, "program": self._program.state(), "plan": self._plan()}
+
+    def follow(self, command: SiteCommand, length: RunLength | None, saved_rate: float) -> Changes:
+        """Take a command's state and position; return how the program has changed since."""
+        self._length, share = length, command.share_of_run
+        step = command.steps_completed if share is None or not length else share * length.num_steps
+        changes: Changes = {}
+        if (given := command.schedule) is not None:
+            changes = self._load(given, command, int(step))
+            is_own = given.get("worker", command.worker) == command.worker
+            self._saved_rate = saved_rate if is_own and not (changes or self.schedule) else 0.0
+            self.used = ()
+            self.drift.begin_again()
+        self.move_to(step)
+        length = length and replace(length, num_steps=self._time(length.num_steps))
+        if length and (warning := self.drift.warning(length, self._time(step), self._steps_here)):
+            notify_of_site(self._site, "schedule_drifts", warning)
+        return changes
+
+    def catch_up(self) -> None:
+        """Complete a loaded state, once the next step is known; see `PacedSchedule.catch_up`."""
+        queue = None if self._position is None else self._position.queue
+        step = None if queue is None else queue.peek(0)
+        if step is not None and self._epoch is not None:  # the loader goes on in that epoch
+            self._epoch = step.epoch
+        if self.schedule is not None:
+            self.schedule.catch_up(
+                None if step is None else step.epoch, is_in_loop=self._steps_here > 0
+            )
+
+    def _plan(self) -> list[int | None] | None:
+        """Return the numbers that a program derives its schedule from, and a resume may change."""
+        data_plan = None if self._position is None else self._position.data_plan
+        if data_plan is None:
+            return None
+        return [data_plan.steps, data_plan.batching.epoch_steps if data_plan.is_by_epochs else None]
+
+    def _load(self, given: dict[str, Any], command: SiteCommand, step: int) -> Changes:
+        """Load a checkpoint's or a donor's schedule, and settle how the program differs from it."""
+        assert self._program is not None
+        if self.schedule is not None and "schedulers" in given:
+            self.schedule.load(given, command.steps_completed, self._time(step))
+            ours, theirs = self._clock.state() if self._clock else {}, given.get("clock", {})
+            if ours != theirs and (self.schedule.by_steps() or not step):  # as with another batch
+                scale = Fraction(int(ours["calls"]), theirs["calls"]) if ours and theirs else 1
+                self.schedule.change_clock(Fraction(scale))
+        # After a resize even a donor may have no other schedule yet than that of the former plan.
+        is_outdated = given.get("plan", self._plan()) != self._plan()
+        changes: Changes = {}
+        if is_outdated or given.get("worker", command.worker) == command.worker:
+            changes = self._program.resume(given.get("program"))
+        elif overruled := self._program.follow(given.get("program")):
+            notify_of_site(self._site, "settings_overruled", overruled_warning(overruled))
+        if self._length is not None and command.share_of_run is not None:
+            now = [self._length.tokens, self._length.num_steps]
+            is_outdated |= given.get("length", now) != now
+        if self.schedule is not None and is_outdated and not changes:
+            self.schedule.replay()
+        return changes
+
+    # ------------------------------------------------------------------------------------- the loop
+
+    def check_passed(self, state: Iterable[object]) -> None:
+        """Warn of a scheduler that the run has not got, also not among the objects of `state`."""
+        passed = [stateful for stateful in state if hasattr(stateful, "optimizer")]
+        passed += self.schedule.schedulers if self.schedule else []
+        if self._optimizer and (warning := unpassed_warning(self._optimizer, passed)):
+            notify_of_site(self._site, "scheduler_not_passed", warning)
+
+    def begin_epoch(self, epoch: int) -> None:
+        """Follow `Run.epochs`."""
+        self._epoch = epoch
+        if self.schedule is not None:
+            self.schedule.begin_epoch(epoch)
+
+    def before_step(self) -> None:
+        """Settle and note the rate that the optimizer, or the method, is about to use."""
+        self._sees_optimizer = True
+        if self.schedule is not None:
+            self.schedule.before_step()
+        self._note_rate(0.0)
+
+    def after_step(self) -> None:
+        """Count a call of `run.step`."""
+        if not self._sees_optimizer:  # this may be the next step's rate: compare it with its like
+            self._note_rate(0.5)
+        self._step += 1
+        self._steps_here += 1
+        if self.schedule is not None:
+            self.schedule.after_step()
+            if self._unchecked and self._steps_here >= _STEPS_SEEN:
+                self._check_length(self._unchecked, self.schedule)
+
+    def _check_length(self, plan: EpochPlan, schedule: PacedSchedule) -> None:
+        for scheduler, calls in schedule.by_steps():
+            self._unchecked = None
+            if warning := plan.warning(scheduler, calls, has_clock=schedule.has_clock):
+                notify_of_site(self._site, "schedule_length", warning)
+
+    def _time(self, step: float) -> int:
+        """Return the schedule's position at a step of the run."""
+        return int(step) if self._clock is None else self._clock.step_at(int(step))
+
+    def move_to(self, step: float) -> None:
+        """Follow the run's step, which is not always the loop's own count."""
+        self._step = step
+        if self.schedule is not None:
+            self.schedule.move_to(time := self._time(step))
+            if time == self._time(step + 1):
+                self.schedule.remember()
+
+    def expect_repeat(self) -> None:
+        """Prepare for a step of the loop after which the run's step may be the same."""
+        if self.schedule is not None:
+            self.schedule.remember()
+
+    def _note_rate(self, within: float) -> None:
+        step = self._step
+        if self.schedule is not None:
+            step = int(step) - (left_out := self.schedule.steps_left_out)
+            if (clock := self._clock) and self.schedule.by_steps():
+                if left_out:  # it is between two of the run's steps
+                    return
+                if set(clock.batching.sizes) != {clock.size}:  # other batches round otherwise
+                    within += 1 / (2 + clock.size)
+        is_noted = (
+            self.used and self.used[-1].step // self._inner_steps == step // self._inner_steps
+        )
+        if self._optimizer is None or is_noted:
+            return
+        rate, saved, self._saved_rate = self._optimizer.learning_rate, self._saved_rate, 0.0
+        if math.isfinite(rate):
+            used = UsedRate(step=step + within, epoch=self._epoch, rate=rate)
+            self.used = (*self.used, used)[-RATES_REPORTED:]
+        # If all sites have begun their schedules again, the coordinator sees no difference.
+        if saved > 0 and max(rate, saved) > RATES_APART * min(rate, saved):
+            notify_of_site(
+                self._site,
+                "learning_rate_jumps",
+                f"this worker trains with a learning rate of {rate:g}, and its checkpoint was "
+                f"trained with {saved:g} up to step {int(step)}: its schedule has probably started "
+                f"again. Give it to `run.prepare`, or compute it from the run's step",
+            )

@@ -1,0 +1,195 @@
+"""Fits learning-rate schedules to a run, and finds those whose length does not fit."""
+
+from __future__ import annotations
+
+import math
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, replace
+from fractions import Fraction
+from types import FunctionType, MethodType
+from typing import Any, Literal
+
+from gossamer.cluster.join.schedule.rate_checks import DRIFT_SHARE
+from gossamer.cluster.join.schedule.run_length import RunLength
+from gossamer.cluster.join.schedule.schedule_clock import ScheduleClock
+from gossamer.cluster.join.schedule.scheduler_kinds import (
+    calls_by_wrapper,
+    count_of,
+    parts_of,
+    schedulers_in,
+    stated_length,
+)
+from gossamer.errors import ConfigError
+from gossamer.order.division import Batching
+
+MadeFor = Literal["alone", "alone unless stated", "run unless stated"]
+"""The steps that a program's schedulers count; some state their length, and so tell."""
+
+PREPARE_BOTH = (
+    "make it as the program does alone, from the whole loader, and in your own loop write "
+    "`loader, scheduler = run.prepare(loader, scheduler)`"
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class EpochPlan:
+    """A program's epochs, alone and in its run.
+
+    Args:
+        batches: of an epoch alone.
+        size: examples in one of the site's steps.
+        calls: see `ScheduleClock`.
+        knows_share: the schedulers may have been made from the prepared loader's length.
+    """
+
+    batching: Batching
+    epochs: float
+    batches: int
+    accumulate: int
+    size: int
+    calls: int = 1
+    knows_share: bool = False
+
+    @property
+    def _steps_alone(self) -> int:
+        return -(-self.batches // self.accumulate)
+
+    def clock_for(self, given: object, made_for: MadeFor) -> ScheduleClock | None:
+        """Return the clock of a program's schedulers; None if they count the run's steps."""
+        stated = [(each, n) for each in schedulers_in(given) if (n := stated_length(each))]
+        if made_for != "alone" and any(self._fits_run(length) for _, length in stated):
+            return None
+        clock = ScheduleClock(self.batching, Fraction(self._steps_alone), self.size, self.calls)
+        for scheduler, length in stated:
+            for fitted, calls in self._clocks_of_length(clock, length):
+                has_end = any(hasattr(part, "total_steps") for _, part in parts_of(scheduler))
+                return replace(fitted, limit=length // calls - 1) if has_end else fitted
+        return None if made_for == "run unless stated" else clock
+
+    def _fits_run(self, length: int) -> bool:
+        paces = (1, self.calls, self.accumulate) if self.knows_share else (self.calls,)
+        return any(length == math.ceil(self.epochs * self.batching.epoch_steps) * n for n in paces)
+
+    def _clocks_of_length(
+        self, clock: ScheduleClock, length: int
+    ) -> Iterator[tuple[ScheduleClock, int]]:
+        """Yield the clocks by which a schedule ends with the epochs, and its calls in a step."""
+        for calls in (self.calls, self.accumulate * self.calls):
+            steps = Fraction(length, calls) / Fraction(self.epochs)
+            if self.batches // self.accumulate <= steps < clock.epoch_steps:
+                yield replace(clock, epoch_steps=steps), calls
+            elif abs(steps - clock.epoch_steps) * self.epochs <= 1:
+                yield clock, calls
+            for size in self.batching.sizes:  # one number for sites with unequal batches
+                if abs(steps - Fraction(self.batching.examples, size)) < 1:
+                    yield replace(clock, epoch_steps=steps, size=size), calls
+
+    def warning(self, scheduler: Any, calls: int, *, has_clock: bool) -> str | None:
+        """Return a warning if a schedule with `calls` in each step ends far from the run's end."""
+        steps = math.ceil(self.epochs * self.batching.epoch_steps) * calls
+        alone = math.ceil(self.epochs * self._steps_alone) * calls
+        if alone <= (1 + DRIFT_SHARE) * steps:
+            return None
+        name, length = type(scheduler).__name__, stated_length(scheduler)
+        if has_clock and self.knows_share and (length or 0) < alone * (1 - DRIFT_SHARE):
+            return (
+                f"the schedule ({name}) will go through the {alone} steps that the program has "
+                f"alone, and was prepared after `len(loader)` gave a site's share, {steps} steps "
+                f"in all. If it was made for those, it ends early: {PREPARE_BOTH}"
+            )
+        peak, at_end, beyond = _factors(scheduler, steps, alone)
+        if has_clock and at_end <= 0 < peak:
+            return (
+                f"the schedule ({name}) reaches 0 within {steps} of the {alone} steps that the "
+                f"program has alone, and the run goes through them all; make it for {alone}"
+            )
+        length = length or max(getattr(scheduler, "milestones", None) or [0])
+        is_decay_ahead = at_end > peak / 4 and 0 <= beyond < at_end / 2
+        if not has_clock and (length > (1 + DRIFT_SHARE) * steps or is_decay_ahead):
+            return (
+                f"the schedule ({name}) is cut short: the run ends at its step {steps}, and the "
+                f"program alone at {alone}. To follow the run's examples, {PREPARE_BOTH}"
+            )
+        return None
+
+
+def _factors(scheduler: Any, steps: int, alone: int) -> tuple[float, float, float]:
+    """Return a `LambdaLR`'s highest factor up to `steps`, that one, and the last before `alone`."""
+    first, last = list(parts_of(scheduler))[-1]
+    points = [steps * tenth // 10 for tenth in range(11)] + [alone - 1]
+    for function in getattr(last, "lr_lambdas", ())[:1]:
+        # One that was made for the run's steps need not be defined beyond them.
+        with suppress(LookupError, ArithmeticError, AssertionError, TypeError, ValueError):
+            *factors, beyond = (float(function(max(0, point - first))) for point in points)
+            return max(factors), factors[-1], beyond
+    return 0.0, 0.0, 0.0
+
+
+def evaluate_within(given: object, context: Callable[[], AbstractContextManager[None]]) -> None:
+    """Let each `LambdaLR` call its functions in a context, as they may read a length each time."""
+
+    def within(function: Callable[[int], float]) -> Callable[[int], float]:
+        def factor(step: int) -> float:
+            with context():
+                return function(step)
+
+        return factor if isinstance(function, FunctionType | MethodType) else function
+
+    for scheduler in schedulers_in(given):
+        for _, part in parts_of(scheduler):
+            if hasattr(part, "lr_lambdas"):
+                part.lr_lambdas = [within(function) for function in part.lr_lambdas]
+
+
+def check_pace(given: object, num_processes: int, num_steps: Callable[[], int]) -> None:
+    """Raise `ConfigError` for a schedule of the run's steps that is stepped once for each process.
+
+    There is a warning if its length cannot be seen.
+
+    Args:
+        given: the `scheduler=` of `gm.join`.
+        num_steps: returns those of the run; all processes of the site call it.
+    """
+    for wrapper in given if isinstance(given, Sequence) else (given,):
+        if calls_by_wrapper(wrapper, num_processes) == 1:
+            continue
+        how = (
+            f"Accelerate steps a scheduler that it has prepared {num_processes} times in each "
+            f"step, once for each process"
+        )
+        advice = (
+            "Leave it out of `accelerator.prepare`, and step it `if accelerator.sync_gradients`"
+        )
+        length = stated_length(getattr(wrapper, "scheduler", None))
+        if length is None:
+            warnings.warn(
+                f"{how}, so a schedule in the run's steps is too fast. {advice}", stacklevel=3
+            )
+        elif length <= num_steps():
+            raise ConfigError(
+                f"scheduler: {how}, so this schedule of {length} steps would end after "
+                f"{-(-length // num_processes)} of the run's {num_steps()}. {advice}"
+            )
+
+
+def steps_left_in(given: object) -> list[int]:
+    """Return the steps up to the end of each of these schedulers that shows its length."""
+    each = given if isinstance(given, Sequence) else (given,)
+    return [
+        length - (count_of(member) or 0)
+        for member in each
+        if (length := stated_length(member)) is not None
+    ]
+
+
+def length_warning(steps_left: Sequence[int], run: RunLength) -> str | None:
+    """Return a warning if tokens end the run, and a schedule was made for many more steps."""
+    longest = max(steps_left, default=0)
+    if run.tokens is None or longest <= (1 + DRIFT_SHARE) * run.num_steps:
+        return None
+    return (
+        f"the learning-rate schedule has {longest} steps, and train.tokens ends this run at its "
+        f"step {run.num_steps}, however many steps the worker does; make it for `run.num_steps`"
+    )

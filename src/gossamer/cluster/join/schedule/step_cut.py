@@ -1,0 +1,137 @@
+"""The ratio by which a run cuts a program's steps, and the line that tells the user of it."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from torch import nn
+
+from gossamer.cluster.join.ranks.commands import SiteCommand
+from gossamer.cluster.join.ranks.site import Site, notify_of_site
+from gossamer.cluster.join.schedule.scaled_steps import ScaledSteps
+from gossamer.cluster.join.state.optimizer import UserOptimizer
+from gossamer.cluster.process.position import ENDLESS, DataPlan, Position
+from gossamer.notices import notify
+from gossamer.training.step_factor import safe_rate
+
+STORED = "step_factor"  # the key in `Replica.schedule`
+_UNSEEN_STEPS_MAX = 30  # a `GradScaler` skips fewer at the start
+
+
+class StepCut:
+    """Keeps `ScaledSteps` at the run's cut. All ranks have the same commands and queues.
+
+    Args:
+        has_whole_data: the program alone would read all sites' data; None without a loader.
+        always: see `Method.always_scales`.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: UserOptimizer | None,
+        site: Site,
+        position: Position | None,
+        *,
+        has_whole_data: bool | None,
+        always: bool,
+    ) -> None:
+        self._model, self._site, self._position = model, site, position
+        self._has_whole_data = has_whole_data
+        self._steps = ScaledSteps(() if optimizer is None else optimizer.stepping())
+        self._steps.always = always
+        self._planned = 1.0  # the cut with the planned sites, at equal speeds
+        self._data_plan: DataPlan | None = None  # if the program's own length ends the run
+        if position is not None and position.data_plan.steps not in (None, ENDLESS):
+            plan = self._data_plan = position.data_plan
+            if plan.is_by_epochs and has_whole_data:
+                largest = max(plan.batching.sizes)
+                self._planned = _epoch_steps_alone(plan, largest) / plan.batching.epoch_steps
+        self._speedup: float | None = None  # None: no factor
+        self._has_optimizer = optimizer is not None
+        self._has_begun = self._knows_safe = False
+        self._num_cut_steps = 0
+
+    def follow(self, command: SiteCommand) -> None:
+        """Take a command's speedup and state; the model has the run's weights."""
+        self._speedup = command.speedup if self._data_plan and self._has_optimizer else None
+        if command.schedule and STORED in command.schedule:
+            self._steps.load(command.schedule[STORED])
+            self._knows_safe = True
+        if self._has_begun or command.what != "train":
+            return
+        self._has_begun = True
+        if self._speedup is not None:
+            if not self._knows_safe:
+                found = self._site.broadcast(lambda: {"rate": safe_rate(self._model)})
+                self._steps.safe, self._knows_safe = found["rate"], True
+            self._steps.begin()
+        parts = self._describe_steps(), self._describe_factor(is_on=command.speedup is not None)
+        if self._site.is_leader and any(parts):
+            notify("steps_and_batch", "; ".join(filter(None, parts)), severity="info")
+
+    def prepare_step(self) -> None:
+        """Set the cut of the next step, once that is queued."""
+        plan, position = self._data_plan, self._position
+        if self._speedup is None or plan is None or position is None or position.queue is None:
+            return
+        if plan.is_asynchronous:
+            self._steps.cut = self._planned * self._speedup / len(plan.batching.sizes)
+        else:
+            self._steps.cut = self._planned * position.queue.stride
+
+    def stepped(self) -> float:
+        """Count a step, and return its factor."""
+        if self._speedup is None or self._steps.cut <= 1:
+            return 1.0
+        self._num_cut_steps += 1
+        is_unseen = self._num_cut_steps == _UNSEEN_STEPS_MAX and not self._steps.has_stepped
+        if is_unseen and self._steps.has_effect:
+            notify_of_site(
+                self._site,
+                "steps_not_scaled",
+                "the step factor is not applied, as the optimizer's step is compiled or in a CUDA "
+                "graph. Give a compiled one `lr=torch.tensor(...)`; or raise the "
+                "rate yourself, and set method.step_factor=off",
+            )
+        return self._steps.factor
+
+    def state(self) -> dict[str, Any]:
+        """Return the entry for `Replica.schedule`, if there is one."""
+        return {STORED: self._steps.state()} if self._knows_safe else {}
+
+    def close(self) -> None:
+        """Leave the optimizers as they were."""
+        self._steps.close()
+
+    def _describe_steps(self) -> str | None:
+        if (plan := self._data_plan) is None or plan.steps is None:
+            return None
+        sizes, alone = plan.batching.sizes, f"{plan.steps} steps"
+        if plan.is_by_epochs and self._has_whole_data:
+            epochs = plan.steps / plan.batching.epoch_steps
+            alone = f"{round(epochs * _epoch_steps_alone(plan, plan.size))} steps"
+        elif plan.is_by_epochs:
+            alone = "only this site's data"
+        whole, site_batch = f"{sum(sizes)}", f"a batch of {plan.size}"
+        if self._has_whole_data is None or plan.counts_batches:
+            whole, site_batch = f"{len(sizes)} times the program's", "its own batch"
+        return (
+            f"{plan.steps} steps for each of {len(sizes)} site{'s' * (len(sizes) > 1)}, "
+            f"with a global batch of {whole} (the program alone: {alone}, with {site_batch})"
+        )
+
+    def _describe_factor(self, *, is_on: bool) -> str | None:
+        if not is_on:
+            return "no step factor" if self._data_plan else None
+        if self._data_plan is None:
+            return "no step factor, as --rounds or train.tokens give the run's length"
+        if self._planned <= 1:
+            return "no step factor, as these sites take no steps away"
+        return self._steps.describe(self._planned)
+
+
+def _epoch_steps_alone(plan: DataPlan, size: int) -> int:
+    steps = plan.batching.examples / size
+    return math.floor(steps) if plan.batching.drops_last else math.ceil(steps)

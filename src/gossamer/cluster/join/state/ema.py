@@ -1,0 +1,124 @@
+"""The moving averages of `ema=`, as named tensors in `Replica.kept`.
+
+Each site updates its own from its weights, which follow the run's. So nothing is merged before the
+end (`gossamer.comm.final_average`); as buffers they would be most of each round's traffic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.join.ranks.site import Site, local_part, named_parameters, share_of
+from gossamer.cluster.join.state.models import apart_from, originals_of
+from gossamer.cluster.join.state.parameters import unwrapped
+from gossamer.errors import ConfigError
+from gossamer.training.layout import plain_name
+from gossamer.training.tensor_kinds import unusual_kind
+from gossamer.utils.run_files import EMA_STEPS, EMA_WEIGHTS
+
+
+class Ema:
+    """Reads and writes the tensors and counters of a program's EMAs. Raises `ConfigError`.
+
+    Attributes:
+        steps: of the loop that they have seen, here and at the sites that they were copied from.
+        shapes: of the tensors that sites exchange, from `begin` on.
+    """
+
+    def __init__(self, given: object = ()) -> None:
+        self._objects: dict[str, Any] = {}
+        _mapped(self._add, EMA_WEIGHTS, given)
+        self.steps = 0
+        self.shapes: dict[str, tuple[int, ...]] = {}
+        self._originals: dict[str, str] = {}
+        self._final: dict[str, Tensor] = {}
+
+    def _add(self, name: str, given: Any) -> None:
+        if not hasattr(given, "state_dict"):
+            given = getattr(given, "ema", given)  # timm's first `ModelEma`
+        if not (hasattr(given, "state_dict") and hasattr(given, "load_state_dict")):
+            raise ConfigError(
+                f"ema: got {type(given).__name__}; pass a module or another object with "
+                f"`state_dict` and `load_state_dict`, or a dict or list of them"
+            )
+        self._objects[name] = unwrapped(given, None) if isinstance(given, nn.Module) else given
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return the states' tensors, not copied, and their whole numbers as tensors."""
+        found = {}
+
+        def note(name: str, value: object) -> None:
+            value = torch.tensor(value, device="cpu") if type(value) is int else value
+            if isinstance(value, Tensor) and unusual_kind(value) is None:
+                found[name] = value
+
+        for name, held in self._objects.items():
+            _mapped(note, name, held.state_dict())
+        return found
+
+    def begin(self, trained: Mapping[str, Tensor]) -> None:
+        """Find the tensors to exchange; some EMAs also hold the `trained` parameters."""
+        tensors = apart_from(self.tensors(), trained.values())
+        if self._objects and not any(map(Tensor.is_floating_point, tensors.values())):
+            raise ConfigError(
+                "ema: it has no weights beside those that the run trains; pass a copy of the "
+                "model, and freeze it with `requires_grad_(False)` if it is a part of `model=`"
+            )
+        self.shapes = {name: tuple(tensor.shape) for name, tensor in tensors.items()}
+        self._originals = originals_of(tensors, trained) if tensors else {}
+
+    def follow_start(self, model: nn.Module, site: Site) -> None:
+        """Give the run's weights to an EMA that is still a copy of this site's initial ones."""
+        if self.steps or not self.shapes:
+            return
+        weights = named_parameters(model)
+        with self.writing() as tensors:
+            for name, original in site.broadcast(self._originals.copy).items():
+                if self.shapes[name] == weights[original].shape:
+                    part = share_of(site, self.shapes[name])
+                    site.write(tensors[name], part, site.read(weights[original], part))
+
+    def end(self) -> None:
+        """Remember the run's result for `undo_updates`."""
+        self._final = {
+            n: local_part(value).to("cpu", copy=True) for n, value in self.kept().items()
+        }
+
+    def undo_updates(self) -> None:
+        """Return to the values at `end`."""
+        with self.writing() as tensors:
+            for name, final in self._final.items():
+                local_part(tensors[name]).copy_(final)
+
+    def kept(self) -> dict[str, Tensor]:
+        """Return the tensors that sites exchange, with `steps`."""
+        found = {name: tensor for name, tensor in self.tensors().items() if name in self.shapes}
+        return found and found | {EMA_STEPS: torch.tensor(self.steps, device="cpu")}
+
+    @contextmanager
+    def writing(self) -> Iterator[dict[str, Tensor]]:
+        """Yield the `kept` tensors to write to, and then load them, as some are copies."""
+        tensors = self.kept()
+        yield tensors
+
+        def written(name: str, value: object) -> object:
+            new: Any = tensors.get(name, value)
+            return int(new) if type(value) is int else new
+
+        self.steps = int(tensors.get(EMA_STEPS, 0))
+        for name, held in self._objects.items():
+            held.load_state_dict(_mapped(written, name, held.state_dict()))
+
+
+def _mapped(change: Callable[[str, Any], object], name: str, value: Any) -> Any:
+    """Return nested dicts and lists with `change(name, leaf)` for each leaf."""
+    if isinstance(value, Mapping):
+        return {key: _mapped(change, f"{name}.{key}", item) for key, item in value.items()}
+    if type(value) in (list, tuple):
+        return type(value)(_mapped(change, f"{name}.{n}", item) for n, item in enumerate(value))
+    return change(plain_name(name), value)

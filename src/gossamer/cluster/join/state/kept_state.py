@@ -1,0 +1,156 @@
+"""The state of a user's model that the workers do not exchange, and parameters frozen later.
+
+A frozen parameter may be a moving average of the trained ones. From the round in which it first
+changes it is *kept*: saved in checkpoints and given to joiners, by name. It is not averaged, so the
+flat vectors stay as they are, and the workers need not agree on what has changed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.join.ranks.site import (
+    Site,
+    named_parameters,
+    notify_of_site,
+    share_of,
+    whole_of,
+)
+from gossamer.cluster.join.state.ema import Ema
+from gossamer.cluster.join.state.models import apart_from
+from gossamer.comm.manifest import is_sendable
+from gossamer.errors import ConfigError
+from gossamer.training.tensor_kinds import unusual_kind
+from gossamer.training.watch import StateWatch, Watched, warnings_of_averages
+
+_MOVES_ALLOWED = 1  # the steps before a parameter was frozen may still have to be averaged
+
+
+class KeptState:
+    """Finds, reads and writes the kept tensors; all processes of a site make the same calls.
+
+    Args:
+        exchanged: see `StateWatch`.
+    """
+
+    def __init__(self, model: nn.Module, site: Site, exchanged: Collection[str], ema: Ema) -> None:
+        self._site, self._ema = site, ema
+        named = named_parameters(model)
+        ema.begin({name: weight for name, weight in named.items() if name in exchanged})
+        if ema.shapes:  # it may be a frozen part of the model
+            exchanged = {*exchanged, *named.keys() - apart_from(named, ema.kept().values()).keys()}
+        self._watch = StateWatch(model, exchanged)
+        self._shapes = {name: tuple(tensor.shape) for name, tensor in self._tensors().items()}
+        self._kept: set[str] = set()  # membership tests only
+        self._lost_kinds: set[str] = set()  # membership tests only
+        for warning in warnings_of_averages(model):
+            notify_of_site(site, "averaged_state", warning)
+
+    @property
+    def numel_max(self) -> int:
+        """The values of the largest tensor that may be kept."""
+        return max(map(math.prod, (self._shapes | self._ema.shapes).values()), default=0)
+
+    def _tensors(self) -> dict[str, Tensor]:
+        """Return the tensors that can be kept, as the model has them now."""
+        return {
+            each.name: each.value
+            for each in self._watch.values()
+            if each.kind in ("frozen parameter", "buffer") and isinstance(each.value, Tensor)
+            if unusual_kind(each.value) is None and is_sendable(each.value.dtype)
+        }
+
+    def take(self) -> dict[str, Tensor]:
+        """Look for changes, and return the kept tensors on a site's rank 0; not copies."""
+        tensors = self._changed() | (self._ema.kept() if self._ema.steps else {})
+        kept = {name: whole_of(self._site, tensor) for name, tensor in tensors.items()}
+        return kept if self._site.is_leader else {}
+
+    def _changed(self) -> dict[str, Tensor]:
+        changes = {each.name: each for each in self._watch.changes()}
+        counts = self._site.sum([name in changes for name in self._shapes]) if self._shapes else []
+        changed = [name for name, count in zip(self._shapes, counts, strict=True) if count]
+        if not (changes or changed or self._kept):
+            return {}
+        fitting = {
+            n: tensor
+            for n, tensor in self._tensors().items()
+            if tensor.shape == self._shapes.get(n)
+        }
+        self._warn_of_lost([each for name, each in changes.items() if name not in fitting])
+        new = [name for name in changed if name in fitting]
+        if new and not self._kept:
+            notify_of_site(
+                self._site,
+                "state_not_averaged",
+                f"{new[0]!r} and {len(new) - 1} other tensors change, but are frozen or began with "
+                f"infinite values. They are saved in checkpoints and given to joiners, but each "
+                f"worker has its own: pass an EMA as `ema=`, and make others finite buffers",
+            )
+        self._kept.update(new)
+        return {name: tensor for name, tensor in fitting.items() if name in self._kept}
+
+    def _warn_of_lost(self, changes: Sequence[Watched]) -> None:
+        for each in changes:
+            if each.kind not in self._lost_kinds:
+                self._lost_kinds.add(each.kind)
+                notify_of_site(
+                    self._site,
+                    "state_not_kept",
+                    f"the model's {each} changes, and is neither averaged, saved nor given to "
+                    f"joiners. Unless it is a cache, keep its values in a dense, persistent buffer "
+                    f"that has its shape before `gm.join`",
+                )
+
+    def give(self, shapes: Mapping[str, Sequence[int]], wholes: Mapping[str, Tensor]) -> None:
+        """Write the kept tensors of a checkpoint or a donor to the model.
+
+        Args:
+            shapes: the shapes of the tensors, by name, on all processes.
+            wholes: the tensors, on a site's rank 0.
+
+        Raises `ConfigError` for one that the model has no place for.
+        """
+        with self._ema.writing() as of_ema:
+            targets = self._tensors() | of_ema
+            for name, shape in shapes.items():
+                target = targets.get(name)
+                if target is None or target.is_meta or list(target.shape) != list(shape):
+                    raise ConfigError(
+                        f"the copied state has {name!r} of shape {list(shape)}, and this model "
+                        f"has not; all workers build the same model"
+                    )
+                whole = [(wholes[name], (tuple(shape),))] if self._site.is_leader else []
+                (values,) = self._site.divide(whole)
+                self._site.write(target, share_of(self._site, shape), values)
+        self._kept.update(shapes.keys() - of_ema.keys())
+
+
+class FrozenCheck:
+    """Finds out if a method keeps moving parameters that were frozen after the run began.
+
+    All tensors are samples of those parameters, [n].
+    """
+
+    def __init__(self) -> None:
+        self._last: Tensor | None = None
+        self._num_moves = 0
+        self._has_told = False
+
+    def trained(self, sample: Tensor) -> None:
+        """Record the values after some steps; if these have changed them, they are not frozen."""
+        if self._last is None or not torch.equal(sample, self._last):
+            self._num_moves = 0
+        self._last = sample
+
+    def exchanged(self, sample: Tensor) -> bool:
+        """Record the values before the next steps, and return True once if they keep moving."""
+        self._num_moves += self._last is not None and not torch.equal(sample, self._last)
+        self._last = sample
+        is_news = self._num_moves > _MOVES_ALLOWED and not self._has_told
+        self._has_told |= is_news
+        return is_news

@@ -1,0 +1,666 @@
+"""Copies the values of a user's own model from and to flat vectors."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.export import without_base
+from gossamer.cluster.join.ranks.site import (
+    ALONE,
+    Site,
+    is_same_memory,
+    local_part,
+    named_parameters,
+    share_of,
+    whole_of,
+)
+from gossamer.cluster.join.state.state_device import choose_state_device
+from gossamer.errors import ConfigError
+from gossamer.membership.settings import StateOn
+from gossamer.runtime.identity.description import describe, frozen_checksum
+from gossamer.runtime.identity.weights import totals_of
+from gossamer.training.buffers import BufferLayout
+from gossamer.training.layout import (
+    WRAPPED,
+    ParameterLayout,
+    Slot,
+    blocks_of,
+    converted,
+    merge,
+    new_like,
+    plain_name,
+)
+from gossamer.training.tensor_kinds import exported_tensors, overlapping
+from gossamer.training.turn import BufferWrite
+from gossamer.utils.forks import inherited, private
+from gossamer.utils.heartbeat import beat
+from gossamer.utils.run_files import OUTSIDE_MODEL
+from gossamer.utils.streams import queue_copy, used_here
+from gossamer.utils.tensors import as_one_call
+
+MasterWeights = Callable[[], Mapping[str, Tensor]]
+Slots = Collection[int] | None
+"""Some parameters, by their indices in `ParameterLayout.slots`; None: all."""
+_Link = tuple[Any, str, object]  # the modules or parameters of a module, a name, and its value
+
+SAMPLED = 256  # values of each parameter that checks compare
+
+
+class TensorRange(NamedTuple):
+    """A tensor of the model, and where this process's part of it lies in the flat vector."""
+
+    tensor: Tensor
+    part: slice  # of the tensor's elements
+    flat: Tensor
+    shape: tuple[int, ...]  # of the parameter, of which `tensor` may be a flat copy
+
+
+class WithOutside(nn.Module):
+    """A program's model and the parameters outside it; `plain_name` and `unwrapped` undo it."""
+
+    def __init__(self, model: nn.Module, outside: Sequence[Any]) -> None:
+        super().__init__()
+        self.add_module(WRAPPED[0], model)
+        self.add_module(OUTSIDE_MODEL, holder := nn.Module())
+        # `register_parameter` would refuse a bare tensor.
+        holder._parameters.update({str(index): tensor for index, tensor in enumerate(outside)})
+
+
+class UserParameters:
+    """Copies a model's values from and to flat vectors, which hold this process's share of them.
+
+    In a site of one process, parameters on the CPU become views of the flat vector if they have its
+    type and order of elements, and share no memory. The parameter objects stay, so optimizers keep
+    working. The user may move or cast the model later, or replace its parameters: they are looked
+    up each time.
+
+    Each process of a site has one, and calls the same methods in the same order.
+
+    Attributes:
+        model, runnable: the module to read, write and save, and the one to call; usually the same.
+        flat: this process's shares of the parameters, one behind the other.
+        pieces, sizes: its view for each slot, and the length of that.
+        whole: the flat vector of the site; see `Site.combine`.
+        device, device_note: where the flat vectors are, and why; see `choose_state_device`.
+        withheld: slots that `give` leaves alone; see `CopyCheck`.
+    """
+
+    _makes_views = True
+
+    def __init__(
+        self,
+        model: nn.Module,
+        master_weights: MasterWeights | None,
+        site: Site,
+        state_on: StateOn = "auto",
+    ) -> None:
+        self.model = model if isinstance(model, WithOutside) else unwrapped(model, site)
+        self.runnable = self.model
+        self._master_weights = master_weights
+        self._site = site
+        self.withheld: set[int] = set()
+        self.layout = _common_layout(self.model, site)
+        self._buffers = BufferLayout.of(self.model)
+        self.buffer_sizes = self._buffers.sizes
+        self.names = (*self.layout.names, *self._buffers.names)
+        _check_buffers(self._buffers)
+        sharing = _sharing_memory(self.model, self.layout.names, self._buffers.names)
+        self._by_slot: dict[int, Tensor] = {}  # by slot, as they were last looked up
+        self._paths: list[_Link] = []  # from the model to them; see `tensors`
+        self._is_users, self._are_slots_current = True, False  # see `in_use`
+        self.shapes = tuple(slot.shape for slot in self.layout.slots)
+        self._shares = [share_of(site, shape) for shape in self.shapes]
+        self.sizes = [share.stop - share.start for share in self._shares]
+        self._offsets = list(itertools.accumulate(self.sizes, initial=0))
+        numel, dtype = self._offsets[-1], self.layout.dtype
+        self.device, self.device_note = choose_state_device(
+            state_on, self._stepped(), numel * dtype.itemsize, site
+        )
+        self.flat = new_like(torch.empty((), dtype=dtype, device=self.device).expand(numel))
+        inherited(self.flat)  # the model may become a view of it
+        self.pieces = self.flat.tensor_split(self._offsets[1:-1])
+        self.whole = site.combine(self.flat, self.shapes, sets_device=True)
+        small = self.device if site.size == 1 else "cpu"  # as the method sees `whole`
+        self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
+        self.integers = self.floats.new_empty(self._buffers.num_integers, dtype=torch.int64)
+        # Copies wait for `read`: a Trainer may yet freeze the model, and add an adapter.
+        self.take_buffers()
+        self._views = WeakValueDictionary[str, Any]()  # arrays, which live while a tensor uses them
+        for name, (parameter, part, flat, _) in zip(
+            self.layout.names, self._parameters(), strict=True
+        ):
+            if hasattr(parameter, "device_mesh"):
+                site.read(parameter, part)  # which refuses a sharding that does not fit the site
+            is_plain = (
+                parameter.is_cpu and type(parameter.data) is Tensor and parameter.is_contiguous()
+            )
+            is_alone = (
+                site.size == 1 and name not in sharing and isinstance(parameter, nn.Parameter)
+            )
+            if (
+                is_plain
+                and is_alone
+                and flat.is_cpu
+                and parameter.dtype is dtype
+                and self._makes_views
+            ):
+                flat.copy_(parameter.detach().view(-1))
+                # Libraries that save models take tensors with the same storage for tied.
+                array = self._views[name] = flat.numpy()
+                parameter.data = torch.from_numpy(array).view(parameter.shape)
+
+    def _stepped(self) -> list[Tensor]:
+        """Return the tensors beside which the flat vector is best kept."""
+        return [weight for weight in self.model.parameters() if weight.requires_grad]
+
+    def read(self) -> None:
+        """Copy the model's values to the flat vectors, as before the first step."""
+        if not self._views:  # also if a Trainer has moved the model to its device since
+            private(self.flat, surely=True)
+        for parameter, part, flat, _ in self._parameters():
+            flat.copy_(self._site.read(parameter, part))
+        self.take_buffers()
+
+    def _locate(self, tensor: Tensor, index: int, flat: Tensor | None = None) -> TensorRange:
+        """Return a slot's range in `flat`, a vector like this process's own and by default that."""
+        start, stop = self._offsets[index : index + 2]
+        values = self.pieces[index] if flat is None else flat[start:stop]
+        return TensorRange(tensor, self._shares[index], values, self.shapes[index])
+
+    def is_view(self, tensor: Tensor, index: int) -> bool:
+        """Return whether a parameter is its slot's memory; cheap, as it may be asked each step."""
+        flat = self.flat
+        return (
+            self._site.size == 1
+            and type(tensor) is nn.Parameter
+            and tensor.is_cpu
+            and flat.is_cpu
+            and tensor.dtype is flat.dtype
+            and tensor.is_contiguous()
+            and tensor.data_ptr() == flat.data_ptr() + self._offsets[index] * flat.itemsize
+        )
+
+    def _parameters(self, slots: Slots = None) -> Iterator[TensorRange]:
+        """Yield these parameters as the model has them now.
+
+        Raises `ConfigError` if their names, shapes or ties have changed since `gm.join`.
+        """
+        if slots is not None and not slots:
+            return
+        if not self._are_slots_current:
+            self._look_up()
+        for index in range(len(self.shapes)) if slots is None else sorted(slots):
+            yield self._locate(self._by_slot[index], index)
+
+    @contextmanager
+    def in_use(self, *, by_user: bool) -> Iterator[None]:
+        """Say whose code runs in the block; without the user's, one look at the model is enough."""
+        before, self._is_users, self._are_slots_current = self._is_users, by_user, False
+        try:
+            yield
+        finally:
+            self._is_users, self._are_slots_current = before, False
+
+    @as_one_call
+    def tensors(self) -> Mapping[int, Tensor]:
+        """Return the parameters by slot; it walks over the modules only if one was replaced."""
+        moved = [
+            name
+            for held, name, member in self._paths
+            if name not in held or held[name] is not member
+        ]
+        if (
+            moved
+            or not self._paths
+            or tuple([tensor.shape for tensor in self._by_slot.values()]) != self.shapes
+        ):
+            self._look_up()
+            self._paths = _paths_to(
+                {id(tensor) for tensor in self._by_slot.values()}, self.model, {}
+            )
+        return self._by_slot
+
+    def _look_up(self) -> None:
+        named = named_parameters(self.model)
+        for index, slot in enumerate(self.layout.slots):
+            tensor = named.get(slot.name)
+            for name in (slot.name, *slot.aliases):
+                _check_parameter(name, named.pop(name, None), slot, tensor)
+            assert tensor is not None
+            self._by_slot[index] = tensor
+        for name, parameter in named.items():
+            if parameter.requires_grad:
+                raise _changed(name, "was frozen and is trained now")
+        self._are_slots_current = not self._is_users
+
+    def _sources(self, slots: Slots) -> Iterator[tuple[int, TensorRange, bool]]:
+        """Yield slot and stepped tensor of each parameter, and whether that is a master weight.
+
+        Views of the flat vector are left out.
+        """
+        chosen = range(len(self.shapes)) if slots is None else sorted(slots)
+        masters = self.master_tensors() if chosen else {}
+        if chosen and not self._are_slots_current:
+            self._look_up()
+        for slot in chosen:
+            if slot in masters or not self.is_view(self._by_slot[slot], slot):
+                yield (
+                    slot,
+                    self._locate(masters.get(slot, self._by_slot[slot]), slot),
+                    slot in masters,
+                )
+
+    def update(
+        self, slots: Sequence[int], sources: Sequence[Tensor], shares: Tensor, *, replaces: bool
+    ) -> None:
+        """Add joined shares to these parameters or their master weights, or replace those."""
+        shapes = [self.shapes[slot] for slot in slots]
+        now = self._site.read_all(sources, shapes)
+        for block, part in blocks_of(now, shares):
+            (block.copy_ if replaces else block.add_)(queue_copy(part, block.device))
+        self._site.write_all(sources, shapes, now)
+        if sources[0] is not self._by_slot[slots[0]]:
+            self._follow_masters(slots, now)
+
+    def _follow_masters(self, slots: Sequence[int], shares: Tensor) -> None:
+        """Give the model the joined shares that its master weights have just got."""
+        weights = [self._by_slot[slot] for slot in slots]
+        self._site.write_all(weights, [self.shapes[slot] for slot in slots], shares)
+
+    def drop_stale_copies(self) -> None:
+        """Make the next pass use the weights that have just been written."""
+
+    def master_tensors(self) -> dict[int, Tensor]:
+        """Return the optimizer's own copies of the parameters, by slot.
+
+        Raises `ConfigError` for a copy of no trained parameter, or one that holds no floats.
+        """
+        if self._master_weights is None:
+            return {}
+        found = {}
+        known = {slot.name: (index, slot) for index, slot in enumerate(self.layout.slots)}
+        for given, copy in self._master_weights().items():
+            name = plain_name(given)
+            is_known = name in known and known[name][1].numel == copy.numel()
+            if not is_known or not copy.is_floating_point():
+                raise ConfigError(
+                    f"master_weights: {given!r}, {copy.numel()} values of {copy.dtype}, is no "
+                    f"floating-point copy of a trained parameter; the names are those of "
+                    f"`model.named_parameters()`"
+                )
+            found[known[name][0]] = copy
+        return found
+
+    def is_shared(self) -> bool:
+        """Return whether all of the model's parameters are views of the flat vector."""
+        return self._site.size == 1 and all(
+            is_same_memory(tensor, flat.view(tensor.shape))
+            for tensor, _, flat, _ in self._parameters()
+        )
+
+    @as_one_call
+    def frozen(self) -> list[int]:
+        """Return the slots whose parameters have been frozen since `gm.join`."""
+        return [index for index, tensor in self._by_slot.items() if not tensor.requires_grad]
+
+    def slices_of(self, slots: Sequence[int]) -> tuple[slice, ...]:
+        """Return the slices of the site's flat vector that hold these ascending slots."""
+        chosen = (self.layout.slots[index] for index in slots)
+        return merge(slice(slot.offset, slot.end) for slot in chosen)
+
+    @as_one_call
+    def rounded(self) -> set[int]:
+        """Return the slots whose parameters have fewer bits in the model than in the vector."""
+        sizes = [tensor.dtype.itemsize for tensor in self.tensors().values()]
+        return {index for index, size in enumerate(sizes) if size < self.layout.dtype.itemsize}
+
+    @as_one_call
+    def sample(self, slots: Slots = None) -> Tensor:
+        """Return some values of this process's part of each of these parameters."""
+        tensors = [tensor for tensor, *_ in self._parameters(slots)]
+        few = [sampled(tensor).to(self.device, self.flat.dtype) for tensor in tensors]
+        return torch.cat([self.flat.new_empty(0), *few])
+
+    def copies(self, slots: Slots = None) -> dict[int, Tensor]:
+        """Return those of these parameters that are no `DTensor`, by slot."""
+        indices = range(len(self.shapes)) if slots is None else sorted(slots)
+        found = zip(indices, self._parameters(slots), strict=True)
+        return {index: each.tensor for index, each in found if not hasattr(each.tensor, "to_local")}
+
+    def state_dict(self, tensors: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
+        """Return these tensors, or else the model's to save, on a site's rank 0; see `whole_of`."""
+        if tensors is None:
+            tensors = without_base(self.model, exported_tensors(self.model))
+        named = {plain_name(name): whole_of(self._site, value) for name, value in tensors.items()}
+        self._site.barrier()
+        return {name: whole.cpu() for name, whole in named.items()} if self._site.is_leader else {}
+
+    def about(self, tokenizer: object = None) -> dict[str, Any]:
+        """Return the description of the model that workers compare, on a site's rank 0."""
+        return describe(
+            self.model,
+            self.layout,
+            self._buffers,
+            tokenizer=tokenizer,
+            checksum_of=self._checksum,
+            totals=self._totals,
+        )
+
+    def _totals(self, frozen: Tensor) -> list[float]:
+        """Return `totals_of` a frozen parameter; of a sharded one each rank reads its share."""
+        if not hasattr(frozen, "to_local"):
+            return totals_of(frozen.data)
+        share = share_of(self._site, frozen.shape)
+        return self._site.sum(totals_of(self._site.read(frozen, share), share.start))
+
+    def _checksum(self, frozen: Tensor) -> int:
+        """Return the checksum of a frozen parameter, on a site's rank 0."""
+        values = whole_of(self._site, frozen)
+        self._site.barrier()
+        return frozen_checksum(frozen, values) if self._site.is_leader else 0
+
+    @as_one_call
+    def give(self, slots: Slots = None) -> None:
+        """Write these parameters and all buffers to the model, rounded if it has fewer bits."""
+        if self.withheld:
+            slots = set(range(len(self.shapes)) if slots is None else slots) - self.withheld
+        for slot, source, is_master in self._sources(slots):
+            self._site.write(*source)
+            if is_master:
+                self._follow_masters([slot], source.flat)
+            beat()
+        if slots is None or slots:
+            self.drop_stale_copies()
+        self._buffers = self._buffers.moved_with(self.model)
+        for vector in (self.floats, self.integers):
+            self._site.copy_first(vector)
+        # In one piece, as each copy from the host would wait for the device.
+        device = next(iter(self._buffers.floats.values()), self.floats).device
+        vectors = (self.floats, self.integers)
+        self._buffers.load(self.model, *(queue_copy(v, device) if v.is_cpu else v for v in vectors))
+
+    @contextmanager
+    def replaced_by(self, whole: Tensor) -> Iterator[None]:
+        """Give the model rank 0's parameters `whole` within the block, and then its own bits again.
+
+        The flat vector, which other threads may read, and the master weights are not touched.
+        """
+        (shares,) = self._site.divide([(whole, self.shapes)])
+        tensors = [tensor for tensor, *_ in self._parameters()]
+        with ExitStack() as restore:
+            restore.callback(torch.clear_autocast_cache)
+            restore.callback(self.drop_stale_copies)
+            for index, tensor in enumerate(tensors):
+                if self.is_view(tensor, index):
+                    restore.callback(setattr, tensor, "data", tensor.data)
+                    tensor.data = torch.empty_like(tensor.data)
+                else:
+                    restore.callback(self._restorer(index))
+                self._site.write(*self._locate(tensor, index, shares))
+                beat()
+            restore.callback(named_parameters, self.model)  # `fully_shard` drops its whole copies
+            self.drop_stale_copies()
+            torch.clear_autocast_cache()
+            yield
+
+    def _restorer(self, slot: int) -> Callable[[], object]:
+        """Return a function that gives a parameter its present values again."""
+        weight = self._by_slot[slot]
+        return partial(_put_back, weight, local_part(weight).to("cpu", copy=True))
+
+    def part_from_model(self) -> None:
+        """Detach the flat vector from the model's memory, so that `give` can restore its values."""
+        self._joined_flat, first = self.flat, self.flat.data_ptr()
+        tensors = [local_part(tensor) for tensor, *_ in self._parameters()]
+        on_cpu = [
+            tensor for tensor in tensors if tensor.is_cpu and self.flat.is_cpu
+        ]  # others share no memory
+        if any(first <= tensor.data_ptr() < first + self.flat.nbytes for tensor in on_cpu):
+            self.flat = self.flat.clone()
+            self.pieces = self.flat.tensor_split(self._offsets[1:-1])
+
+    def copy_on_host(self) -> list[Tensor]:
+        """Return a copy of the flat vectors, for `restore`."""
+        return [each.to("cpu", copy=True) for each in (self.flat, self.floats, self.integers)]
+
+    def restore(self, copies: list[Tensor]) -> None:
+        """Give the flat vectors and the model the values of `copy_on_host`."""
+        for vector, copy in zip((self.flat, self.floats, self.integers), copies, strict=True):
+            vector.copy_(copy)
+        self.give()
+
+    def rejoin_model(self) -> None:
+        """Undo `part_from_model`."""
+        self.flat = self._joined_flat
+        self.pieces = self.flat.tensor_split(self._offsets[1:-1])
+
+    def take(self) -> None:
+        """Copy what training has changed since `give` to the flat vectors."""
+        self.take_parameters()
+        self.take_buffers()
+
+    @as_one_call
+    def take_parameters(self, slots: Slots = None) -> None:
+        """Copy what training has changed in these parameters to the flat vector.
+
+        For weights with fewer bits than the flat vector, their change is added to it: it keeps the
+        digits that they cannot hold, so that small outer updates add up.
+        """
+        for _, (source, part, flat, shape), is_master in self._sources(slots):
+            beat()
+            now = self._site.read(source, part, shape)
+            if is_same_memory(now, flat):
+                continue
+            if now.dtype.itemsize < flat.dtype.itemsize and not is_master:
+                add_change_(flat, now.to(flat.device))
+            else:
+                flat.copy_(now)
+
+    def check_buffers(self) -> None:
+        """Raise `ConfigError` where the model has resized a buffer in place."""
+        self._buffers.check_shapes()
+
+    def take_buffers(self) -> None:
+        """Copy the model's buffers to their flat vectors."""
+        self._buffers = self._buffers.moved_with(self.model)
+        self._buffers.store(self.model, self.floats, self.integers)
+
+    def write_buffers(self, write: BufferWrite | None) -> None:
+        """Apply rank 0's write to the model's buffers, without waiting for their device."""
+        write = write or BufferWrite.blank(self.floats, self.integers)
+        for vector in write:
+            self._site.copy_first(used_here(vector))
+        self._buffers = self._buffers.moved_with(self.model)
+        device = next(iter(self._buffers.floats.values()), self.floats).device
+        write = BufferWrite(
+            *(queue_copy(tensor, device) if tensor.is_cpu else tensor for tensor in write)
+        )
+        floats, counters = map(torch.empty_like, write)
+        self._buffers.store(self.model, floats, counters)
+        write.apply(floats, counters)
+        self._buffers.load(self.model, floats, counters)
+
+    def queue_buffers(self, device: torch.device) -> Callable[[], object]:
+        """Begin `take_buffers`; call the result when the model's device has done its work."""
+        if device.type != "cuda" or not self.floats.is_cpu:
+            return self.take_buffers
+        vectors = [self.floats, self.integers]
+        joined = [torch.empty_like(vector, device=device) for vector in vectors]
+        self._buffers = self._buffers.moved_with(self.model)
+        self._buffers.store(self.model, *joined)
+        copies = [queue_copy(vector, self.floats.device) for vector in joined]
+        return lambda: torch._foreach_copy_(vectors, copies)
+
+
+def _paths_to(wanted: Collection[int], module: nn.Module, seen: dict[int, bool]) -> list[_Link]:
+    """Return the links that lead from a module to the parameters with these `id`s.
+
+    Args:
+        seen: by `id`, whether a module that was visited leads to any.
+    """
+    seen[id(module)] = False
+    held = module._parameters
+    links: list[_Link] = [
+        (held, name, member) for name, member in held.items() if id(member) in wanted
+    ]
+    for name, part in module._modules.items():
+        if part is not None and id(part) not in seen:
+            links += _paths_to(wanted, part, seen)
+        if seen.get(id(part)):
+            links.append((module._modules, name, part))
+    seen[id(module)] = bool(links)
+    return links
+
+
+def _put_back(target: Tensor, saved: Tensor) -> None:
+    local_part(target).copy_(saved)
+
+
+def sampled(tensor: Tensor) -> Tensor:
+    """Return at most `SAMPLED` values of this process's part of a tensor; perhaps a view."""
+    flat = local_part(tensor).reshape(-1)
+    return flat[:: 1 + flat.numel() // SAMPLED]
+
+
+@as_one_call
+def add_change_(flat: Tensor, now: Tensor) -> None:
+    """Add to `flat` how far `now` is from `flat` in the fewer bits of `now`."""
+    for exact, trained in blocks_of(flat, now):
+        given = converted(converted(exact, now.dtype), flat.dtype)
+        exact.add_(converted(trained, flat.dtype, 1).sub_(given))
+
+
+def _check_buffers(buffers: BufferLayout) -> None:
+    for name, buffer in (buffers.floats | buffers.integers).items():
+        if buffer.is_meta:
+            raise ConfigError(
+                f"buffer {name!r} is on the meta device and has no values: give it some before "
+                f"`gm.join`"
+            )
+
+
+def _sharing_memory(
+    model: nn.Module, trained: Collection[str], buffers: Collection[str]
+) -> set[str]:
+    """Return the names of the tensors that share memory with another.
+
+    Raises `ConfigError` for an exchanged buffer that does with a trained parameter.
+    """
+    named = {
+        plain_name(n): tensor for n, tensor in (*model.named_parameters(), *model.named_buffers())
+    }
+    pairs = list(overlapping(named))
+    for one, other in (*pairs, *map(reversed, pairs)):
+        if one in buffers and other in trained:
+            raise ConfigError(
+                f"buffer {one!r} shares memory with parameter {other!r}, and its average would "
+                f"undo the outer step: register a `.clone()`, or use `persistent=False`"
+            )
+    return {name for pair in pairs for name in pair}
+
+
+def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
+    """Return the layout of the model, which is the same on all processes of the site.
+
+    Raises `ConfigError` on all of them if it differs, or if the older FSDP hides the parameters.
+    """
+    # By the parameters, as a Trainer passes the model without its wrapper.
+    if any(hasattr(parameter, "_fsdp_flattened") for parameter in model.parameters()):
+        raise ConfigError(
+            "FullyShardedDataParallel (FSDP1) hides the model's parameters in flat ones; use "
+            "`torch.distributed.fsdp.fully_shard` (FSDP2). Hugging Face's Trainer: "
+            '`fsdp_config={"version": 2}`. Accelerate\'s file: `fsdp_version: 2`. Fabric: '
+            "`strategy=ModelParallelStrategy(lambda model, mesh: fully_shard(model, "
+            'mesh=mesh["data_parallel"]), data_parallel_size=RANKS, tensor_parallel_size=1)`'
+        )
+    layout = ParameterLayout(
+        tuple(
+            replace(slot, name=plain_name(slot.name), aliases=tuple(map(plain_name, slot.aliases)))
+            for slot in ParameterLayout.of(model).slots
+        )
+    )
+    own_layout = repr(layout.fingerprint())
+    first_layout = site.broadcast(lambda: {"layout": own_layout})["layout"]
+    if site.sum([own_layout != first_layout])[0]:
+        raise ConfigError(
+            "the processes of this site have different parameters; each builds the whole model, "
+            "which `fully_shard`, tensor parallelism or DistributedDataParallel may then spread "
+            "(pipeline parallelism does not fit)"
+        )
+    return layout
+
+
+def unwrapped(model: nn.Module, site: Site | None) -> nn.Module:
+    """Return the user's module, without the wrappers of `torch.compile`, DDP, Fabric or ZeRO.
+
+    Raises `ConfigError` if more processes train it than the site has.
+    """
+    while True:
+        held = {**model._modules, **vars(model)}  # some models look up other names in their parts
+        inner = next((held[n] for n in (*WRAPPED, "_original_module") if n in held), None)
+        is_ddp = isinstance(model, nn.parallel.DistributedDataParallel)
+        group = held.get("process_group" if is_ddp else "seq_data_parallel_group")
+        if group is not None or isinstance(model, nn.DataParallel):
+            inner = model.module
+        if group is not None and site is not None and group.size() > site.size:
+            raise ConfigError(
+                f"{group.size()} processes train this model together, and are one worker: "
+                f"give `gm.join(..., site=GROUP)` on each, with their process group"
+            )
+        if not isinstance(inner, nn.Module):
+            return model
+        model = inner
+
+
+@contextmanager
+def plain_parts(model: nn.Module) -> Iterator[None]:
+    """Remove the wrappers of a model's modules, so that it saves itself as if it had none."""
+    wrapped = [
+        (module._modules, name, part)
+        for module in model.modules()
+        for name, part in module._modules.items()
+        if part is not None and any(inner in part._modules for inner in WRAPPED)
+    ]
+    for parts, name, part in wrapped:
+        parts[name] = unwrapped(part, ALONE)
+    try:
+        yield
+    finally:
+        for parts, name, part in wrapped:
+            parts[name] = part
+
+
+def _check_parameter(
+    name: str, parameter: nn.Parameter | None, slot: Slot, first: nn.Parameter | None
+) -> None:
+    """Raise `ConfigError` if a parameter does not fit its slot in the flat vector any more.
+
+    Args:
+        name: one of the slot's names.
+        first: what the model has under the slot's first name.
+    """
+    if parameter is None or first is None:
+        raise _changed(name, "is gone")
+    if tuple(parameter.shape) != slot.shape:
+        raise _changed(name, f"had shape {list(slot.shape)} and now has {list(parameter.shape)}")
+    if parameter.is_meta:
+        raise ConfigError(f"{name!r} is on the meta device and has no values to train")
+    if parameter is not first and not is_same_memory(parameter, first.data):
+        raise _changed(name, f"was tied to {slot.name!r} and is a tensor of its own")
+
+
+def _changed(name: str, how: str) -> ConfigError:
+    return ConfigError(
+        f"the model has changed since `gm.join`: parameter {name!r} {how}. Later on, parameters "
+        f"may be moved, cast, replaced and frozen; change names, shapes and ties before joining. "
+        f"To train a parameter only later, freeze it after `gm.join`, not before"
+    )

@@ -1,0 +1,100 @@
+"""Chooses where `gm.join` keeps the flat vector, and with it the method's state.
+
+On the model's device only payloads are copied to host memory. But a program's activations are not
+known before it trains, and may fill the device, so by default the state takes only a small share.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, get_args
+
+import torch
+from torch import Tensor
+
+from gossamer.cluster.join.ranks.site import Site, local_part
+from gossamer.errors import ConfigError
+from gossamer.membership.settings import StateOn
+from gossamer.methods.base import Method
+from gossamer.runtime.memory import free_bytes
+from gossamer.utils.units import format_bytes
+
+STATE_VECTORS = 5  # the flat vector, anchor, momentum, scratch, and payloads
+TRAINING_VECTORS = 3  # that training has yet to allocate: a gradient and two moments
+ROOM_SHARE = 0.1  # of the remaining free memory; the rest is left for activations
+
+_HOST = torch.device("cpu")
+
+
+class StateDevice(NamedTuple):
+    """The device of the state, and a line that says why; no line for a model on the CPU."""
+
+    device: torch.device
+    note: str | None = None
+
+
+def checked_state_on(state_on: StateOn, method: Method) -> StateOn:
+    """Return the choice for a method. Raises `ConfigError` for an unknown one.
+
+    A user's own method gets host memory by default, as it may create tensors on the CPU.
+    """
+    if state_on not in get_args(StateOn):
+        raise ConfigError(f'state_on: got {state_on!r}; allowed: "auto", "device", "host"')
+    return "host" if state_on == "auto" and not method.is_built_in else state_on
+
+
+def choose_state_device(
+    state_on: StateOn, parameters: Sequence[Tensor], vector_bytes: int, site: Site
+) -> StateDevice:
+    """Return where the state goes: on all processes of a site to their devices, or on none.
+
+    Args:
+        parameters: the model's trained ones.
+        vector_bytes: the size of this process's part of the flat vector.
+
+    Raises `ConfigError` if "device" is asked for, and the parameters are on several.
+    """
+    parts = [local_part(parameter) for parameter in parameters]
+    devices = list(dict.fromkeys(part.device for part in parts))
+    device = devices[0] if len(devices) == 1 else _HOST
+    obstacle = None
+    if len(devices) > 1:
+        obstacle = f"the model is on several devices ({', '.join(map(str, devices))})"
+    elif device.type in ("cpu", "meta"):
+        obstacle = "the model is on the CPU"
+    elif state_on == "host":
+        obstacle = 'state_on is "host", or the method is one of your own'
+    elif state_on == "auto":
+        training_bytes = TRAINING_VECTORS * sum(part.nbytes for part in parts)
+        obstacle = _lack_of_room(device, STATE_VECTORS * vector_bytes, training_bytes)
+    num_obstacles, num_spread = site.sum([obstacle is not None, len(devices) > 1])
+    if state_on == "device" and num_spread:
+        raise ConfigError(
+            'state_on: "device" needs all trained parameters of a process on one device, and they '
+            "are on several; leave `state_on=` out"
+        )
+    if all(device.type in ("cpu", "meta") for device in devices):
+        return StateDevice(_HOST)
+    state = f"the outer state (about {format_bytes(STATE_VECTORS * vector_bytes)})"
+    if num_obstacles:
+        why = obstacle or "another process of the site has no room for its part on a device"
+        return StateDevice(_HOST, f"{state} is in host memory: {why}")
+    return StateDevice(
+        device,
+        f"{state} is on {device}, so that only payloads are copied to the host; "
+        f'`state_on="host"` (`gm.join`, [cluster]) leaves that memory to training',
+    )
+
+
+def _lack_of_room(device: torch.device, state_bytes: int, training_bytes: int) -> str | None:
+    """Return why the state is not put on a device; None if there is clearly room."""
+    free = free_bytes(device)[device.type]
+    if free is None:
+        return f"the free memory of {device} is not known"
+    room = max(0, free - training_bytes)
+    if state_bytes <= ROOM_SHARE * room:
+        return None
+    return (
+        f"it would take more than {ROOM_SHARE:.0%} of the {format_bytes(room)} that {device} has "
+        f'left for activations; `state_on="device"` (`gm.join`, [cluster]) is faster if it fits'
+    )

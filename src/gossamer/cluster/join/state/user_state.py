@@ -1,0 +1,297 @@
+"""The objects of `state=`, and the global generators: each rank's own, never a donor's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from gossamer.cluster.join.loaders import PreparedLoader
+from gossamer.cluster.join.ranks.site import Site, local_part, notify_of_site
+from gossamer.cluster.join.state.generators import GlobalGenerators
+from gossamer.cluster.storage.state_dicts import decode_state, encode_state
+from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, RankStates, StateSource
+from gossamer.errors import ConfigError
+
+_OF_OTHER_SHARD = "its position is in another shard of the data"
+_FAILURES = (
+    AssertionError,
+    AttributeError,
+    LookupError,
+    RuntimeError,
+    StopIteration,
+    TypeError,
+    ValueError,
+)
+
+
+class Stateful(Protocol):
+    """An object whose state can be saved, as in `torch.distributed.checkpoint`."""
+
+    def state_dict(self) -> Any:
+        """Return the state."""
+
+    def load_state_dict(self, state_dict: Any, /) -> object:
+        """Continue from a state."""
+
+
+class UserState:
+    """Saves and restores the user's objects, in the user's thread of all ranks at once.
+
+    Attributes:
+        generators: from the run's start on.
+        num_shards: `Run.num_workers`, unless the run divides the data itself.
+    """
+
+    generators: GlobalGenerators | None = None
+    num_shards: int | None = None
+
+    def __init__(self, site: Site) -> None:
+        self.objects: dict[str, Stateful] = {}
+        self._site = site
+        # Until the next step. Loaders take a state up when iterated, and tell their old one before.
+        self._loaded: dict[str, Tensor] = {}
+        self._first: dict[str, Tensor] = {}  # of iterables that have not been seen to advance
+        self._places: dict[tuple[str, str], Callable[[Tensor], Tensor]] = {}  # by name and path
+        self._has_stepped = False
+
+    def add(self, given: Mapping[str, Stateful]) -> None:
+        """Add objects, or replace those of the same names. Raises `ConfigError`."""
+        if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
+            raise ConfigError(
+                f'state: give objects by name, such as {{"data": loader}}; got {given!r:.60}'
+            )
+        for name, stateful in given.items():
+            if not all(hasattr(stateful, needed) for needed in ("state_dict", "load_state_dict")):
+                raise ConfigError(
+                    f"state[{name!r}]: needs `state_dict` and `load_state_dict`, as torchdata's "
+                    f"StatefulDataLoader has them; got {type(stateful).__name__}"
+                )
+        self.objects = dict(sorted({**self.objects, **given}.items()))
+
+    def loaders(self) -> list[Stateful]:
+        """Return the objects that yield data."""
+        return [stateful for stateful in self.objects.values() if _is_loader(stateful)]
+
+    def has_position_of(self, loader: object) -> bool:
+        """Return whether a data loader, or the dataset that it reads, is among the objects."""
+        if loader is None or any(loader is stateful for stateful in self.objects.values()):
+            return loader is not None
+        return self.has_position_of(getattr(loader, "dataset", None))
+
+    def check(self) -> None:
+        """Raise `ConfigError` on all ranks if the state of one cannot be stored."""
+        names = list(self.objects)
+        first = self._site.broadcast(lambda: {"names": names})["names"]
+        if self._site.sum([names != first])[0]:
+            raise ConfigError(f"state: give the same names on all ranks; rank 0 has {first}")
+        for name, stateful in self.objects.items():
+            encoded = self._encoded(name)
+            if _is_loader(stateful):
+                self._first[name] = encoded
+
+    def stepped(self) -> None:
+        """Note that the loop has used the objects."""
+        self._has_stepped = True
+        self._loaded.clear()
+
+    def take(self) -> RankStates:
+        """Return copies of all ranks' states, on rank 0. Raises `ConfigError` as `check` does."""
+        states = {}
+        for name in self.objects:
+            encoded = self._loaded[name] if name in self._loaded else self._encoded(name)
+            states[name] = self._site.collect(encoded)
+            if self._has_stepped and name in self._first and self._first.pop(name).equal(encoded):
+                notify_of_site(
+                    self._site,
+                    "state_unchanged",
+                    f"state[{name!r}] is as it was before the first step, so a restart would read "
+                    f"its data from the start. If a loader's processes read copies of it, give "
+                    f"`state=` that loader, as a StatefulDataLoader of torchdata",
+                )
+        if self.generators is not None:
+            states[GENERATORS] = self._site.collect(encode_state(self.generators.state_dict()))
+            states[SHARDS] = [encode_state({"count": self.num_shards, "lengths": self._lengths()})]
+        return states
+
+    def load(self, source: StateSource, stream: Sequence[int] = ()) -> None:
+        """Restore objects and generators. Raises `ConfigError` on all ranks if an object refuses.
+
+        Args:
+            source: only rank 0's counts, and so does its `stream`.
+            stream: names new seeds for generators that cannot go on where the model was saved.
+        """
+        states, origin = source.read()
+        shards = decode_state(states.pop(SHARDS)[0]) if SHARDS in states else {}
+        drawn = states.pop(GENERATORS, ())
+        lengths = self._lengths()
+        about = {
+            "origin": origin,
+            "shards": shards.get("count"),
+            "resliced": [k for k, n in shards.get("lengths", {}).items() if lengths.get(k) != n],
+            "goes_on": len(drawn) == self._site.size and not source.has_donor,
+            "stream": list(stream),
+        }
+        told = self._site.broadcast(about.copy)
+        is_resized = self.num_shards is not None and told["shards"] not in (None, self.num_shards)
+        if is_resized:
+            notify_of_site(
+                self._site,
+                "shards_changed",
+                f"the run has {self.num_shards} workers in place of {told['shards']}: if this "
+                f"program divides its data by `run.num_workers`, its shards have changed, so this "
+                f"epoch repeats some examples and skips others. `run.prepare(loader)` avoids that",
+            )
+        self._load_objects(states, told["origin"], told["resliced"] if is_resized else None)
+        if self.generators is not None:  # last, as a loader draws from them when it is restored
+            generator_state = decode_state(self._site.hand_out(drawn)) if told["goes_on"] else None
+            if generator_state is None or not self.generators.restore(generator_state):
+                self.generators.restart(*told["stream"])
+
+    def loader_length(self) -> int | None:
+        """Return the batches in the only loader; None if unknown."""
+        return next(iter(self._lengths().values()), None) if len(self.loaders()) == 1 else None
+
+    def _lengths(self) -> dict[str, int]:
+        """Return the lengths of the loaders that have one."""
+        lengths = {}
+        for name, stateful in self.objects.items():
+            if _is_loader(stateful) and isinstance(stateful, Sized):
+                with suppress(TypeError, NotImplementedError):  # of a stream
+                    lengths[name] = len(stateful)
+        return lengths
+
+    def _load_objects(
+        self, states: RankStates, source: str | None, resliced: Sequence[str] | None
+    ) -> None:
+        """Restore the objects; after a resize, `resliced` names the loaders of another length."""
+        num_ranks = self._site.broadcast(
+            lambda: {name: len(by_rank) for name, by_rank in states.items()}
+        )
+        for name in sorted(num_ranks.keys() - self.objects.keys()):
+            notify_of_site(
+                self._site,
+                "state_dropped",
+                f"{source} has a state {name!r}, which is dropped: `state=` has no such name",
+            )
+        for name, stateful in self.objects.items():
+            why = None
+            if source is None:
+                why = "this worker has no checkpoint of its own"
+            elif name not in num_ranks:
+                why = f"{source} has no state of that name"
+            elif num_ranks[name] != self._site.size:
+                why = (
+                    f"each rank has its own, and the number of ranks has changed from "
+                    f"{num_ranks[name]} to {self._site.size} since {source}"
+                )
+            elif name in (resliced or ()):
+                why = _OF_OTHER_SHARD
+            else:
+                try:
+                    self._continue(name, self._site.hand_out(states.get(name, ())), source)
+                except ConfigError as error:
+                    # Checkpoints up to 0.4.0 do not have the number of workers.
+                    is_beyond = self._site.sum([isinstance(error.__cause__, StopIteration)])[0]
+                    if name not in self._first or (resliced is None and not is_beyond):
+                        raise
+                    stateful.load_state_dict(decode_state(self._first[name]))
+                    why = _OF_OTHER_SHARD
+            if why is not None:
+                anew = f"state[{name!r}] is not restored, and stays as the program has made it"
+                notify_of_site(self._site, "state_not_restored", f"{anew}: {why}")
+
+    def _continue(self, name: str, encoded: Tensor, source: str) -> None:
+        """Restore an object, and an iteration over it that is under way."""
+        stateful = self.objects[name]
+        running = _running_iterator(stateful) if self._has_stepped else None
+        self._restore(name, encoded, source)
+        if running is not None:
+            _redirect(running, stateful)
+        elif self._has_stepped and _is_loader(stateful) and not isinstance(stateful, Iterator):
+            notify_of_site(
+                self._site,
+                "iteration_continues",
+                f"state[{name!r}] has gone back to {source}, but an iteration that is "
+                f"under way may go on where it was; that of a StatefulDataLoader goes back",
+            )
+
+    def _restore(self, name: str, encoded: Tensor, source: str) -> None:
+        stateful = self.objects[name]
+        advice = "build the object as when it was saved, or give it another name to begin anew"
+        with self._on_all_ranks(f"state[{name!r}] cannot be restored from {source}", advice):
+            stateful.load_state_dict(decode_state(encoded, partial(self._placed, name)))
+            if getattr(stateful, "next_iter_state", None):
+                # A StatefulDataLoader would refuse it only in the user's loop, so it has a trial.
+                stateful.state_dict()
+                stateful.load_state_dict(decode_state(encoded, partial(self._placed, name)))
+        self._loaded[name] = encoded
+
+    def _encoded(self, name: str) -> Tensor:
+        advice = (
+            "nothing is pickled, so use tensors, arrays, numbers, strings, bytes, and lists, "
+            "tuples, sets and dicts of them"
+        )
+        with self._on_all_ranks(f"state[{name!r}] cannot be stored", advice):
+            return encode_state(self.objects[name].state_dict(), partial(self._local, name))
+
+    def _local(self, name: str, path: str, tensor: Any) -> Tensor:
+        """Return this rank's part of a tensor, and note its device and sharding."""
+        if hasattr(tensor, "to_local"):
+            on_mesh = partial(
+                type(tensor).from_local,
+                device_mesh=tensor.device_mesh,
+                placements=tensor.placements,
+                shape=tensor.shape,
+                stride=tensor.stride(),
+            )
+            device = tensor.device  # not the mesh's, with CPU offload
+            self._places[name, path] = lambda local: on_mesh(local).to(device)
+        elif not tensor.is_cpu:
+            self._places[name, path] = partial(Tensor.to, device=tensor.device)
+        return local_part(tensor)
+
+    def _placed(self, name: str, path: str, local: Tensor) -> Tensor:
+        place = self._places.get((name, path))
+        return local if place is None else place(local)
+
+    @contextmanager
+    def _on_all_ranks(self, what: str, advice: str) -> Iterator[None]:
+        """Turn one rank's failure into a `ConfigError` of all, which would wait for that rank."""
+        failure = None
+        try:
+            yield
+        except _FAILURES as error:
+            failure = error
+        if self._site.sum([failure is not None])[0]:
+            why = "on another rank" if failure is None else f"({type(failure).__name__}: {failure})"
+            raise ConfigError(f"{what} {' '.join(why.split())}; {advice}") from failure
+
+
+def _is_loader(stateful: object) -> bool:
+    return isinstance(stateful, Iterable) and not isinstance(
+        stateful, torch.nn.Module | PreparedLoader
+    )
+
+
+def _running_iterator(loader: object) -> Any:
+    """Return the iterator that a StatefulDataLoader has given to the loop; None for others."""
+    return getattr(loader, "_iterator", None) if hasattr(loader, "next_iter_state") else None
+
+
+def _redirect(running: Any, loader: Any) -> None:
+    """Let a StatefulDataLoader's iterator continue from the state that the loader was given.
+
+    The loader applies it to its next iterator only, and has no public way to do this. The user's
+    `for` would read on with the old one, whose position no later checkpoint would have.
+    """
+    loader = getattr(loader, "base_dataloader", loader)  # of Accelerate
+    if loader.num_workers:
+        running._shutdown_workers()
+    running.__init__(loader, loader.next_iter_state)
+    loader.next_iter_state = None
+    loader._iterator = running

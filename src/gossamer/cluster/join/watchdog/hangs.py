@@ -1,0 +1,70 @@
+"""Tells a hung rank from a slow one, by samples of the stack of each rank's training loop."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from gossamer.migrations.modules import former_names
+
+RUNS, IN_COLLECTIVE, WAITS_FOR_SITE = range(3)  # the likeliest to hold the others up comes first
+
+_SITE = "gossamer.cluster.join.ranks.process_group"
+_COLLECTIVES = ("torch.distributed", "torch.nn.parallel", "torch.autograd")
+
+
+class StackSample(NamedTuple):
+    """A sample of a training loop's stack. Two are equal if the loop has not moved.
+
+    Args:
+        activity: `RUNS`, `IN_COLLECTIVE` (or in a backward pass) or `WAITS_FOR_SITE`.
+        line: the innermost one outside PyTorch and Python's library, as FILE:NUMBER.
+        digest: a hash of the whole stack and the steps.
+    """
+
+    activity: int = RUNS
+    line: str = ""
+    digest: int = 0
+
+
+def position_of(thread: int, steps: int) -> StackSample:
+    """Return the position of a thread of this process, which has done so many steps."""
+    innermost = sys._current_frames().get(thread)
+    stack = [] if innermost is None else list(traceback.walk_stack(innermost))
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in stack]
+    if _SITE in modules:  # where keepalives move it
+        return StackSample(WAITS_FOR_SITE, digest=steps)
+    lines = [f"{frame.f_code.co_filename}:{number}" for frame, number in stack]
+    for depth, module in enumerate(modules):
+        package = module.partition(".")[0]
+        if package != "torch" and package not in sys.stdlib_module_names:
+            waits = any(inner.startswith(_COLLECTIVES) for inner in modules[:depth])
+            return StackSample(
+                IN_COLLECTIVE if waits else RUNS, lines[depth], hash((steps, *lines))
+            )
+    return StackSample(digest=steps)
+
+
+def name_hung(positions: Mapping[int, StackSample]) -> str:
+    """Return which ranks hold up a stalled site: the fewest that do not wait."""
+    groups: dict[tuple[int, str], list[int]] = {}
+    for rank, position in sorted(positions.items()):
+        groups.setdefault((position.activity, position.line), []).append(rank)
+    least = min((activity, len(ranks)) for (activity, _), ranks in groups.items())
+    suspects = [
+        f"{hanging(ranks)} at {line}"
+        for (activity, line), ranks in groups.items()
+        if (activity, len(ranks)) == least
+    ]
+    return ", or ".join(suspects[:3])
+
+
+def hanging(ranks: Sequence[int]) -> str:
+    """Return the words that say that these ranks hang."""
+    names = ", ".join(map(str, ranks[:8])) + " and more" * (len(ranks) > 8)
+    return f"ranks {names} of this site hang" if ranks[1:] else f"rank {names} of this site hangs"
+
+
+__getattr__ = former_names(__name__)

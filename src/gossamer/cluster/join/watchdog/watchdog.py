@@ -1,0 +1,263 @@
+"""The thread that ends a user's program at a signal, or when a rank of its site hangs.
+
+Each rank has one, since its training loop may wait in a collective for good. Rank 0 decides for
+all. The other ranks decide only if it is silent.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextvars import copy_context
+from typing import Any, NamedTuple, NoReturn
+
+from gossamer.cluster.join.engine.engine import UserEngine
+from gossamer.cluster.join.watchdog.hangs import (
+    WAITS_FOR_SITE,
+    StackSample,
+    hanging,
+    name_hung,
+    position_of,
+)
+from gossamer.cluster.join.watchdog.heartbeats import BEAT_S, Heartbeat, Heartbeats
+from gossamer.cluster.join.watchdog.signals import CaughtSignals, die_by
+from gossamer.cluster.process.trainer import print_stacks
+from gossamer.cluster.process.user_worker import UserWorkerProcess
+from gossamer.cluster.signal_relay import follow_relay
+from gossamer.errors import Interrupted, RunFailed
+from gossamer.membership.records import OWN_WORK_PATIENCE_S
+from gossamer.notices import notify
+from gossamer.utils.signals import grace_period_s
+
+PATIENCE_S = 10.0, 60.0  # an evicted site may stall for a deadline more, within these limits
+ANSWER_S = 5.0  # after a signal, a rank that is silent for so long will not help to save
+NOTICE_S = 2.0  # for last words to the coordinator, and to the ranks
+_FAILED = 3  # the exit code of `RunFailed`
+
+
+class _NetworkThread(NamedTuple):
+    """Rank 0's worker process.
+
+    Args:
+        call: calls a function with arguments in its thread.
+        stop: cancels it, in that thread; the coordinator is told the error, if there is one.
+    """
+
+    process: UserWorkerProcess
+    call: Callable[..., None]
+    stop: Callable[[BaseException | None], None]
+
+
+class RankWatchdog:
+    """Watches one rank inside a run. Raises `ConfigError` for an invalid grace period.
+
+    Attributes:
+        loop_thread: identifies the thread of the training loop.
+        result: the outcome of the network thread, on rank 0.
+        is_leaving: the training loop has left the run.
+        ends_program: the training loop must not take the worker's end for the end of the run.
+    """
+
+    def __init__(self, engine: UserEngine) -> None:
+        self.loop_thread = threading.get_ident()
+        self._network: _NetworkThread | None = None
+        self.result: Future[Any] | None = None
+        self.is_leaving = self.ends_program = False
+        self._engine = engine
+        self._grace_s = grace_period_s()
+        self._parent = os.getppid()
+        self._signal = 0  # that any rank has received
+        self._signalled_s = self._ended_s = self._still_s = 0.0  # for how long
+        self._positions: dict[int, StackSample] = {}
+        self._closed = threading.Event()
+        self._beats = Heartbeats({}, self._exit)
+        self._follows_interrupt = False
+        self._signals = CaughtSignals(self._is_unsaved)
+        follow_relay()
+        self._thread = threading.Thread(
+            target=copy_context().run, args=[self._watch], name="gossamer-watchdog", daemon=True
+        )
+        self._thread.start()
+
+    def watch_ranks(self) -> None:
+        """Begin the heartbeats, when all ranks have entered the run."""
+        self._beats = Heartbeats(self._engine.site.heartbeat_channels, self._exit)
+
+    def watch_worker(
+        self,
+        process: UserWorkerProcess,
+        call: Callable[..., None],
+        stop: Callable[[BaseException | None], None],
+    ) -> None:
+        """Take rank 0's worker process; see `_NetworkThread`."""
+        process.handles_signals = bool(self._signals.taken)
+        self._network = _NetworkThread(process, call, stop)
+
+    def leave_ranks(self) -> None:
+        """End the heartbeats. If a rank hangs, the program ends instead."""
+        self._beats.close()
+
+    def close(self) -> None:
+        """Stop watching. A signal that has not interrupted the worker ends the program now."""
+        self._closed.set()
+        self._thread.join()
+        self._network = None  # which refers to the run, and would keep the model in memory
+        number = self._signal or self._signals.received()
+        self._signals.close()
+        outcome = self._engine.outcome
+        if number and not (outcome and isinstance(outcome.error, Interrupted)):
+            die_by(number)
+
+    def _watch(self) -> None:
+        while not self._closed.wait(BEAT_S):
+            beats, number = self._beats, self._signals.received()
+            if beats.heard:
+                beats.count(BEAT_S)
+                position = position_of(self.loop_thread, self._engine.steps_here)
+                beats.sent = Heartbeat(
+                    number,
+                    position,
+                    self._allowed_s(),
+                    is_unsaved=self._is_unsaved(),
+                    is_interrupted=self.is_interrupted,
+                )
+                if hang := self._silence() or self._standstill():
+                    print_stacks()
+                    self._fail(_FAILED, hang)
+            if number := max([number, *(beat.signal for beat in beats.heard.values())]):
+                self._follow_signal(number)
+            elif self.is_interrupted and self._network and not self._follows_interrupt:
+                self._follows_interrupt = True
+                self._network.call(self._save_at_interrupt, self._network.process)
+
+    @property
+    def _trains(self) -> bool:
+        return self._engine.outcome is None and not self.is_leaving
+
+    # -------------------------------------------------------------------------------------- signals
+
+    def _follow_signal(self, number: int) -> None:
+        """Let the worker save and leave, and end the program unless its loop does so."""
+        is_new, self._signal = not self._signal, number
+        self._signalled_s += BEAT_S
+        gone = self._beats.dead + [rank for rank in self._beats.left if rank]  # 0 may have saved
+        if lost := self._silent_for(ANSWER_S) or (gone if self._trains else []):
+            self._fail(-number, f"rank {lost[0]} of this site has ended or hangs")
+        if not self._trains:
+            if is_new and not self.is_leaving and self._signals.received():
+                die_by(number)
+            return
+        if 0 in self._beats.heard:
+            return
+        if self._network is None or self.result is None:
+            self._exit(-number, "")
+        process = self._network.process
+        if is_new:
+            after = "" if os.getppid() == self._parent else ", after its parent process has ended"
+            process.stop_reason = f"stopped by {signal.Signals(number).name}{after}"
+            self._network.call(process.end_within, self._grace_s, self._stop_within_round)
+        self._ended_s += BEAT_S * self.result.done()
+        # At a boundary the loop learns of the worker's end at once, and within a round it does not.
+        has_ended = self._ended_s > (0.0 if self.ends_program else NOTICE_S)
+        if has_ended or (self._signalled_s > self._grace_s + ANSWER_S and not process.is_saving):
+            self._exit(-number, f"interrupted: {process.stop_note()}")
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Return whether any rank has deferred a Ctrl-C, which the training loop has to raise."""
+        return (
+            any(each.is_interrupted for each in self._beats.heard.values())
+            or self._signals.is_interrupted
+        )
+
+    def _is_unsaved(self) -> bool:
+        if self._network is None:
+            return self._trains and self._beats.heard.get(0, Heartbeat()).is_unsaved
+        return self._trains and self._network.process.shutdown.is_unsaved
+
+    def _save_at_interrupt(self, process: UserWorkerProcess) -> None:
+        if process.end_after_round():
+            notify("interrupt_deferred", "Ctrl-C again ends at once, unsaved", severity="info")
+        elif self._trains:  # the round was saved meanwhile
+            self._signals.is_interrupted = True
+            os.kill(os.getpid(), signal.SIGINT)
+
+    def _stop_within_round(self) -> None:
+        if self._network is not None:
+            self.ends_program = True
+            self._network.stop(None)
+
+    # ---------------------------------------------------------------------------------------- hangs
+
+    def _timeout_s(self) -> float:
+        assert self._network is not None
+        least_s, most_s = PATIENCE_S
+        return min(max(least_s, self._network.process.job.settings.deadline_s), most_s)
+
+    def _allowed_s(self) -> float:
+        """Return how long a rank may be silent, as in a call that holds the interpreter's lock.
+
+        This needs no coordinator: rank 0 hears nothing of an eviction while it waits for that rank.
+        """
+        if self._network is None:
+            return self._beats.heard.get(0, Heartbeat()).allowed_s
+        process = self._network.process
+        busy_until_s = max(dict(process.progress.busy_works).values(), default=0.0)
+        starting_s = process.first_step_s if process.progress.starting else 0.0
+        excused_s = max(starting_s, busy_until_s - time.monotonic())
+        # The silence so far is part of the announced work.
+        excused_s += max(self._beats.silent_s.values()) if busy_until_s > time.monotonic() else 0.0
+        return excused_s + process.job.settings.deadline_s + self._timeout_s()
+
+    def _silent_for(self, seconds: float) -> list[int]:
+        beats = self._beats
+        unneeded = () if self._trains else (*beats.left, *beats.dead)
+        return [rank for rank, s in beats.silent_s.items() if s > seconds and rank not in unneeded]
+
+    def _silence(self) -> str | None:
+        """Return which ranks have been silent for too long, if any have."""
+        allowed_s = self._beats.sent.allowed_s
+        ranks = self._silent_for(allowed_s)
+        return f"{hanging(ranks)}: no heartbeat for {allowed_s:.0f} s" if ranks else None
+
+    def _standstill(self) -> str | None:
+        """Return what hangs, if no rank's loop has moved for a while after the site's eviction."""
+        if self._network is None or self.result is None:
+            return None
+        process, beats, before = self._network.process, self._beats, self._positions
+        now = self._positions = {r: b.position for r, b in {0: beats.sent, **beats.heard}.items()}
+        is_out = self._trains and (process.is_given_up or self.result.done())
+        self._still_s = self._still_s + BEAT_S if is_out and now == before else 0.0
+        if self._still_s <= self._timeout_s():
+            return None
+        if ranks := self._silent_for(self._timeout_s()):
+            return f"{hanging(ranks)}: no heartbeat for {beats.silent_s[ranks[0]]:.0f} s"
+        if any(position.activity != WAITS_FOR_SITE for position in now.values()):
+            return f"{name_hung(now)} (if that is long work, announce it with `run.busy`)"
+        work = process.progress.stalled(OWN_WORK_PATIENCE_S)
+        return None if work is None else f"this site hangs in {work.reason}"
+
+    # --------------------------------------------------------------------------------------- ending
+
+    def _fail(self, code: int, cause: str) -> NoReturn:
+        if self._network is not None and self.result is not None:
+            self.ends_program = True
+            self._network.call(self._network.stop, RunFailed(cause))
+            wait([self.result], NOTICE_S)
+        advice = "start it again, as `torchrun --max-restarts` does, and it rejoins"
+        self._exit(code, f"{cause}. The site ends; {advice}")
+
+    def _exit(self, code: int, message: str) -> NoReturn:
+        """End all ranks without unwinding, which would wait for the one that hangs."""
+        if message:
+            notify("site_ends", message)
+        if self._engine.site.is_leader and self._beats.heard:
+            self._beats.sent = Heartbeat(end=(code, message if code > 0 else ""))
+            self._beats.close(NOTICE_S)
+        if code < 0:
+            die_by(-code)
+        os._exit(code)
