@@ -125,8 +125,8 @@ def traffic_line(
     steps = method.inner_steps if 2 * interval <= method.inner_steps else _rounded_up(2 * interval)
     return (
         f"the run merges about every {interval:.0f} steps. Expected to send in the whole run: "
-        f"{sent}. To send less, which can raise the loss, give the method inner_steps={steps}, or "
-        f"`gossamer start` a --rate"
+        f"{sent}. To send less, which can raise the loss, merge every {steps} steps with "
+        f"`--set method.inner_steps={steps}`, or give `gossamer start` a --rate"
     )
 
 
