@@ -28,7 +28,9 @@ def test_the_rule(case: Case) -> None:
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 def test_files_give_the_same_model(tmp_path: Path, case: Case) -> None:
     for worker, ((parameters, buffers, counters), anchored) in enumerate(case.learners):
-        replica = SimpleNamespace(parameters=parameters, buffers=buffers, counters=counters)
+        replica = SimpleNamespace(
+            parameters=parameters, buffers=buffers, counters=counters, ema_shapes={}, kept={}
+        )
         write_final(tmp_path / str(worker), replica, anchored)
     paths = sorted(tmp_path.glob("*/final.safetensors"))
     case.check(whole := read_average(paths, weights=case.shares))

@@ -266,7 +266,7 @@ def test_a_file_comes_before_a_shipped_recipe_of_its_name(
         ),
         ({"network": {"bandwidth": float("nan")}}, r"^network.bandwidth: [^;]*; got NaN$"),
         ({"train": {"learning_rate": 0}}, r"^train.learning_rate: .*greater than 0; got 0$"),
-        ({"train": {"workers": {"a": 1}}}, r"^train.workers: .*integer; got \{'a': 1\}$"),
+        ({"train": {"workers": {"a": 1}}}, r"^train.workers: .*whole number; got \{'a': 1\}$"),
         ({"train": {"workers": True}}, r"^train.workers: a number expected; got True$"),
         (
             {"train": {"schedule_steps": True}},
@@ -286,7 +286,7 @@ def test_a_file_comes_before_a_shipped_recipe_of_its_name(
             {"task": {"name": ["text"]}},
             r"^task.name: unknown task .*text.*; did you mean 'text'\?$",
         ),
-        ({"seed": "abc"}, r"^seed: .*integer.*'abc'$"),
+        ({"seed": "abc"}, r"^seed: .*whole number.*'abc'$"),
         ({"seed": -1}, r"^seed: .*got -1$"),
         ({"task": {"name": "txt"}}, r"^task.name: unknown task 'txt'; did you mean 'text'\?$"),
         ({"task": {"name": "quadratic", "dimension": 1}}, r"^task.name: unknown task 'quadratic'"),

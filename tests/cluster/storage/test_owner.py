@@ -138,6 +138,7 @@ def test_a_live_run_is_kept_from_a_second_and_then_taken_over(
     bucket = Path("bucket").absolute()
     for name in "old", "new":
         run = "--workers=1", "--method=diloco:inner_steps=4", f"--bucket={bucket.as_uri()}"
+        run += ("--set=cluster.checkpoint_every=1",)  # or timing decides which rounds are uploaded
         gossamer("prepare", *run, "--coordinator", reserve_address(), "--out", name)
     machines.start("old/coordinator.json")
     machines.start("old/site-0.json", "--", "python", "train.py")
