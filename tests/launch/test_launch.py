@@ -464,6 +464,7 @@ async def test_all_that_a_users_program_says_is_told_as_a_terminal_shows_it(tmp_
 import sys
 print("x" * 200_000 + '\n{"kind": "end"}')
 print("1%\r2%\r3%", end="\r\n", flush=True)
+print("\rinner 1\x1b[A\n\rinner 2\x1b[Aloss 2.0", flush=True)
 print("the end", end="", file=sys.stderr)
 """
 
@@ -473,7 +474,7 @@ print("the end", end="", file=sys.stderr)
     assert await process.wait() == 0
     assert process.last_words() == "the end"
     lines = [fields["line"] for worker, kind, fields in told if (worker, kind) == (1, "says")]
-    assert lines == ["x" * 200_000, '{"kind": "end"}', "3%", "the end"]
+    assert lines == ["x" * 200_000, '{"kind": "end"}', "3%", "loss 2.0", "the end"]
     assert (tmp_path / "log").read_text().splitlines() == lines
 
 

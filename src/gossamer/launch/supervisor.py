@@ -43,6 +43,7 @@ DEATH_LINES = {
     "restarts left)",
     "given_up": "has died too often ({exit}) and is not restarted: {last_words}",
 }
+_CURSOR_UP = b"\x1b[A"
 _REFUSAL = re.compile(r"\bgossamer\.[\w.]*(?:ConfigError|JoinRefused): (.*)")  # ends a traceback
 
 EventSink = Callable[[int, str, dict[str, Any]], None]  # peer id, kind, fields
@@ -324,6 +325,9 @@ class Child:
 
     def _log_output(self, line: bytes) -> None:
         """Log a line of the user's program, and pass it on as a terminal would show it."""
+        if line.endswith(_CURSOR_UP):  # an update of a nested bar, which the next one overwrites
+            return
+        line = line.rpartition(_CURSOR_UP)[2]
         shown = line.rstrip(b"\r").rpartition(b"\r")[2]  # of a progress bar the newest state
         self._tail += shown + b"\n"
         del self._tail[:-CHUNK_BYTES]
