@@ -4,6 +4,7 @@ import asyncio
 import gc
 import threading
 from collections import Counter
+from statistics import mean
 from types import SimpleNamespace
 
 import pytest
@@ -277,11 +278,39 @@ def test_litdata_downloads_only_the_chunks_that_a_site_trains(tmp_path):
 
 
 @pytest.mark.parametrize("is_sorted", [True, False])
-def test_shards_that_are_each_of_one_class_get_a_warning(notices, is_sorted):
-    labels = [n // 80 if is_sorted else n % 2 for n in ALL]
-    rows = pytest.importorskip("datasets").Dataset.from_dict({"n": labels, "same": [7] * len(ALL)})
-    Run(lambda: DataLoader(rows.to_iterable_dataset(6).shuffle(0), BATCH)).train()
-    assert ("shards_sorted" in notices.codes) == is_sorted
+def test_sorted_classes_that_only_a_map_shows_get_a_warning(notices, is_sorted):
+    rows = pytest.importorskip("datasets").Dataset.from_dict({"n": [*ALL], "same": [7] * len(ALL)})
+    stream = rows.to_iterable_dataset(6).shuffle(0)
+    stream = stream.map(lambda row: {"n": row["n"] // 80 if is_sorted else row["n"] % 2})
+    Run(lambda: DataLoader(stream, BATCH)).train()
+    assert notices.codes == ["shards_sorted"] * is_sorted
+
+
+@pytest.mark.parametrize(
+    ("library", "shards"), [("datasets", 6), ("datasets", 80), ("webdataset", 12)]
+)
+def test_shards_of_one_class_each_are_mixed_as_the_program_mixes_them(library, shards, tmp_path):
+    module, length = pytest.importorskip(library), 20
+    rows = [{"n": n, "cls": n // length} for n in range(shards * length)]
+    if library == "datasets":
+        stream = module.Dataset.from_list(rows).to_iterable_dataset(shards).shuffle(0, None, 100)
+    else:
+        with module.ShardWriter(f"{tmp_path}/%02d.tar", length, verbose=0) as writer:
+            for row in rows:
+                writer.write({"__key__": str(row["n"]), "json": row})
+        stream = module.WebDataset(sorted(map(str, tmp_path.iterdir())), shardshuffle=False)
+        stream = stream.shuffle(100, seed=0).decode().map(lambda sample: sample["json"])
+    classes = []
+
+    def collate(batch):
+        classes.append(len({row["cls"] for row in batch}))
+        return default_collate(batch)
+
+    steps = len([*DataLoader(stream, BATCH, collate_fn=collate)]) // 2
+    alone, classes = mean(classes), []
+    trained = Run(lambda: DataLoader(stream, BATCH, collate_fn=collate), steps).train()
+    assert mean(classes) > 0.85 * alone > 2 and trained == Counter(range(len(rows)))
+    gc.collect()
 
 
 def test_later_passes_keep_out_what_a_shuffled_stream_skips(make):

@@ -40,9 +40,18 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     run = replace(run, rank=0, ranks=1) if isinstance(loader, SiteLoader) else run
     # A loader that divides its data over more than the site's ranks has the data of all sites.
     shard = shard or max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks
-    if (shards := shards_in(user)) is not None:
-        return ShardLoader(user, run, shards, shard=shard)
     is_divided = shard and not run.is_alone
+    if (shards := shards_in(user)) is not None:
+        if is_divided and (field := shards.keep_mixing()) and not run.rank:
+            notify(
+                "shards_read_together",
+                f"the stream's shards are sorted by the field {field}, so sites read "
+                f"{'several' if shards.count > 1 else 'all'} of them together, as its shuffle "
+                f"does; mixed shards would need fewer downloads",
+                severity="info",
+            )
+        if shards.count:
+            return ShardLoader(user, run, shards, shard=shard)
     if user.is_plain or (is_divided and user.of_library is not None):
         kind = IteratorLoader if isinstance(user.given, Iterator) else BatchesLoader
         return kind(user, run, shard=shard)

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import copy
 import inspect
+import itertools
+import random
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
+from gossamer.cluster.join.loaders.sampling import generators_kept
+from gossamer.cluster.join.loaders.sorted_shards import sorting_field
 from gossamer.cluster.join.loaders.streams import length_of, stages_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader, is_of
 from gossamer.errors import ConfigError
 
 _GROUPS_LEAST = 64  # that remain when shards are opened together, for a shuffle to mix them
+_SORTED_GROUPS_LEAST = 8  # with fewer, the readers would share them and take turns
+_SHUFFLES = ("_shuffle", "detshuffle")
 _SPLITTERS = ("single_node_only", "split_by_node", "split_by_worker")
 _MAPS = ("_map", "_map_dict", "_map_tuple", "_to_tuple", "_rename")  # one result for each item
 
@@ -43,6 +49,13 @@ class Shards(ABC):
     @abstractmethod
     def names(self) -> list[Any]:
         """Return what tells the shards apart, without a download."""
+
+    def keep_mixing(self) -> str | None:
+        """Join sorted shards that the program's shuffle mixes, and return the field they differ in.
+
+        This lowers `count`, perhaps to 0. Shards that are alike stay apart, which saves downloads.
+        """
+        return None
 
     def collate(self, examples: list[Any]) -> Any:
         """Return the batch of these examples."""
@@ -90,6 +103,12 @@ def _once(stage: Any) -> Any:
     return stage
 
 
+def _shards_in_buffer(shard: Iterable[Any], buffer: int) -> int:
+    """Return how many such shards a shuffle's buffer holds examples of."""
+    with generators_kept():
+        return 1 + buffer // sum(1 for _ in itertools.islice(shard, buffer + 1))
+
+
 class _DatasetsShards(Shards):
     def __init__(self, user: UserLoader) -> None:
         super().__init__(user)
@@ -100,10 +119,27 @@ class _DatasetsShards(Shards):
         kinds = {_name(stage).removesuffix("ExamplesIterable") for stage in stages}
         self.examples, self.is_shuffled = length_of(stream), "BufferShuffled" in kinds
         count = getattr(stream, "num_shards", 0)
-        mixed = max(getattr(stage, "max_input_shards", 1) for stage in stages)
+        mixed = self._mixed = max(getattr(stage, "max_input_shards", 1) for stage in stages)
         # `take` and `skip` would cut each shard, and so let held-out examples in.
         is_divisible = count > 1 and not kinds & {"Take", "Skip", "Repeat"}
         self.count = is_divisible * count // max(1, min(mixed, count // _GROUPS_LEAST))
+
+    def keep_mixing(self) -> str | None:
+        stages = list(stages_of(self._stream._ex_iterable))
+        source = next(stage for stage in stages if not hasattr(stage, "ex_iterable"))
+        count = self._stream.num_shards
+
+        def rows_of(index: int) -> Iterator[Any]:
+            return (row for _, row in source.shard_data_sources(count, index))
+
+        if not self.is_shuffled or (field := sorting_field(rows_of, count)) is None:
+            return None
+        buffer = max(getattr(stage, "buffer_size", 0) for stage in stages)
+        groups = count // max(self._mixed, _shards_in_buffer(rows_of(0), buffer))
+        if groups >= self.count:
+            return None
+        self.count = groups if groups >= _SORTED_GROUPS_LEAST else 0
+        return field
 
     def open(self, index: int, seed: int) -> Any:
         shard = self._stream.shard(num_shards=self.count, index=index, contiguous=False)
@@ -125,6 +161,13 @@ def _arguments(stage: Any) -> dict[str, Any]:
     bound = inspect.signature(stage.f).bind(None, *stage.args, **stage.kw)
     bound.apply_defaults()
     return dict(list(bound.arguments.items())[1:])
+
+
+def _keeps_rows(stage: Any) -> bool:
+    """Return whether a WebDataset stage gives the rows as they are stored, at most decoded."""
+    if _name(stage) == "_map":
+        return is_of(_arguments(stage)["f"], "webdataset", "Decoder")
+    return _name(stage) not in (*_MAPS, "_batched")
 
 
 def _flat(pipeline: Any) -> list[Any]:
@@ -173,17 +216,40 @@ class _WebShards(Shards):
         sizes = [_arguments(s)["batchsize"] for s in _flat(stream) if _name(s) == "_batched"]
         return items * (sizes or [1])[-1] or None
 
+    def keep_mixing(self) -> str | None:
+        buffers = [
+            stage.bufsize if _name(stage) == "detshuffle" else _arguments(stage)["bufsize"]
+            for stage in self._reading
+            if _name(stage) in _SHUFFLES
+        ]
+        unshuffled = [s for s in self._reading if _name(s) not in (*_SHUFFLES, "check_empty")]
+        # The program's maps may be costly or random, and all sites have to find the same.
+        stages = [*itertools.takewhile(_keeps_rows, unshuffled)]
+
+        def rows_of(index: int) -> Iterator[Any]:
+            return _through(stages, [{"url": self._urls[index]}])
+
+        field = sorting_field(rows_of, self.count) if buffers else None
+        if field is None or (mixed := _shards_in_buffer(rows_of(0), sum(buffers))) == 1:
+            return None
+        self.count = max(1, self.count // mixed)
+        return field
+
     def open(self, index: int, seed: int) -> Iterable[Any]:
         stages = [self._for_shard(stage, seed + n) for n, stage in enumerate(self._reading)]
-        return _through(stages, [{"url": self._urls[index]}])
+        sources = [{"url": url} for url in self._urls[index :: self.count]]
+        random.Random(seed).shuffle(sources)
+        return _through(stages, sources)
 
     def _for_shard(self, stage: Any, seed: int) -> Any:
         """Return a stage that shuffles by the seed, and drops nothing at a shard's end."""
+        # Sorted shards are mixed only by a full buffer, and it begins empty with each group.
+        filled = {"initial": sys.maxsize} if self.count < len(self._urls) else {}
         match _name(stage):
             case "_shuffle":
-                return partial(stage.f, **_arguments(stage) | {"rng": None, "seed": seed})
+                return partial(stage.f, **_arguments(stage) | filled | {"rng": None, "seed": seed})
             case "detshuffle":
-                return type(stage)(stage.bufsize, stage.initial, seed)
+                return type(stage)(stage.bufsize, filled.get("initial", stage.initial), seed)
             case "_batched":
                 return partial(stage.f, **_arguments(stage) | {"partial": True})
             case "check_empty":
