@@ -79,16 +79,19 @@ environment: $(STAMP)
 $(DEMO_STAMP): PACKAGES := -e '.[cluster]' plotext bokeh
 $(STAMP): PACKAGES := -e '.[dev,docs]'
 
+# pip would compile on one core. It too passes over files that are written for another Python.
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo 'Gossamer needs Python 3.11 or newer; $(PYTHON) is' "$$($(PYTHON) --version 2>&1)."; \
 	  echo 'Name another one: make PYTHON=/path/to/python3.12 ...'; exit 1; } >&2
 	@echo 'Making .venv (torch is large: this takes a few minutes the first time)'
 	$(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt $(PACKAGES) || { \
+	$(BIN)/python -m pip install --disable-pip-version-check --no-compile \
+	  -c constraints.txt $(PACKAGES) || { \
 	  echo 'pip could not install what Gossamer needs: its last lines say why. It needs the network'; \
 	  echo '(or PIP_FIND_LINKS=FOLDER with the packages) and some gigabytes of disk.'; \
 	  exit 1; } >&2
+	$(BIN)/python -W ignore -m compileall -qq -j 0 .venv/lib || true
 	@touch $@
 	@echo 'Made .venv. For the command gossamer in your shell: . .venv/bin/activate'
 
