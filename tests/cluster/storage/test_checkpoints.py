@@ -16,7 +16,7 @@ import torch
 
 from gossamer.cluster.export import export_averaged, syncer_folder, worker_folder
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.state_source import SavedStates, StateSource
+from gossamer.cluster.process.state_source import SavedStates, StateFetcher
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.tensor_file import read_tensors, write_tensors
@@ -261,7 +261,7 @@ async def test_a_worker_answers_while_it_reads_its_checkpoints(
     member = Mock(job=JOB, in_thread=process._in_thread)
     saved = SavedStates(Mock(), WorkerCheckpoints(tmp_path), Mock(), None)
     entry = Entry(worker=0, incarnation=1, start="checkpoint", round=1)
-    source = StateSource(member, entry, saved, process._engine)
+    source = StateFetcher(member, entry, saved, process._engine)
     await source.complete_donation(process._replica, 1)
     await source.load_checkpoint(process._replica)
     assert names(tmp_path) == ["abandoned-000002", "round-000001"]

@@ -10,7 +10,7 @@ from gossamer.cluster.job import StatefulEngine, StepEngine
 from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
 
 
-class StateCopies:
+class StateCopySender:
     """Takes a program's `state=`, and sends the newest small copy in the background."""
 
     def __init__(self, engine: StepEngine, client: Callable[[], Client]) -> None:

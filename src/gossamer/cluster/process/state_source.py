@@ -42,7 +42,7 @@ class SavedStates(NamedTuple):
     copies: UrlCopy | None
 
 
-class StateSource:
+class StateFetcher:
     """Gets the state that one entry names, and remembers its origin."""
 
     def __init__(

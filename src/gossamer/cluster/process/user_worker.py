@@ -22,7 +22,7 @@ from gossamer.cluster.process.evaluation import EVALUATION_S
 from gossamer.cluster.process.final_model import FinalModel
 from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.position import Position
-from gossamer.cluster.process.state_copies import StateCopies
+from gossamer.cluster.process.state_copies import StateCopySender
 from gossamer.cluster.process.worker import CLOSE_GRACE_S, WorkerProcess
 from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.results import read_final, read_summary, write_final, write_summary
@@ -51,8 +51,8 @@ class UserWorkerProcess(WorkerProcess):
         return late_sites.LateArrival()
 
     @cached_property
-    def _state_copies(self) -> StateCopies:
-        return StateCopies(self._engine, lambda: self._client)
+    def _state_copies(self) -> StateCopySender:
+        return StateCopySender(self._engine, lambda: self._client)
 
     @property
     def is_given_up(self) -> bool:

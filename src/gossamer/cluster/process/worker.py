@@ -38,7 +38,7 @@ from gossamer.cluster.process.shutdown import (
     Leaving,
     Shutdown,
 )
-from gossamer.cluster.process.state_source import SavedStates, StateSource, pack_for_joiner
+from gossamer.cluster.process.state_source import SavedStates, StateFetcher, pack_for_joiner
 from gossamer.cluster.process.syncer_link import SyncerLink
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
@@ -112,7 +112,7 @@ class WorkerProcess(Process, Worker):
     _held_out_round = 0
     _member: Member  # since its last join
     _syncers: SyncerLink  # of that member
-    _source: StateSource  # of its newest entry
+    _source: StateFetcher  # of its newest entry
 
     def __init__(
         self,
@@ -352,7 +352,7 @@ class WorkerProcess(Process, Worker):
         if self._home is not None:
             assert self._checkpoints is not None and self._keeper is not None
             saved = SavedStates(self._home, self._checkpoints, self._keeper, self._copies)
-        self._source = StateSource(self._member, entry, saved, self._engine)
+        self._source = StateFetcher(self._member, entry, saved, self._engine)
         assert self._ctx is not None
         # The shares are unknown until all sites have joined.
         self._ctx.data_weights = self._evaluator.data_weights = self.data_weights
