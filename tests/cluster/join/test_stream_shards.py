@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import os
 import threading
 from collections import Counter
 from statistics import mean
@@ -318,3 +319,20 @@ def test_later_passes_keep_out_what_a_shuffled_stream_skips(make):
     held_out = Counter(row["n"] for row in stream.take(40))
     trained = Run(lambda: DataLoader(stream.skip(40), BATCH), 2 * STEPS).train()
     assert trained.keys() == (ALL - held_out).keys()
+
+
+@pytest.mark.processes
+def test_shards_are_checked_in_a_process_that_the_program_has_set_up(notices):
+    def rows(shards):
+        for shard in shards:
+            length = int(os.environ["SHARD_LENGTH"])
+            yield from ({"n": shard * length + n, "meta__cls": shard} for n in range(length))
+
+    def set_up(_):
+        os.environ["SHARD_LENGTH"] = "20"
+
+    kind = pytest.importorskip("datasets").IterableDataset
+    stream = kind.from_generator(rows, gen_kwargs={"shards": [0, 1, 2, 3]}).shuffle(0)
+    run = Run(lambda: DataLoader(stream, BATCH, num_workers=1, worker_init_fn=set_up), 10)
+    run.train(20)  # the slow site needs time for the steps that its process has prefetched
+    assert run.train() == Counter(range(80)) and "shards_read_together" in notices.codes

@@ -22,6 +22,7 @@ from gossamer.cluster.join.loaders.map_loader import MapLoader
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
 from gossamer.cluster.join.loaders.sampling import EndlessSampler, replicas_of
 from gossamer.cluster.join.loaders.shard_loader import ShardLoader
+from gossamer.cluster.join.loaders.shard_readers import keep_mixing
 from gossamer.cluster.join.loaders.shards import shards_in
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
 from gossamer.cluster.join.loaders.streams import length_of, nodes_of
@@ -42,7 +43,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     shard = shard or max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks
     is_divided = shard and not run.is_alone
     if (shards := shards_in(user)) is not None:
-        if is_divided and (field := shards.keep_mixing()) and not run.rank:
+        if is_divided and (field := keep_mixing(shards, user.loader)) and not run.rank:
             notify(
                 "shards_read_together",
                 f"the stream's shards are sorted by the field {field}, so sites read "

@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -18,7 +19,7 @@ from gossamer.errors import ConfigError
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.stream_places import SLOT, rest_of_slot, slot_of
 
-_SETTINGS = ("num_workers", "prefetch_factor", "multiprocessing_context", "pin_memory", "timeout")
+_SETTINGS = ("prefetch_factor", "multiprocessing_context", "pin_memory", "timeout")
 
 
 class _Result(NamedTuple):
@@ -35,23 +36,11 @@ class _Result(NamedTuple):
 class _Reader(Dataset[_Result]):
     """Reads on in one shard, and opens another when a place lies elsewhere."""
 
-    def __init__(
-        self, shards: Shards, choose: Callable[[int], tuple[int, int]], loader: DataLoader[Any]
-    ) -> None:
+    def __init__(self, shards: Shards, choose: Callable[[int], tuple[int, int]]) -> None:
         self._shards, self._choose = shards, choose
-        self._stream, self._user_init = loader.dataset, loader.worker_init_fn
         self._examples: Iterator[Any] = iter(())
         self._place = 0
         self._head: list[Any] = []  # the example at `_place`; reading ahead shows the end in time
-
-    def begin_process(self, index: int) -> None:
-        """Run the user's `worker_init_fn`, and keep the library from dividing shards again."""
-        info = loader_process._worker_info = copy.copy(get_worker_info())
-        object.__setattr__(info, "dataset", self._stream)
-        if self._user_init is not None:
-            self._user_init(index)
-        object.__setattr__(info, "id", 0)
-        object.__setattr__(info, "num_workers", 1)
 
     def __getitem__(self, places: Ranges) -> _Result:
         examples, ends = [], set()
@@ -85,6 +74,54 @@ class _Reader(Dataset[_Result]):
             return [next(self._examples)]
         except StopIteration:
             return []
+
+
+class _MixingCheck(Dataset[tuple[str | None, int]]):
+    """Gives the result of `Shards.keep_mixing`, and the `count` that it leaves."""
+
+    def __init__(self, shards: Shards) -> None:
+        self._shards = shards
+
+    def __getitem__(self, _: int) -> tuple[str | None, int]:
+        return self._shards.keep_mixing(), self._shards.count
+
+
+def keep_mixing(shards: Shards, loader: DataLoader[Any]) -> str | None:
+    """Call `Shards.keep_mixing` where the program reads, as a stream may need its process."""
+    field = None
+    if shards.is_shuffled:
+        with generators_kept():
+            results = _load(_MixingCheck(shards), [0], loader, 0, min(1, loader.num_workers))
+            ((field, shards.count),) = results
+    return field
+
+
+def _load(
+    dataset: Dataset[Any], tasks: Iterable[Any], like: DataLoader[Any], seed: int, processes: int
+) -> Iterator[Any]:
+    """Return the tasks' results, from processes that are set up `like` the user's loader's."""
+    loader = DataLoader(
+        dataset,
+        batch_size=None,
+        sampler=tasks,
+        num_workers=processes,
+        collate_fn=_unchanged,
+        worker_init_fn=partial(_begin_process, like.dataset, like.worker_init_fn),
+        generator=torch.Generator().manual_seed(seed % (1 << 63)),
+        **{name: getattr(like, name) for name in _SETTINGS},
+    )
+    with torch.device("cpu"):  # where the generator is
+        return iter(loader)
+
+
+def _begin_process(stream: object, user_init: Callable[[int], None] | None, index: int) -> None:
+    """Run the user's `worker_init_fn`, and keep the library from dividing shards again."""
+    info = loader_process._worker_info = copy.copy(get_worker_info())
+    object.__setattr__(info, "dataset", stream)
+    if user_init is not None:
+        user_init(index)
+    object.__setattr__(info, "id", 0)
+    object.__setattr__(info, "num_workers", 1)
 
 
 def _unchanged(result: Any) -> Any:
@@ -174,18 +211,8 @@ class ShardReaders:
         while self._sent:
             index, task = self._sent.pop()
             self._tasks[index].appendleft(task)
-        reader = _Reader(self._shards, self._choose, self._loader)
-        loader = DataLoader(
-            reader,
-            batch_size=None,
-            sampler=_in_turn(self._tasks, self._sent),
-            collate_fn=_unchanged,
-            worker_init_fn=reader.begin_process,
-            generator=torch.Generator().manual_seed(self._seed % (1 << 63)),
-            **{name: getattr(self._loader, name) for name in _SETTINGS},
-        )
-        with torch.device("cpu"):  # where the generator is
-            return iter(loader)
+        reader, tasks = _Reader(self._shards, self._choose), _in_turn(self._tasks, self._sent)
+        return _load(reader, tasks, self._loader, self._seed, self._loader.num_workers)
 
     def _end_shard(self, end: int) -> None:
         """Drop the tasks beyond a shard's end. Raises `ConfigError` if no shard has examples."""

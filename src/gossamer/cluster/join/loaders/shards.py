@@ -12,7 +12,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from gossamer.cluster.join.loaders.sampling import generators_kept
 from gossamer.cluster.join.loaders.sorted_shards import sorting_field
 from gossamer.cluster.join.loaders.streams import length_of, stages_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader, is_of
@@ -105,8 +104,7 @@ def _once(stage: Any) -> Any:
 
 def _shards_in_buffer(shard: Iterable[Any], buffer: int) -> int:
     """Return how many such shards a shuffle's buffer holds examples of."""
-    with generators_kept():
-        return 1 + buffer // sum(1 for _ in itertools.islice(shard, buffer + 1))
+    return 1 + buffer // sum(1 for _ in itertools.islice(shard, buffer + 1))
 
 
 class _DatasetsShards(Shards):
@@ -132,7 +130,7 @@ class _DatasetsShards(Shards):
         def rows_of(index: int) -> Iterator[Any]:
             return (row for _, row in source.shard_data_sources(count, index))
 
-        if not self.is_shuffled or (field := sorting_field(rows_of, count)) is None:
+        if (field := sorting_field(rows_of, count)) is None:
             return None
         buffer = max(getattr(stage, "buffer_size", 0) for stage in stages)
         groups = count // max(self._mixed, _shards_in_buffer(rows_of(0), buffer))

@@ -9,8 +9,6 @@ from typing import Any
 
 from torch.utils._pytree import keystr, tree_leaves_with_path
 
-from gossamer.cluster.join.loaders.sampling import generators_kept
-
 _ROWS = 16  # read from the start of a shard
 _RUNS_MAX = 2  # of equal values in these; two shuffled classes have so few once in 2,000 shards
 _SHARDS_MAX = 10
@@ -21,12 +19,11 @@ def sorting_field(rows_of: Callable[[int], Iterable[Any]], count: int) -> str | 
 
     If no value lasts in the first shard, no other one is opened.
     """
-    with generators_kept():
-        first = _lasting_values(rows_of(0))
-        for index in range(count - 1, 0, -count // _SHARDS_MAX) if first else ():
-            for field, values in _lasting_values(rows_of(index)).items():
-                if field in first and values.isdisjoint(first[field]):
-                    return field
+    first = _lasting_values(rows_of(0))
+    for index in range(count - 1, 0, -count // _SHARDS_MAX) if first else ():
+        for field, values in _lasting_values(rows_of(index)).items():
+            if field in first and values.isdisjoint(first[field]):
+                return field
     return None
 
 
@@ -42,5 +39,5 @@ def _lasting_values(rows: Iterable[Any]) -> dict[str, set[object]]:
         for field, values in columns.items()
         if len(values) == _ROWS
         and len([*itertools.groupby(values)]) <= _RUNS_MAX
-        and "__" not in field  # WebDataset adds the shard's own name
+        and not field.startswith("['__")  # WebDataset adds the shard's own name
     }
