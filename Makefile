@@ -79,7 +79,7 @@ environment: $(STAMP)
 $(DEMO_STAMP): PACKAGES := -e '.[cluster]' plotext bokeh
 $(STAMP): PACKAGES := -e '.[dev,docs]'
 
-# pip would compile on one core. It too passes over files that are written for another Python.
+# compileall uses all cores, and pip only one. Files for another Python fail to compile, harmlessly.
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	  echo 'Gossamer needs Python 3.11 or newer; $(PYTHON) is' "$$($(PYTHON) --version 2>&1)."; \
