@@ -36,6 +36,8 @@ class LoaderRun:
         on_draw: called with False for each batch, and with True when an iteration has ended.
         busy: announces a long read to the other sites.
         of_first_rank: returns rank 0's value, as JSON; all ranks call it.
+        has_rank_parts: each rank's loader yields that rank's own part of the data, which is
+            therefore divided over the sites only.
     """
 
     seed: int
@@ -49,6 +51,7 @@ class LoaderRun:
     busy: Callable[[str], AbstractContextManager[object]] = nullcontext
     of_first_rank: Callable[[Any], Any] = lambda value: value
     is_alone: bool = False
+    has_rank_parts: bool = False
 
 
 class PreparedLoader(DataLoader[Any], ABC):
