@@ -1,0 +1,43 @@
+"""Checked writes to the private attributes of other libraries.
+
+A library may rename a private attribute in any release. A plain assignment would then create an
+attribute that nothing reads, and the run would continue with wrong data or wrong steps.
+"""
+
+from __future__ import annotations
+
+import platform
+import sys
+from types import ModuleType
+
+from gossamer.errors import ConfigError
+
+
+def set_private(owner: object, name: str, value: object) -> None:
+    """Set the private attribute `name` of another library's object, class or module.
+
+    Raises:
+        ConfigError: the attribute does not exist in the installed release of the library.
+    """
+    if not hasattr(owner, name):
+        subject = owner if isinstance(owner, type | ModuleType) else type(owner)
+        raise ConfigError(
+            f"Gossamer has to set {subject.__name__}.{name}, which does not exist in "
+            f"{_releases_behind(subject)}. Upgrade Gossamer, or install a release that "
+            f"docs/reference/versions.md lists as tested"
+        )
+    setattr(owner, name, value)
+
+
+def _releases_behind(subject: type | ModuleType) -> str:
+    """Return the names and versions of the libraries that define a module, or a class's bases."""
+    if isinstance(subject, ModuleType):
+        modules = [subject.__name__]
+    else:
+        modules = [base.__module__ for base in subject.__mro__]
+    releases = [
+        f"{package} {version}"
+        for package in dict.fromkeys(module.partition(".")[0] for module in modules)
+        if (version := getattr(sys.modules.get(package), "__version__", None))
+    ]
+    return " with ".join(releases) or f"{modules[0]} on Python {platform.python_version()}"
