@@ -4,8 +4,8 @@
 
 Runs that the file of results holds are not repeated; if it holds all, no data is needed.
 
-The task is the first of those on which nothing was tuned, with both links of `table.py`, whose
-final losses for the first seed were known when it was chosen. Training is real, and time is counted
+One machine and DDP each have their best learning rate; Gossamer gets one machine's, and its
+default settings. None of its rules was tuned on this task. Training is real, and time is counted
 in steps. The sites have the simulator's clock; their mean model is evaluated after each round.
 DDP's time is a lower bound: a ring all-reduce in bf16, without latency, that hides all computation.
 """
@@ -36,15 +36,16 @@ TASK = "minilm_full"
 SITES = 4
 EVALUATIONS = 10
 BF16_BYTES = 2
-ALONE, DDP, DEFAULT = "one machine", "DDP, four sites", "Gossamer, four sites"
+ALONE, SHORT = "one machine", "one machine, a quarter of the steps"
+DDP, DEFAULT = "DDP, four sites", "Gossamer, four sites"
 
 Curve = list[tuple[float, float]]  # time in steps, held-out loss
 Curves = dict[str, NDArray[np.float64]]  # by run: [seeds, evaluations, time and loss]
 
 
-def data_parallel(seed: int, *, sites: int = 1, retuned: bool = False, cut: int = 1) -> Curve:
+def data_parallel(seed: int, *, sites: int = 1, cut: int = 1) -> Curve:
     """Return the curve of DDP, or of the program alone, in 1 / `cut` of the steps."""
-    task = TASKS[TASK].scaled(rate=best_rate(TASK, sites) if retuned else 1, batch=sites)
+    task = TASKS[TASK].scaled(rate=best_rate(TASK, sites), batch=sites)
     steps = task.steps // cut
     step_time = max(1, 2 * (sites - 1) / sites * BF16_BYTES * LINKS["good"])
     return [
@@ -54,9 +55,9 @@ def data_parallel(seed: int, *, sites: int = 1, retuned: bool = False, cut: int 
     ]
 
 
-def default(seed: int, *, link: str = "good", retuned: bool = False) -> Curve:
+def default(seed: int) -> Curve:
     """Return the curve of the default method; its last point includes the wait for the end."""
-    cell = Cell(TASK, SITES, seed, link=link, rate=best_rate(TASK) if retuned else 1)
+    cell = Cell(TASK, SITES, seed, link="good", rate=best_rate(TASK))
     result = run_sites(cell, measure_every=1)
     *before, last = (row for row in result.history if row["kind"] == "measure" and row["round"])
     rows = [*before, last | {"time_s": result.summary["time_s"]}]
@@ -67,13 +68,7 @@ RUNS: dict[str, Callable[[int], Curve]] = {
     ALONE: data_parallel,
     DEFAULT: default,
     DDP: partial(data_parallel, sites=SITES),
-    "Gossamer, a tenth of the bandwidth": partial(default, link="slow"),
-    "one machine, best rate": partial(data_parallel, retuned=True),
-    "one machine, best rate, a quarter of the steps": partial(
-        data_parallel, retuned=True, cut=SITES
-    ),
-    "Gossamer, one machine's best rate": partial(default, retuned=True),
-    "DDP, best rate": partial(data_parallel, sites=SITES, retuned=True),
+    SHORT: partial(data_parallel, cut=SITES),
 }
 
 
@@ -99,25 +94,19 @@ def print_table(curves: Curves) -> None:
 
 
 def draw(curves: Curves, path: Path) -> None:
-    """Draw the mean and the range of the seeds, for the runs of the unchanged program."""
+    """Draw the mean and the range of the seeds."""
     with mpl.rc_context(STYLE | {"font.size": 11, "axes.grid": False}):
         figure = Figure(figsize=(7.2, 2.7), layout="constrained")
         axes = figure.subplots()
-        for run, colour in {ALONE: INK, DDP: COLOURS[1], DEFAULT: COLOURS[0]}.items():
+        for run, colour in {ALONE: INK, SHORT: INK, DDP: COLOURS[1], DEFAULT: COLOURS[0]}.items():
             times = curves[run][..., 0].mean(axis=0) / curves[ALONE][0, -1, 0]
             losses = curves[run][..., 1]
             mean = losses.mean(axis=0)
             axes.fill_between(times, losses.min(0), losses.max(0), color=colour, alpha=0.2, lw=0)
-            axes.plot(times, mean, "o-", color=colour, linewidth=2, markersize=3)
-            axes.annotate(
-                run,
-                (times[-1], mean[-1]),
-                xytext=(0, -18) if run == DDP else (8, -4),
-                textcoords="offset points",
-                horizontalalignment="right" if run == DDP else "left",
-                color=colour,
-                weight="bold",
-            )
+            label = f"{run}: {mean[-1]:.2f}"
+            style = "o:" if run == SHORT else "o-"
+            axes.plot(times, mean, style, color=colour, linewidth=2, markersize=3, label=label)
+        axes.legend(frameon=False, labelcolor="linecolor")
         axes.set(xlabel="simulated time, relative to one machine", ylabel="held-out loss")
         axes.set_xlim(left=0)
         axes.xaxis.set_major_formatter(PercentFormatter(1))
