@@ -201,7 +201,7 @@ def steps_in(printed: str) -> list[Any]:
 
 
 def store_stopped_run(release: Release, target: Path) -> None:
-    """Store site file 2, worker checkpoint 6, syncer checkpoint 5, best round 1 and a bucket."""
+    """Store a stopped run of a program, with its site files, best round and bucket."""
     shutil.copy(HERE / "released_prepared.py", release.work)
     settings = "--workers 2 --bucket file://bucket --set measure.every=1"
     release.python("-c", PREPARE_FOR_A_CENTURY, *settings.split(), "--coordinator", free_address())
@@ -263,7 +263,8 @@ def store(release: Release, target: Path) -> None:
         store_rolled_back_runs(release, target)
     if own is DEFAULT_RUNS:
         store_stopped_run(release, target)
-        store_other_learners(release, target)
+        if target.name == "b150a6f6":
+            store_other_learners(release, target)
     elif any(release.work.glob("src/**/token_files.py")):
         store_tokens(release, target, "text.jsonl" if own is CODED_RUNS else "text.txt")
 

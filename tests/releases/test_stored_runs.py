@@ -40,6 +40,7 @@ from harnesses.ports import reserve_address
 STORED = Path(__file__).parent / "stored"
 RELEASES = sorted(path.name for path in STORED.iterdir() if path.is_dir())
 each_release = pytest.mark.parametrize("release", RELEASES)
+since_0_5 = pytest.mark.parametrize("release", ["b150a6f6", "c930f9e8"])
 
 
 def copy(release: str, name: str, folder: Path) -> Path:
@@ -64,7 +65,7 @@ def test_a_simulation_goes_on(
     release: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     today = None
-    if "decoupled" in name or "default" in name:
+    if ("decoupled" in name or "default" in name) and release != "c930f9e8":
         # Today's learner goes on from the state too, but only the release's ends with its bits.
         today = copy(release, name, tmp_path / "today")
         assert cli.run(["train", "--resume", str(today), "--set", "train.rounds=5"]) == 0
@@ -284,10 +285,14 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
 
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("kept", ["stopped", "bucket"])
-def test_the_default_method_goes_on_with_a_prepared_loader(kept: str, tmp_path: Path) -> None:
+@since_0_5
+@pytest.mark.matrix
+def test_the_default_method_goes_on_with_a_prepared_loader(
+    release: str, kept: str, tmp_path: Path
+) -> None:
     """From the machines' folders, and on empty machines from the bucket."""
     for name in ("sites", kept):
-        copy("b150a6f6", name, tmp_path)
+        copy(release, name, tmp_path)
     start = ["gossamer", "start", "--out", "stopped", "--coordinator", reserve_address()]
     program = ["--", "python", str(STORED.parent / "released_prepared.py"), "0.02"]
     with ExitStack() as stack:
@@ -298,7 +303,7 @@ def test_the_default_method_goes_on_with_a_prepared_loader(kept: str, tmp_path: 
             processes.append(subprocess.Popen(command, cwd=tmp_path, stdout=log))
             stack.callback(stack.enter_context(processes[-1]).kill)
         assert [process.wait(300) for process in processes] == [0, 0, 0]
-    before = json.loads((STORED / "b150a6f6/steps.json").read_text())
+    before = json.loads((STORED / release / "steps.json").read_text())
     after = [steps_in((tmp_path / f"site-{index}.log").read_text()) for index in range(2)]
     for (*_, (last, _, last_loss)), ((first, _, loss), *_) in zip(before, after, strict=True):
         assert first == last + 1 and loss == pytest.approx(last_loss, rel=0.1)
@@ -307,17 +312,19 @@ def test_the_default_method_goes_on_with_a_prepared_loader(kept: str, tmp_path: 
     )
     assert new == set(range(720)) - old
     assert min(site[-1][2] for site in after) < last_loss / 2
-    syncers = (folder / "stopped/syncer-000" for folder in (STORED / "b150a6f6", tmp_path))
+    syncers = (folder / "stopped/syncer-000" for folder in (STORED / release, tmp_path))
     merges, now = (max(folder.glob("merge-*")).name for folder in syncers)
     assert now > merges
 
 
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("workers", "inner_steps"), [(2, 4), (1, 2), (3, 50)])
+@since_0_5
+@pytest.mark.matrix
 def test_a_launched_run_of_the_default_method_goes_on_and_replays_whole(
-    workers: int, inner_steps: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: str, workers: int, inner_steps: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run, out = copy("b150a6f6", "launch-default", tmp_path), tmp_path / "out"
+    run, out = copy(release, "launch-default", tmp_path), tmp_path / "out"
     monkeypatch.chdir(STORED.parent)  # where the workers find the task
     merges = SyncerCheckpoints(run / "syncer-000").numbers()[-1]
     done = WorkerCheckpoints(run / "worker-000").numbers()[-1]
@@ -356,7 +363,7 @@ def test_a_revocation_list_is_read() -> None:
 
 
 TAPED = [("b94ab781", "launch-gossip"), *stored("4d306f81/launch-*"), *stored("6e1ad2e7/launch-*")]
-TAPED += stored("b150a6f6/launch-*")
+TAPED += stored("b150a6f6/launch-*") + stored("c930f9e8/launch-*")
 
 
 @pytest.mark.parametrize(("release", "name"), TAPED)
