@@ -32,6 +32,7 @@ def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, R
     ):
         return old, Ranges.of(saved["done"])
     new = Division.of(batching)
+    new = replace(new, version=old.version) if saved else new
     done = new.due_by(step)
     new = new.again(batching, done, step, rescales=False)
     return new, done | cursors_in(Ranges.of(saved["done"] if saved else ()))

@@ -19,6 +19,7 @@ class Batching:
         least: examples that a step needs to leave no batch of any rank empty.
         drops_last: an epoch leaves out the examples that do not fill a step of all sites.
         is_interleaved: the sites take turns in each step, so all pass the places in their order.
+        readers: a site's ranks and loader processes, as far as a stream's order depends on them.
     """
 
     examples: int
@@ -26,6 +27,7 @@ class Batching:
     least: int = 1
     drops_last: bool = False
     is_interleaved: bool = False
+    readers: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         if min(self.examples, self.least, len(self.sizes), *self.sizes) < 1 or not self.epoch_steps:
@@ -54,6 +56,7 @@ class Division:
         stride, block: the sites and the first one's step at the run's beginning; see `strided`.
         rest: the places up to the end of `first_epoch` that were left at `first_step`.
         skipped_steps: the steps whose data rollbacks had skipped by then.
+        version: of the rules by which loaders find a place's example; 0 in runs begun up to 0.6.0.
     """
 
     batching: Batching
@@ -63,12 +66,13 @@ class Division:
     first_epoch: int = 0
     skipped_steps: int = 0
     block: int = 1
+    version: int = 0
 
     @classmethod
     def of(cls, batching: Batching) -> Division:
         """Return the division of a new run."""
         sizes = batching.sizes
-        return cls(batching, len(sizes), ((0, batching.examples),), block=sizes[0])
+        return cls(batching, len(sizes), ((0, batching.examples),), block=sizes[0], version=1)
 
     def end_of(self, epoch: int) -> int:
         """Return the step at which an epoch is over."""

@@ -19,13 +19,15 @@ _MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # which a c
 
 
 def shallow_copy(original: Any) -> Any:
-    """Return `copy.copy(own)`, even of a wrapper whose `__getattr__` reads its own attribute."""
+    """Return a copy of an object, whose attributes can be set without changing the original."""
     try:
-        return copy.copy(original)
-    except RecursionError:
+        new = copy.copy(original)
+    except RecursionError:  # a wrapper whose `__getattr__` reads its own attribute
         new = object.__new__(type(original))
         vars(new).update(vars(original))
-        return new
+    if is_of(new, "datasets", "IterableDataset"):  # its copies share one `__dict__`
+        new.__dict__ = dict(vars(new))
+    return new
 
 
 def is_of(value: object, library: str, name: str) -> bool:
