@@ -208,7 +208,7 @@ def finished_site(gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyP
     """Return what a site says that has finished before, and whose coordinator is away."""
     prepare(gossamer, machines.address)
     monkeypatch.setattr(site_session, "ASK_S", 0.01)
-    monkeypatch.setattr(site_session, "read_outcome", lambda _: Outcome("finished"))
+    monkeypatch.setattr(site_session, "read_run_end", lambda _: Outcome("finished"))
     outcome = gossamer("start", SITE, "recipe.toml", "--out=out")
     assert outcome.code == 0
     return str(outcome.err)
@@ -266,12 +266,11 @@ def test_a_site_that_is_still_loading_ends_at_a_stop_or_drain(
     asked = Mock(prepared=prepared, workers=[], events=[Mock(fields=fields, age_s=0.0)])
     if request_ == "stop":
         asked.prepared, asked.events = prepared.model_copy(update={"stop": "stop"}), []
-    looks = AsyncMock(side_effect=[calm, calm, asked])
-    monkeypatch.setattr(site_session.SiteSession, "_status", AsyncMock(return_value=calm))
+    looks = AsyncMock(side_effect=[calm, calm, calm, asked])
     monkeypatch.setattr(site_session.SiteSession, "_status_if_there", looks)
     outcome = gossamer("start", SITE, "recipe.toml")
     assert outcome.code == 130 and "was stopped" in outcome.err
-    assert looks.await_count == 3  # a drain before this start does not count
+    assert looks.await_count == 4  # a drain before this start does not count
 
 
 RISING = """

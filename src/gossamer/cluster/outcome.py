@@ -48,9 +48,9 @@ def _own_file() -> str | None:
     return os.environ.get(OUTCOME_VARIABLE) or os.environ.get(LAUNCHED_VARIABLE)
 
 
-def report_outcome(ending: Ending, message: str = "") -> None:
-    """Write this process's outcome, if it is supervised."""
-    if not (path := _own_file()):
+def report_outcome(ending: Ending, message: str = "", *, to: Path | None = None) -> None:
+    """Write this process's outcome if it is supervised, or a child's outcome `to` its file."""
+    if not (path := to or _own_file()):
         return
     try:
         with Path(path).open("ab") as file:
@@ -81,6 +81,13 @@ def read_outcome(path: Path) -> Outcome | None:
         return None
     ending, _, message = line.partition(" ")
     return Outcome(cast("Ending", ending), message) if ending in get_args(Ending) else None
+
+
+def read_run_end(path: Path | None) -> Outcome | None:
+    """Return the outcome in a file, if it says that the run has ended."""
+    outcome = read_outcome(path) if path else None
+    is_end = outcome and outcome.ending in ("finished", "late", "spoilt")
+    return outcome if is_end and outcome != ("finished", RESTARTS) else None
 
 
 def supervise_program() -> None:

@@ -150,7 +150,7 @@ def _may_answer(run: str, certs: Path | None, proxy: str | None) -> bool:
 
 def _print_if_finished(run: str, *, json: bool) -> bool:
     """Print the end of a run if its files have one. Raises `RunFailed` for a spoilt run."""
-    from gossamer.commands.finished_run import finished_run
+    from gossamer.launch.finished_run import finished_run
 
     if (end := finished_run(run)) is None:
         if "://" in run:

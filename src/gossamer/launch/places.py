@@ -17,8 +17,9 @@ from pathlib import Path
 from gossamer.cluster.coordinator.client import Client, JoinRefused
 from gossamer.cluster.coordinator.place_leases import LEASE_S, RENEW_S
 from gossamer.cluster.net.revocations import REVOKED
-from gossamer.cluster.outcome import Outcome, read_outcome
+from gossamer.cluster.outcome import Outcome, read_run_end
 from gossamer.errors import ConfigError, Interrupted
+from gossamer.launch.finished_run import late_outcome, recorded_outcome
 from gossamer.launch.site_file import SiteFile, explaining_refusal
 from gossamer.launch.site_programs import SiteOptions, SitePrograms
 from gossamer.membership.protocol import Place, PlaceRequest
@@ -26,10 +27,9 @@ from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import FolderLock
 from gossamer.utils.signals import signals_call
 
-ENDED_S = 20.0  # without a coordinator, after which a finished run in --out is believed
+ENDED_S = 20.0  # without a coordinator, after which the run's files are asked for its end
 _MARK = "machine.txt"
 _TOGETHER_S = 10.0  # places that were left within this time have equally new checkpoints
-_ENDED = Outcome("late", "the run has ended, and this machine has no place in it")
 
 
 class Tenant:
@@ -54,7 +54,7 @@ class Tenant:
         credentials, proxy = self._file.credentials(), self._options.proxy
         self._client = Client(self.site.coordinator, credentials=credentials, proxy=proxy)
         try:
-            while (place := await self._await_place()) is not None:
+            while isinstance(place := await self._await_place(), int):
                 self.site = self._site_at(place)
                 notify("place_taken", f"this machine is site {place}", severity="info")
                 working = asyncio.create_task(self._work_alone(work))
@@ -73,14 +73,14 @@ class Tenant:
                     f"this machine is no longer site {place}, as it was out of reach or the run "
                     f"has fewer places; it has ended its processes, and asks for another place",
                 )
-            return _ENDED
+            return place
         finally:
             with suppress(ConfigError, TimeoutError):  # the lease also ends by itself
                 await asyncio.wait_for(self._ask(leaves=True), 2 * RENEW_S)
             await self._client.close()
 
-    async def _await_place(self) -> int | None:
-        """Return this machine's place; None if the run has ended."""
+    async def _await_place(self) -> int | Outcome:
+        """Return this machine's place, or its outcome if the run has ended."""
         clock, signalled = asyncio.get_running_loop().time, asyncio.Event()
         began_s = answered_s = clock()
         told = ""
@@ -90,12 +90,16 @@ class Tenant:
                 with explaining_refusal(self._path, self.site.coordinator):
                     answer = await self._ask(former=former)
                 if answer is None:
-                    if clock() > answered_s + ENDED_S and self._has_finished(former):
-                        return None
+                    if clock() > answered_s + ENDED_S:
+                        if end := await asyncio.to_thread(self._recorded_outcome, former):
+                            return end
+                        answered_s = clock()
                     self._client.check_reach()
                 elif answer.ending == "stopped" or signalled.is_set():
                     break
-                elif answer.ending or answer.worker is not None:
+                elif answer.ending:
+                    return late_outcome(answer.note)
+                elif answer.worker is not None:
                     return answer.worker
                 else:
                     answered_s = clock()
@@ -183,17 +187,12 @@ class Tenant:
                 machines += [uuid.UUID(machine).hex] if job == self._job else []
         return tuple(machines)
 
-    def _has_finished(self, former: tuple[int, ...]) -> bool:
-        """Return whether a worker has finished the run on this disk, and tell the user."""
+    def _recorded_outcome(self, former: tuple[int, ...]) -> Outcome | None:
+        """Return `recorded_outcome`, with the end that a `former` place on this disk has seen."""
         workers = (next(iter(self._site_at(place).by_name().values())) for place in former)
-        outcomes = (read_outcome(worker.outcome) for worker in workers if worker.outcome)
-        if has_finished := Outcome("finished") in outcomes:
-            notify(
-                "coordinator_away",
-                f"the run in {self.site.folder} has finished, and its coordinator does not answer. "
-                f"After a rollback or added rounds, start the coordinator, then this machine again",
-            )
-        return has_finished
+        ends = [end for worker in workers if (end := read_run_end(worker.outcome))]
+        failure = next((end.message for end in ends if end.ending == "spoilt"), "")
+        return recorded_outcome(self.site, late_outcome(failure) if ends else None)
 
 
 def _is_locked(folder: Path) -> bool:

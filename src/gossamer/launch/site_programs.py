@@ -89,8 +89,8 @@ class SitePrograms:
             check_dialable(self.coordinator, "--listen")
         self.folder = _local_folder(options.out or str(file.default_folder))
         self._out = options.out if "://" in (options.out or "") else str(self.folder.absolute())
-        self._bucket = self._out if "://" in str(self._out) else file.bucket
-        if file.bucket not in (None, self._bucket):
+        self.bucket = self._out if "://" in str(self._out) else file.bucket
+        if file.bucket not in (None, self.bucket):
             raise ConfigError(f"--out: {path} names the run's bucket; give a folder, or no --out")
         if file.bucket is not None:
             self._out = f"{self.folder.absolute()}{COPIED_TO}{file.bucket}"
@@ -122,7 +122,7 @@ class SitePrograms:
     def _coordinator(self, name: str) -> SiteProgram:
         store = self.folder.absolute() / STORE_FILE
         own = {"listen": self._listen, "store": store, "metrics": self.options.metrics}
-        own |= {"bucket": self._bucket, "take-over": self.options.take_over}
+        own |= {"bucket": self.bucket, "take-over": self.options.take_over}
         return self._command(name, {**own, "prepared": prepared_of(self.file).model_dump_json()})
 
     def _worker(self, name: str) -> SiteProgram:

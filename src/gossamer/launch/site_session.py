@@ -5,6 +5,9 @@ unless it has left an outcome (`cluster.outcome`), or has ended with exit code 0
 rollback or a change of settings each process ends with the message `RESTARTS`, and is started again
 with the settings of the next coordinator.
 
+A worker that has not joined hears nothing, so the session watches the run for it: the coordinator,
+or without an answer the run's files (`finished_run`). At a stop or the run's end the site ends too.
+
 A spread syncer outlasts its site's worker, as the others need it. With `--only-syncer` it is the
 main process.
 """
@@ -24,8 +27,16 @@ from typing import Any
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
-from gossamer.cluster.outcome import REPLACED, RESTARTS, Outcome, read_outcome
+from gossamer.cluster.outcome import (
+    REPLACED,
+    RESTARTS,
+    Outcome,
+    clear_outcome,
+    read_run_end,
+    report_outcome,
+)
 from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed
+from gossamer.launch.finished_run import late_outcome, recorded_outcome
 from gossamer.launch.places import Tenant
 from gossamer.launch.programs import NOT_ATTACHED, SiteProgram
 from gossamer.launch.reaper import REFUSED
@@ -51,7 +62,7 @@ from gossamer.utils.signals import signals_call
 MAIN = 0
 POLL_S = 0.1
 LOOK_S = 1.0  # between two looks at the coordinator's file, or at a coordinator that restarts
-ASK_S = 20.0  # for which a finished site asks; a coordinator that starts with it needs about half
+ASK_S = 20.0  # until files may tell a run's end; a coordinator needs about half of it to start
 LINGER_S = 10.0  # in which syncers end by themselves after `gossamer stop`; not after a drain
 GRACE_S = 120.0  # for saving, unless a user or a scheduler has asked, who can cut it short
 _CONTINUES = "the same command continues the run"
@@ -72,9 +83,13 @@ def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]
     if file.places:
         tenant = Tenant(path, file, options)
         outcome = asyncio.run(tenant.run(partial(_run_site, path)))
-        return tenant.site, outcome
-    site = SitePrograms(path, file, options)
-    return site, asyncio.run(_run_site(path, site))
+        site = tenant.site
+    else:
+        site = SitePrograms(path, file, options)
+        outcome = asyncio.run(_run_site(path, site))
+    if outcome.ending == "spoilt":
+        raise RunFailed(f"{SPOILT}: {outcome.message}")
+    return site, outcome
 
 
 async def _run_site(path: Path, site: SitePrograms) -> Outcome:
@@ -124,18 +139,17 @@ class SiteSession:
         self._wanted = site.file  # the coordinator's file, with the settings of its next restart
         self._former: SiteFile | None = None  # and with those before its last one
         self._outcome: Outcome | None = None  # of the main process
+        self._missed_end: Outcome | None = None  # which the main process was not there to see
         self._failure: Exception | None = None  # the first
         self._held: dict[int, str] = {}  # by process: an error that this command may end with
         self._has_begun = asyncio.Event()  # the main process was started
-        self._loads = asyncio.Event()  # the worker was started, and was not seen to join yet
+        self._loads = asyncio.Event()  # the worker has died or was started, and has yet to join
         self._before: Status | None = None  # the status at that start
         self._is_interrupted = self._is_ending = self._syncer_has_ended = False
 
     async def run(self) -> Outcome:
-        """Return the main process's outcome, "finished" or "late"; raises as `start_site` does."""
+        """Return the main process's outcome at the run's end; raises as `start_site` does."""
         note_start(self._path, self._site.file, self._site.folder)
-        if earlier := await self._earlier_end():
-            return earlier
         notify(
             "site_starts",
             f"starting {', '.join(self._names)}; files: {self._site.folder}",
@@ -154,6 +168,11 @@ class SiteSession:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+        if self._missed_end is not None:
+            if path := self._program(MAIN).outcome:  # for the next start, and `gossamer status`
+                clear_outcome(path)
+                report_outcome(*self._missed_end, to=path)
+            return self._missed_end
         if self._failure is not None:
             raise self._failure
         if self._outcome is None or self._outcome.ending == "stopped":
@@ -168,39 +187,15 @@ class SiteSession:
         saved = complete(folder)
         return f"; {f'round {max(saved)}' if saved else 'no round'} is on disk in {folder}"
 
-    async def _earlier_end(self) -> Outcome | None:
-        """Return how this site's run has ended, unless it has more rounds. Raises `RunFailed`."""
-        path = self._program(MAIN).outcome
-        earlier = None if self._is_coordinator or path is None else read_outcome(path)
-        if earlier is None or earlier.ending in ("stopped", "refused"):
-            return None
-        notify(
-            "waits_for_coordinator",
-            f"the run has ended before; asking its coordinator for up to {ASK_S:g} s",
-            severity="info",
-        )
-        if continues := await self._continues():
-            return None
-        if continues is None:
-            notify(
-                "coordinator_away",
-                f"this run's coordinator does not answer at {self._site.coordinator}, so "
-                f"this site could not check for a rollback or added rounds, and trains nothing. "
-                f"After either its model is outdated: start the coordinator, then this site again",
-            )
-        if earlier.ending == "spoilt":
-            raise RunFailed(f"{SPOILT}: {earlier.message}")
-        return earlier
-
     async def _supervise(self) -> None:
         supervisor = self._supervisor
         await self._until(lambda: self._is_interrupted or self._failure or self._outcome)
-        if self._site.has_spread_syncer:
+        if self._site.has_spread_syncer and self._missed_end is None:
             await self._keep_syncer()
         supervisor.stop_restarting()
         self._is_ending = True
         if self._outcome is not None and supervisor.alive:
-            is_needed = self._outcome.ending in ("finished", "spoilt")
+            is_needed = self._outcome.ending in ("finished", "spoilt") and not self._missed_end
             if is_needed and not self._is_coordinator:
                 notify(
                     "waits_for_syncer",
@@ -276,7 +271,7 @@ class SiteSession:
         if number != MAIN:
             await self._has_begun.wait()
         if not self._is_coordinator:
-            status = await self._status()
+            status = await self._status_unless_ended(number)
             prepared = status.prepared
             if len(self._names) > 1 and not self._has_begun.is_set():
                 async with self._client() as client:
@@ -404,6 +399,9 @@ class SiteSession:
                 self._show(number, fields["line"])
         elif kind == "died":
             notify("process_died", f"{name} {DEATH_LINES[kind].format(**fields)}")
+            if number == MAIN and not self._is_coordinator:
+                self._before = None
+                self._loads.set()
         elif kind == "given_up" and self._failure is None:
             line = DEATH_LINES[kind].format(**fields)
             log = self._program(number).log
@@ -412,14 +410,10 @@ class SiteSession:
     # ------------------------------------------------------------------------------ the coordinator
 
     @asynccontextmanager
-    async def _client(self, gives_up_s: float | None = None) -> AsyncIterator[Client]:
+    async def _client(self) -> AsyncIterator[Client]:
         site = self._site
-        client = Client(
-            site.coordinator,
-            credentials=site.file.credentials(),
-            proxy=site.options.proxy,
-            gives_up_s=gives_up_s,
-        )
+        credentials, proxy = site.file.credentials(), site.options.proxy
+        client = Client(site.coordinator, credentials=credentials, proxy=proxy)
         try:
             with explaining_refusal(self._path, site.coordinator):
                 yield client
@@ -429,7 +423,7 @@ class SiteSession:
     async def _status(self, gives_up_s: float | None = None) -> Status:
         """Wait for the coordinator, and through its restart. Raises `ConfigError`, `RunFailed`."""
         while True:
-            async with self._client(gives_up_s) as client, asyncio.timeout(gives_up_s):
+            async with self._client() as client, asyncio.timeout(gives_up_s):
                 status = await client.status()
             if status.prepared is None or status.prepared.stop != "restart":
                 return status
@@ -441,8 +435,27 @@ class SiteSession:
         except (TimeoutError, ConfigError):  # another run may have the address by now
             return None
 
+    async def _status_unless_ended(self, number: int) -> Status:
+        """Wait for the status with which a process starts; for ever if the run has ended."""
+        status = await self._status_if_there()
+        if end := await self._run_end(status):
+            if number == MAIN:
+                self._outcome = self._missed_end = end
+            self._syncer_has_ended |= number != MAIN
+            await asyncio.wait([self._running])
+        return status or await self._status()
+
+    async def _run_end(self, status: Status | None) -> Outcome | None:
+        """Return this site's outcome if the run has ended; without a `status`, by its files."""
+        earlier = read_run_end(self._program(MAIN).outcome)
+        if status is None:
+            return await asyncio.to_thread(recorded_outcome, self._site, earlier)
+        if status.phase != "ended":
+            return None
+        return earlier if earlier and not status.failure else late_outcome(status.failure)
+
     async def _watch_loading(self) -> None:
-        """End a worker that is stopped or drained before it has joined, as nothing tells it."""
+        """End a worker that has not joined when it is stopped or drained, or the run ends."""
         worker, now = self._site.file.worker, asyncio.get_running_loop().time
         began_s = now()
         while await self._loads.wait():
@@ -450,29 +463,34 @@ class SiteSession:
             before, status = self._before, None
             with suppress(RunFailed):  # the worker reports a coordinator that it cannot reach
                 status = await self._status_if_there()
-            if before is None or status is None or status.prepared is None:
-                continue
-            old = {row.incarnation for row in before.workers if row.worker == worker}
-            rows = [row for row in status.workers if row.worker == worker]
-            has_joined = any(r.incarnation not in {0, *old} for r in rows)
-            is_stopped = status.prepared.stop and not (has_joined or any(r.alive for r in rows))
-            is_drained = any(
-                str(event.fields.get("reason")).startswith(DRAINED_AWAY)
-                for event in status.events
-                if event.fields.get("worker") == worker and event.age_s < now() - began_s
-            )
-            if (is_stopped or is_drained) and self._outcome is None:
-                self._outcome, self._is_ending = Outcome("stopped"), True
+            rows = [row for row in (status.workers if status else ()) if row.worker == worker]
+            takes_part = before and any(row.alive or row.phase == "finished" for row in rows)
+            # A program that has seen the end itself may still be evaluating or saving.
+            if not (takes_part or self._outcome or read_run_end(self._program(MAIN).outcome)):
+                self._missed_end = await self._run_end(status) or self._missed_end
+            is_stopped = False
+            if before and status and status.prepared:
+                old = {row.incarnation for row in before.workers if row.worker == worker}
+                has_joined = any(row.incarnation not in {0, *old} for row in rows)
+                is_drained = any(
+                    str(event.fields.get("reason")).startswith(DRAINED_AWAY)
+                    for event in status.events
+                    if event.fields.get("worker") == worker and event.age_s < now() - began_s
+                )
+                is_told = has_joined or any(row.alive for row in rows)
+                is_stopped = is_drained or bool(status.prepared.stop and not is_told)
+                if has_joined and before is self._before:
+                    self._loads.clear()
+            if (is_stopped or self._missed_end) and self._outcome is None:
+                self._outcome, self._is_ending = self._missed_end or Outcome("stopped"), True
                 self._supervisor.stop_restarting()
                 self._supervisor.end([MAIN])
                 return
-            if has_joined and before is self._before:
-                self._loads.clear()
 
-    async def _continues(self) -> bool | None:
-        """Return whether the run has rounds to train; None if its coordinator does not answer."""
+    async def _continues(self) -> bool:
+        """Return whether the coordinator answers, and its run has rounds to train."""
         status = await self._status_if_there()
-        return None if status is None else status.phase != "ended"
+        return status is not None and status.phase != "ended"
 
     async def _await_own_coordinator(self) -> None:
         """Wait until a syncer is needed; for ever if the coordinator's run has ended before."""
@@ -483,7 +501,7 @@ class SiteSession:
     async def _ask_for_restart(self) -> None:
         """Have the run save and restart, unless it is stopping already."""
         with suppress(TimeoutError):  # the next look asks again
-            async with self._client(ASK_S) as client, asyncio.timeout(ASK_S):
+            async with self._client() as client, asyncio.timeout(ASK_S):
                 running = (await client.status()).prepared
                 if running and not running.stop and running != prepared_of(self._wanted):
                     await client.drain(None, restarts=True)

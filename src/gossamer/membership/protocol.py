@@ -282,7 +282,7 @@ class Place(Message):
     worker: Index | None = None
     note: Text = ""
     is_spare: bool = False
-    ending: Literal["", "finished", "stopped"] = ""  # of the run
+    ending: Literal["", "finished", "stopped"] = ""  # of the run; `note` then has any failure
 
 
 class SiteData(Message):

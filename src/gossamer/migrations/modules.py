@@ -99,6 +99,7 @@ MOVED = {
     "comm.shards": "comm.syncers.shards",
     "comm.shared_rounds": "comm.syncers.token_budget",
     "comm.transport": "runtime.transport",
+    "commands.finished_run": "launch.finished_run",
     "config": "recipe.loading",
     "files": "utils.files",
     "fingerprint": "utils.fingerprint",

@@ -68,14 +68,15 @@ def fetch_store(url: str, path: Path, claim: Claim | None = None) -> None:
         notify("store_fetched", text, severity="info")
 
 
-def read_state(remote: UrlStore) -> dict[str, Any] | None:
-    """Return the coordinator's state in a bucket; None if it has none."""
+def read_state(remote: UrlStore, claim: Claim | None = None) -> dict[str, Any] | None:
+    """Return the coordinator's state in a bucket, if any. Raises `NotOwner` for a wrong `claim`."""
+    if claim is not None:
+        claim.check(remote)
     return json.loads(remote.read(_STATE)) if STATE in remote.names(_FOLDER) else None
 
 
 def _fetch(remote: UrlStore, path: Path, claim: Claim) -> bool:
-    claim.check(remote)
-    theirs, ours = read_state(remote), None
+    theirs, ours = read_state(remote, claim), None
     if theirs is None:
         return False
     if path.exists():

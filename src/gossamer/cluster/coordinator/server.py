@@ -799,7 +799,7 @@ class Coordinator:
             raise EventRefused("identity", "only a site.json can ask for a place", permanent=True)
         if request.held is None and not request.leaves and not self._restart.peers:
             if self.ended.is_set() and self.membership.phase == "ended":
-                return Place(ending="finished")
+                return Place(ending="finished", note=self.status().failure)
             if self.membership.is_stopping:
                 return Place(ending="stopped")
         return self._places.answer(request, self.membership, self._clock.now())

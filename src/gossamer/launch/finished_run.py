@@ -1,4 +1,7 @@
-"""The end of a run whose coordinator has exited, read from its store, its bucket or a site."""
+"""A coordinator that has exited with its run looks like one that is down, so files have to tell.
+
+`gossamer status` and `gossamer start` read the run's end from its bucket, its store or a site.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,18 @@ from typing import Any, NamedTuple
 
 from gossamer.cluster.coordinator.bucket import read_state
 from gossamer.cluster.coordinator.store import is_store, peek_state
-from gossamer.cluster.outcome import RESTARTS, read_outcome
+from gossamer.cluster.outcome import Outcome, read_run_end
+from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import RunFailed
-from gossamer.launch.site_file import names_site_file, read_site_file, started_in
+from gossamer.launch.site_file import (
+    STORE_FILE,
+    SiteFile,
+    names_site_file,
+    read_site_file,
+    started_in,
+)
+from gossamer.launch.site_programs import SitePrograms
 from gossamer.membership import persistence
 from gossamer.membership.spec import RunSpec, SharedSettings
 from gossamer.membership.views import status_of
@@ -48,11 +59,8 @@ def finished_run(run: str) -> FinishedRun | None:
     if names_site_file(run):
         file = read_site_file(path)
         path = started_in(path, file)
-        try:  # the bucket first, as other machines may have continued the run
-            if file.bucket and (state := _state_at(file.bucket)):
-                return _of_state(state, file.bucket)
-        except RunFailed as error:
-            notify("download_failed", str(error))
+        if stored := _newest_state(file, path, file.bucket):
+            return _of_state(*stored)
     if is_launched_folder(path) and not (path / SUMMARY).is_file():  # as after a rollback
         return None
     if stores := list(filter(is_store, (path, *path.glob("*.sqlite")))):
@@ -60,10 +68,56 @@ def finished_run(run: str) -> FinishedRun | None:
     return _of_site(path)
 
 
-def _state_at(url: str) -> dict[str, Any] | None:
+def late_outcome(failure: str) -> Outcome:
+    """Return the outcome of a site whose run has ended without it, perhaps with a `failure`."""
+    text = "the run has ended, and this site came too late to take part"
+    return Outcome("spoilt", failure) if failure else Outcome("late", text)
+
+
+def recorded_outcome(site: SitePrograms, earlier: Outcome | None) -> Outcome | None:
+    """Return the outcome of a site whose coordinator does not answer; None if the run may go on.
+
+    Args:
+        earlier: the site's own record of the end, which a stored run with rounds left outdates.
+    """
+    outcome = earlier
+    if stored := _newest_state(site.file, site.folder, site.bucket):
+        changes = dict(change.partition("=")[::2] for change in site.file.changes or ())
+        wanted, planned = changes.get("train.rounds", ""), stored[0]["identity"]["rounds"]
+        if not (end := _of_state(*stored)) or (wanted.isdecimal() and int(wanted) > planned):
+            return None
+        outcome = earlier if earlier and not end.failure else late_outcome(end.failure)
+    if outcome is not None:
+        notify(
+            "coordinator_away",
+            f"the run has ended, and its coordinator does not answer at {site.coordinator}, so "
+            f"this site trains nothing. After a rollback or with added rounds, start the "
+            f"coordinator first, and then this site again",
+        )
+    return outcome
+
+
+def _newest_state(
+    file: SiteFile, folder: Path, bucket: str | None
+) -> tuple[dict[str, Any], str] | None:
+    """Return the coordinator's state and its source; of two copies, the one that would resume."""
+    copies = []
+    if is_store(folder / STORE_FILE) and (state := peek_state(folder / STORE_FILE)):
+        copies.append((state, str(folder)))
+    try:
+        if bucket and (state := _state_at(bucket, Claim(file.credentials()))):
+            copies.append((state, without_secrets(bucket)))
+    except RunFailed as error:
+        notify("download_failed", str(error))
+    return max(copies, key=lambda copy: copy[0].get("saves", 0), default=None)
+
+
+def _state_at(url: str, claim: Claim | None = None) -> dict[str, Any] | None:
     errors: list[BaseException] = []
     with ThreadPool(1) as pool:  # unlike an executor's, its thread does not delay the exit
-        state = pool.apply_async(lambda: read_state(UrlStore(url)), error_callback=errors.append)
+        state = pool.apply_async(
+            lambda: read_state(UrlStore(url), claim), error_callback=errors.append
+        )
         state.wait(BUCKET_TIMEOUT_S)
     if state.ready() and state.successful():
         return state.get()
@@ -86,8 +140,7 @@ def _of_site(folder: Path) -> FinishedRun | None:
     """Return the end as a site has seen it; under `gossamer start` its last attempt decides."""
     found = None
     if attempts := list(folder.glob(f"*/{WORKER_GLOB}.outcome")):
-        outcome = read_outcome(max(attempts, key=lambda path: path.stat().st_mtime))
-        if not outcome or outcome.ending in ("stopped", "refused") or outcome.message == RESTARTS:
+        if not (outcome := read_run_end(max(attempts, key=lambda path: path.stat().st_mtime))):
             return None
         found = FinishedRun(str(folder), outcome.message if outcome.ending == "spoilt" else "")
     for worker in (folder, *sorted(folder.glob(WORKER_GLOB))):

@@ -1,0 +1,111 @@
+"""A site that is not there when its run ends: its `gossamer start` ends as the run did."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from gossamer.cluster.coordinator import client
+from gossamer.cluster.coordinator.store import Store, peek_state
+from gossamer.launch import places, site_session, supervisor
+from gossamer.launch.programs import SiteProgram
+from gossamer.launch.site_file import read_site_file
+from gossamer.launch.site_programs import prepared_of
+from gossamer.membership.records import SPOILT
+from harnesses.command_line import folder, gossamer
+from harnesses.relays import closed_address
+
+__all__ = ["folder", "gossamer"]
+
+FINISHED = Path(__file__).parents[1] / "releases/stored/b150a6f6/launch-default/coordinator.sqlite"
+SITE, WAITED = "run/site-0.json", "out of reach"
+
+
+@pytest.fixture
+def prepare(gossamer: Any, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Return a function that prepares a run with a bucket, whose coordinator never answers."""
+    for module, name in (
+        (site_session, "ASK_S"),
+        (site_session, "LOOK_S"),
+        (places, "RENEW_S"),
+        (supervisor, "KILLED_S"),
+    ):
+        monkeypatch.setattr(module, name, 0.02)
+    monkeypatch.setattr(places, "ENDED_S", 0)
+    monkeypatch.setattr(client, "AWAY_PATIENCE_S", 0.2)
+    Path("bucket/coordinator").mkdir(parents=True)
+    with closed_address() as address:
+        run = f"--bucket={(folder / 'bucket').as_uri()}", f"--coordinator={address}", "--out=run"
+        yield lambda *words: gossamer("prepare", *words, *run)
+
+
+def state_of(ending: str) -> dict[str, Any]:
+    state = peek_state(FINISHED)
+    assert state is not None
+    if ending == "failed":
+        state["membership"]["seats"][0] |= {"cause": SPOILT, "reason": "it diverged"}
+    elif ending == "reopened":  # as by a stop, a rollback or added rounds
+        state["membership"]["phase"] = "gathering"
+    return state
+
+
+def upload(ending: str) -> None:
+    Path("bucket/coordinator/state.json").write_text(json.dumps(state_of(ending)))
+
+
+@pytest.mark.parametrize(("workers", "file"), [("2", SITE), ("2:3", "run/site.json")])
+def test_a_late_site_ends_as_the_bucket_says(
+    gossamer: Any, prepare: Any, workers: str, file: str
+) -> None:
+    prepare(f"--workers={workers}")
+    for ending, code, fact in (
+        ("finished", 0, "too late"),
+        ("reopened", 3, WAITED),  # although the site has seen an end before
+        ("failed", 3, "it diverged"),
+    ):
+        upload(ending)
+        outcome = gossamer("start", file, "--", "touch", "started")
+        assert outcome.code == code and fact in outcome.err, outcome
+    assert not Path("started").exists()
+
+
+@pytest.mark.parametrize("cause", ["another run", "local rollback", "added rounds"])
+def test_an_outdated_end_is_not_believed(gossamer: Any, prepare: Any, cause: str) -> None:
+    rounds = state_of("finished")["identity"]["rounds"] + (cause == "added rounds")
+    prepare("recipe.toml", f"--rounds={rounds}")
+    upload("finished")
+    if cause == "another run":
+        owner = {"schema_version": 1, "run": "other", "coordinator": "0"}
+        Path("bucket/owner.json").write_text(json.dumps(owner))
+    elif cause == "local rollback":
+        Path("out").mkdir()
+        with closing(Store(Path("out/coordinator.sqlite"))) as store:
+            store.save(1, state_of("reopened"))
+    assert WAITED in gossamer("start", SITE, "recipe.toml", "--out=out").error_line
+
+
+@pytest.mark.parametrize("failure", ["", "it diverged"])
+@pytest.mark.parametrize("then", ["exec sleep 600", "exit 1"])
+def test_a_site_that_loads_or_restarts_ends_with_the_run(
+    gossamer: Any, prepare: Any, monkeypatch: pytest.MonkeyPatch, then: str, failure: str
+) -> None:
+    prepare("--workers=2")
+    prepared = prepared_of(read_site_file(Path(SITE)))
+
+    async def status(*_: object) -> Mock:
+        phase = "ended" if Path("started").exists() else "running"
+        return Mock(phase=phase, failure=failure, prepared=prepared, workers=[], events=[])
+
+    monkeypatch.setattr(SiteProgram, "command", lambda *_: ["sh", "-c", f"echo >>started; {then}"])
+    with monkeypatch.context() as answering:
+        answering.setattr(site_session.SiteSession, "_status", status)
+        first = gossamer("start", SITE, "--", "true")
+    for outcome in first, gossamer("start", SITE, "--", "true"):  # the second has no coordinator
+        assert outcome.code == (3 if failure else 0) and (failure or "too late") in outcome.err
+    assert Path("started").read_text() == "\n"
