@@ -63,6 +63,8 @@ class Boundaries:
         self._losses: dict[int, list[float]] = {}  # by round
         self._records: dict[int, dict[str, list[float]]] = {}
         self._inner: dict[int, dict[int, Tensor]] = {}  # by round, worker: end of the inner phase
+        # Passed on the way back to a checkpoint: worker, boundary, the round's loss, time.
+        self._replayed: list[tuple[int, int, float | None, int]] = []
         self._snapshots = Snapshots(run, can_be_saved, self._content, self._restore, saved)
         self.resume = self._snapshots.resume
         self.abandon_checkpoints = self._snapshots.abandon
@@ -75,25 +77,28 @@ class Boundaries:
                 state, run.engine.layout, run.num_workers
             )
         is_to_save = self._ending.reach(index)
-        is_complete = not self._snapshots.is_resuming and self._note_passing(ctx, index)
+        passing = ctx.worker, index, ctx.round_loss, run.loop.time_ns()
+        if self._snapshots.is_resuming:
+            self._replayed.append(passing)
+        is_complete = not self._snapshots.is_resuming and self._note_passing(*passing)
         written = self._snapshots.pass_boundary(ctx.worker, state, begins=is_to_save)
         if is_complete or written is not None:
             self._ending.complete(
                 index if written is None else written, written=written is not None
             )
 
-    def _note_passing(self, ctx: WorkerContext, index: int) -> bool:
+    def _note_passing(self, worker: int, index: int, loss: float | None, time_ns: int) -> bool:
         """Record that a worker has passed a boundary; return whether that completes it."""
         run = self._run
-        if ctx.worker not in self._expected(index):
+        if worker not in self._expected(index):
             return False  # it was evicted or drained, and has not learnt that in time
-        if ctx.round_loss is not None:
-            run.membership.attendance.note(ctx.worker, index)  # as reports lag
-            self._losses.setdefault(index - 1, []).append(ctx.round_loss)
+        if loss is not None:
+            run.membership.attendance.note(worker, index)  # as reports lag
+            self._losses.setdefault(index - 1, []).append(loss)
         if index not in self._open:
             measured = run.engine.real and run.measure.due(index, run.num_rounds)
             self._open[index] = Boundary(index, measured)
-        self._open[index].passed_ns[ctx.worker] = run.loop.time_ns()
+        self._open[index].passed_ns[worker] = time_ns
         return self._complete_if_all_passed(self._open[index])
 
     async def keep(self, ctx: WorkerContext, state: MethodState) -> None:
@@ -251,3 +256,9 @@ class Boundaries:
             self._inner.setdefault(int(index), {})[int(worker_index)] = tensors[name].to(
                 self._run.replicas[int(worker_index)].parameters.device
             )
+        # In an extended run, a learner that was waiting for its last merge has gone on instead.
+        rounds = [event["round"] for event in self._run.history if event["kind"] == "round"]
+        for worker, index, loss, time_ns in self._replayed:
+            is_known = index in self._open and worker in self._open[index].passed_ns
+            if index > max(rounds, default=0) and not is_known:
+                self._note_passing(worker, index, loss, time_ns)
