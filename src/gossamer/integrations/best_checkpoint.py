@@ -67,12 +67,22 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
         return
     module, sign = trainer.lightning_module, -1 if saving.mode == "max" else 1
     weights: dict[str, Any] = {}  # of the best checkpoint, whose file only unpickling could read
+    is_agreed = False
 
-    def keep_weights(call: Callable[..., None], trainer: Any, path: str) -> None:
-        call(trainer, path)
-        if path == saving.best_model_path:
-            for name, value in module.state_dict().items():
+    def keep_weights(call: Callable[..., None], checkpoint: Any, path: str, **more: Any) -> None:
+        """Note the best checkpoint's weights, for which a callback may have put in its average."""
+        if is_agreed and path == saving.best_model_path:
+            agreed = trainer.strategy.lightning_module_state_dict()
+            checkpoint["state_dict"] |= {
+                n: agreed[n] for n in checkpoint["state_dict"] if n in agreed
+            }
+        elif path == saving.best_model_path:
+            # A sharding strategy gathers the weights in another form than the module loads.
+            is_sharded = trainer.strategy.restore_checkpoint_after_setup
+            state = module.state_dict() if is_sharded else checkpoint["state_dict"]
+            for name, value in state.items():
                 weights[name] = value.to("cpu", copy=True) if torch.is_tensor(value) else value
+        call(checkpoint, path, **more)
 
     def load() -> float | None:
         if not weights:
@@ -81,6 +91,8 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
         return sign * float(saving.best_model_score)
 
     def save(score: float) -> None:
+        nonlocal is_agreed
+        is_agreed = True
         saving.best_model_score = torch.tensor(sign * score, device="cpu")
         if not weights:  # an earlier process's checkpoint is never overwritten
             name = f"best-step={trainer.global_step}"
@@ -91,6 +103,6 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
         part.share_best(load, save, (saving.monitor, sign), keeps=False)
         call()
 
-    part.hooks.enter_context(wrapped(saving, "_save_checkpoint", keep_weights))
+    part.hooks.enter_context(wrapped(trainer.strategy, "save_checkpoint", keep_weights))
     _save_as_evaluated(part, saving)
     part.hooks.enter_context(wrapped(trainer.fit_loop, "on_run_end", on_run_end))

@@ -6,7 +6,6 @@ import math
 import sys
 import warnings
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
 from dataclasses import fields, is_dataclass
 from functools import partial
 from typing import Any, Self
@@ -26,6 +25,11 @@ from gossamer.integrations.best_checkpoint import share_lightning_best
 from gossamer.integrations.early_stopping import PooledMonitor, report_metrics
 from gossamer.integrations.hooks import tokens_of, wrapped
 from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
+from gossamer.integrations.lightning_weights import (
+    averages_of,
+    leave_after_last_hooks,
+    validate_shared_model,
+)
 from gossamer.integrations.trainer_schedules import setup_optimizers
 from gossamer.utils.versions import check_versions
 
@@ -128,13 +132,16 @@ class LightningCallback:
             loaded = values_in(trainer.optimizers, schedulers)
             warn_of_restored("ckpt_path", self._own_values, loaded)
         run.use(pl_module, optimizer=trainer.optimizers, scheduler=schedulers)
+        for average in averages_of(trainer):
+            part.add_ema(average)
+        leave_after_last_hooks(part, trainer)
         last_step, epochs = self._length(trainer)
         part.start(last_step, epochs, tokenizer=getattr(pl_module, "tokenizer", None))
         if not run.is_alone:
             part.schedule.check(last_step, is_constant=not schedulers or trainer.max_steps < 0)
             _share_decisions(part, trainer, partial(self._report, trainer))
             share_lightning_best(part, trainer)
-            _validate_shared_model(part, trainer.fit_loop.epoch_loop.val_loop)
+            validate_shared_model(part, trainer)
             if part.data.is_ordered:
                 self._follower = LoopFollower(part, trainer)
             elif not trainer.global_step and (run.steps_completed or run.worker):
@@ -245,8 +252,9 @@ class LightningCallback:
             checkpoint[MARK] = self._part.mark()
 
     def on_train_end(self, trainer: Any, pl_module: nn.Module) -> None:
-        """Leave the run, with a warning if it is not over."""
-        self._part.leave()
+        """Leave a run that is not over, with a warning; one that is waits for the other hooks."""
+        if not self._run.over:
+            self._part.leave()
 
     def on_exception(self, trainer: Any, pl_module: nn.Module, exception: BaseException) -> None:
         """Leave the run at once, so that the others do not wait for this worker."""
@@ -283,22 +291,6 @@ def _obstacle(trainer: Any, loader: object) -> str | None:
         "the program divides its data over the ranks": ranks > 1 and has_own_part,
     }
     return next((text for text, applies in found.items() if applies), None)
-
-
-def _validate_shared_model(part: TrainerRun, loop: Any) -> None:
-    """Let the validation steps see the shared model; the hooks around them may swap weights too."""
-    swapped = part.hooks.enter_context(ExitStack())
-
-    def start(call: Callable[[], None]) -> None:
-        call()
-        swapped.enter_context(part.shared_model())
-
-    def end(call: Callable[[], Any]) -> Any:
-        swapped.close()
-        return call()
-
-    part.hooks.enter_context(wrapped(loop, "on_run_start", start))
-    part.hooks.enter_context(wrapped(loop, "on_run_end", end))
 
 
 def _share_decisions(part: TrainerRun, trainer: Any, report: Callable[[], None]) -> None:

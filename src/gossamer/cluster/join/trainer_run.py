@@ -13,7 +13,7 @@ from torch import Tensor
 from gossamer.cluster.join.alone import AloneRun
 from gossamer.cluster.join.options import allowance_s
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.site_run import is_site
+from gossamer.cluster.join.site_run import SiteRun, is_site
 from gossamer.cluster.join.trainer_data import TrainerData
 from gossamer.errors import ConfigError
 
@@ -98,6 +98,11 @@ class TrainerRun:
             self.first_step = mark["first_step"]
         else:
             self.first_step = self._resumed_step = step
+
+    def add_ema(self, average: object) -> None:
+        """Treat an average of the weights that the Trainer updates like one in `ema=`."""
+        if is_site(self.run):
+            self.run._ema.add_of_trainer(average)
 
     def start(
         self,
@@ -241,9 +246,7 @@ class TrainerRun:
                 run._results.save(run._model, run._tokenizer)
             return True
         assert is_site(run)
-        if not (run.over or run._has_given_rounds):
-            run._complete_round()
-        if run._engine.outcome is None or run._engine.outcome.summary is None:
+        if not _reaches_end(run):
             return False
         if run._process is not None:
             run._process.best_metric = metric
@@ -257,6 +260,24 @@ class TrainerRun:
         if best is None and score is not None and run.summary.get("came_late"):
             save(score)
         return True
+
+    def share_last(self, call_hooks: Callable[[], bool]) -> None:
+        """Call the Trainer's last hooks, which return whether they have changed the weights.
+
+        If so, the mean of the sites' weights becomes the run's model, unless a best one has.
+        """
+        run = self.run
+        self.end_pause()
+        if isinstance(run, AloneRun):
+            if call_hooks():
+                run._results.save(run._model, run._tokenizer)
+            return
+        assert is_site(run)
+        has_result = _reaches_end(run)
+        if call_hooks() and has_result:
+            if not run._engine.steps_here:  # its hooks have seen no training
+                run._engine.values.give()
+            run._conclude(0.0 if run._engine.steps_here else math.inf)
 
     def leave(self, error: BaseException | None = None, *, is_interrupted: bool = False) -> None:
         """Undo the hooks and leave the run. A Trainer that has stopped is like a loop's `break`.
@@ -285,6 +306,13 @@ class TrainerRun:
                 f"this worker; `run.end_early()` ends it for all",
                 stacklevel=3,
             )
+
+
+def _reaches_end(run: SiteRun) -> bool:
+    """Complete the round of a Trainer that has stopped; return whether the run has its result."""
+    if not (run.over or run._has_given_rounds):
+        run._complete_round()
+    return run._engine.outcome is not None and run._engine.outcome.summary is not None
 
 
 class TrainerSchedule:

@@ -119,7 +119,9 @@ class FinalModel:
         if finished_workers(self._member.view()):
             raise too_late(self._member.view(), self._member.job, "worker", self._root)
 
-    async def choose_best(self, score: float, settle: Callable[[], Awaitable[None]]) -> Best | None:
+    async def choose_best(
+        self, score: float, settle: Callable[[], Awaitable[None]], *, averages: bool
+    ) -> Best | None:
         """Give the replica the sites' best checkpoint; `settle` waits until all has been sent."""
         ctx = self._ctx
         if not await self._await_conclusions():
@@ -128,10 +130,10 @@ class FinalModel:
             return None
         ctx.end_method()
         offer = score if math.isfinite(score) else None
-        best = await share_best(ctx, ctx.planned_round(ctx.num_rounds), offer)
+        best = await share_best(ctx, ctx.planned_round(ctx.num_rounds), offer, averages=averages)
         await settle()
-        if best is None:
-            return None
+        if best is None or averages:
+            return best
         mean = "the weighted mean of " * (len(best.workers) > 1)
         text = f"the run's model is {mean}the best checkpoint of {workers_named(best.workers)}"
         notify("best_model", text, severity="info")

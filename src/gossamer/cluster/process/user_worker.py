@@ -39,7 +39,8 @@ class UserWorkerProcess(WorkerProcess):
 
     _second_signal_note = ""
     _has_template = False  # in its folder
-    best_metric = ("score", 1)  # a Trainer's name for it, and -1 if higher is better
+    best_metric: tuple[str, int] | None = None
+    """A Trainer's name for its score, and -1 if higher is better; None: it keeps no best model."""
 
     @property
     def position(self) -> Position | None:
@@ -136,7 +137,7 @@ class UserWorkerProcess(WorkerProcess):
         if score is not None:
             await self._run_as_member(self._share_best(state, score, summary))
         if "best" in summary:
-            name, sign = self.best_metric
+            name, sign = self.best_metric or ("score", 1)
             self._client.best_score = f"{name:.80} {sign * summary['best']['score']:.4g}"
         await self._evaluator.await_pooled()
         if pooled := self._client.held_out:
@@ -149,12 +150,16 @@ class UserWorkerProcess(WorkerProcess):
         return summary
 
     async def _share_best(self, state: MethodState, score: float, summary: dict[str, Any]) -> None:
-        """Make the sites' best checkpoint the result, and note it in `summary`."""
-        if (best := await self._final_model().choose_best(score, self._settle)) is None:
+        """Make the best of the models that the sites offer the result, or else their mean."""
+        averages = self.best_metric is None
+        best = await self._final_model().choose_best(score, self._settle, averages=averages)
+        if best is None:
             return
         if self.root is not None and not self._ends_with_average:
             await self._in_thread("writing its results", write_final, self.root, self._replica)
-        summary.update(await super()._write_results(state), best=best._asdict())
+        summary.update(await super()._write_results(state))
+        if not averages:
+            summary["best"] = best._asdict()
 
     async def _enter_order(self, position: Position, state: MethodState) -> None:
         connect = partial(

@@ -382,7 +382,7 @@ class UserEngine:
         self._kept = KeptState(self.values.model, self.site, self.values.names, self.ema)
         self.replica.ema_shapes = self.ema.shapes
         settings = self.replica.model[SETTINGS]
-        settings["the size of `ema=`"] = str(sum(map(math.prod, self.ema.shapes.values())))
+        settings["the size of its EMAs"] = str(sum(map(math.prod, self.ema.shapes.values())))
         if not self.lacks_outside:
             settings[FOLDERS] = json.dumps(list(models_by_folder(self.values.model)))
         self.replica.kept_numel_max = self._kept.numel_max
@@ -401,6 +401,7 @@ class UserEngine:
         """Stop watching the user's loop."""
         self._copies.close()
         self.rates.close()
+        self.ema.restore_decays()
         if self.user_state.generators is not None:
             self.user_state.generators.close()
         if self._steps is not None:
@@ -539,6 +540,7 @@ class UserEngine:
         else:
             self._turn_goes_on = self.position.advance()
             self.position.show_in(self.replica)
+            self.ema.keep_horizon(self.replica.steps_completed, self._cut.steps_alone, self.site)
             if self.share_of_run is None:
                 self.rates.move_to(self.replica.steps_completed)
             if self._turn_goes_on:

@@ -53,6 +53,11 @@ class StepCut:
         self._has_begun = self._knows_safe = False
         self._num_cut_steps = 0
 
+    @property
+    def steps_alone(self) -> float:
+        """The steps that the program has alone for each step of the run."""
+        return self._planned
+
     def follow(self, command: SiteCommand) -> None:
         """Take a command's speedup and state; the model has the run's weights."""
         self._speedup = command.speedup if self._data_plan and self._has_optimizer else None

@@ -13,13 +13,22 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.ranks.site import Site, local_part, named_parameters, share_of
+from gossamer.cluster.join.ranks.site import (
+    Site,
+    local_part,
+    named_parameters,
+    notify_of_site,
+    share_of,
+)
+from gossamer.cluster.join.state.ema_decay import Decay, decay_of, is_uniform
 from gossamer.cluster.join.state.models import apart_from, originals_of
 from gossamer.cluster.join.state.parameters import unwrapped
 from gossamer.errors import ConfigError
 from gossamer.training.layout import plain_name
 from gossamer.training.tensor_kinds import unusual_kind
 from gossamer.utils.run_files import EMA_STEPS, EMA_WEIGHTS
+
+_SMOOTHING_STEPS = 4  # the run's step advances in jumps, and a decay should not
 
 
 class Ema:
@@ -32,13 +41,25 @@ class Ema:
 
     def __init__(self, given: object = ()) -> None:
         self._objects: dict[str, Any] = {}
+        self._decays: dict[str, Decay | None] = {}
+        self._of_trainer: list[str] = []
+        self._run_step: int | None = None
+        self._stride = 1.0  # the run's steps for each step of this site
         _mapped(self._add, EMA_WEIGHTS, given)
         self.steps = 0
         self.shapes: dict[str, tuple[int, ...]] = {}
         self._originals: dict[str, str] = {}
         self._final: dict[str, Tensor] = {}
 
+    def add_of_trainer(self, average: object) -> None:
+        """Add an average that a Trainer updates, at most once for each step of the run."""
+        if not any(average is known for known in self._objects.values()):
+            self._of_trainer.append(f"{EMA_WEIGHTS}.trainer_{len(self._of_trainer)}")
+            self._add(self._of_trainer[-1], average)
+
     def _add(self, name: str, given: Any) -> None:
+        if not is_uniform(given):
+            self._decays[name] = decay_of(given)
         if not hasattr(given, "state_dict"):
             given = getattr(given, "ema", given)  # timm's first `ModelEma`
         if not (hasattr(given, "state_dict") and hasattr(given, "load_state_dict")):
@@ -82,6 +103,34 @@ class Ema:
                 if self.shapes[name] == weights[original].shape:
                     part = share_of(site, self.shapes[name])
                     site.write(tensors[name], part, site.read(weights[original], part))
+
+    def keep_horizon(self, run_step: int, steps_alone: float, site: Site) -> None:
+        """Set the decays after a step of the loop, or tell the user the decay to use.
+
+        Args:
+            steps_alone: the steps that the program has alone for each step of the run.
+        """
+        if self._run_step is not None:
+            self._stride += (max(0, run_step - self._run_step) - self._stride) / _SMOOTHING_STEPS
+        self._run_step = run_step
+        for name, decay in list(self._decays.items()):
+            stride = max(1.0, self._stride) if name in self._of_trainer else self._stride
+            if decay is not None and decay.raise_to(steps_alone * stride):
+                continue
+            del self._decays[name]
+            if steps_alone > 1:
+                notify_of_site(
+                    site,
+                    "ema_decay",
+                    f"an EMA averages over {steps_alone:.3g} times as many examples as alone, and "
+                    f"the run cannot set its decay; use `decay ** {steps_alone:.3g}`, such as "
+                    f"{0.999**steps_alone:.4f} for 0.999",
+                )
+
+    def restore_decays(self) -> None:
+        """Give the EMAs the program's own decays again."""
+        for decay in filter(None, self._decays.values()):
+            decay.raise_to(1)
 
     def end(self) -> None:
         """Remember the run's result for `undo_updates`."""

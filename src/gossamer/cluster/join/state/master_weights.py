@@ -22,6 +22,9 @@ class OverwriteCheck:
     less than that, the next round is checked instead. So rounds need two steps. The check ends with
     the first average that was not overwritten. It may be of one fragment.
 
+    A constraint, such as pruning or clamping, also undoes the average, but only in the weights that
+    it holds. So weights that stay zero are no evidence, and those that move must return too.
+
     All tensors are the same sample of the weights, [n].
     """
 
@@ -65,13 +68,15 @@ class OverwriteCheck:
             if not torch.equal(weights, self._agreed):
                 self._first = weights
             return False
-        from_old = _distance(self._first, self._before)
-        from_new = _distance(self._first, self._agreed)
-        one_step = FAR * _distance(weights, self._first)
-        change = _distance(self._before, self._agreed)
-        rounding = ROUNDING * float(torch.linalg.vector_norm(weights))
+        samples = torch.stack([self._before, self._agreed, self._first, weights])
+        before, agreed, first, weights = samples * samples[2:].any(dim=0)
         self._before = self._agreed = self._first = None
-        if FAR * from_old < from_new and max(one_step, rounding) < from_new:
+        from_old, from_new = _distance(first, before), _distance(first, agreed)
+        one_step, change = FAR * _distance(weights, first), _distance(before, agreed)
+        rounding = ROUNDING * float(torch.linalg.vector_norm(weights))
+        before, agreed, first, _ = samples * (weights != first)
+        have_moving_returned = FAR / 2 * _distance(first, before) <= _distance(first, agreed)
+        if max(FAR * from_old, one_step, rounding) < from_new and have_moving_returned:
             self._num_returned += weights.numel()
             return self._num_returned >= EVIDENCE
         self._num_returned = 0

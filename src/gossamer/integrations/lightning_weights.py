@@ -1,0 +1,65 @@
+"""Follows Lightning's hooks that replace a module's weights, as weight averaging does.
+
+Such hooks swap an average in for each validation, and make it the model when training ends. The run
+must then evaluate and save those weights, and not its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+from torch.optim.swa_utils import AveragedModel
+
+from gossamer.cluster.join.state.parameters import sampled
+from gossamer.cluster.join.trainer_run import TrainerRun
+from gossamer.integrations.hooks import wrapped
+
+
+def averages_of(trainer: Any) -> list[AveragedModel]:
+    """Return the averages of the weights that a Trainer's callbacks hold."""
+    held = (value for callback in trainer.callbacks for value in vars(callback).values())
+    return [value for value in held if isinstance(value, AveragedModel)]
+
+
+def validate_shared_model(part: TrainerRun, trainer: Any) -> None:
+    """Let validations see the run's shared model, unless a hook swaps other weights in."""
+    swapped = part.hooks.enter_context(ExitStack())
+
+    def start(call_hooks: Callable[[], None]) -> None:
+        if not _changes_weights(trainer, call_hooks):
+            swapped.enter_context(part.shared_model())
+
+    def end(call_hooks: Callable[[], Any]) -> Any:
+        swapped.close()
+        return call_hooks()
+
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    part.hooks.enter_context(wrapped(loop, "on_run_start", start))
+    part.hooks.enter_context(wrapped(loop, "on_run_end", end))
+
+
+def leave_after_last_hooks(part: TrainerRun, trainer: Any) -> None:
+    """Leave the run after all `on_train_end` hooks, with the weights that these have set."""
+
+    def end(call_hooks: Callable[[], None]) -> None:
+        part.share_last(partial(_changes_weights, trainer, call_hooks))
+        part.leave()
+
+    part.hooks.enter_context(wrapped(trainer.fit_loop, "on_run_end", end))
+
+
+def _changes_weights(trainer: Any, call_hooks: Callable[[], None]) -> bool:
+    """Call hooks, and return whether the module then has the same parameters with other values."""
+
+    def sample() -> dict[object, list[float]]:
+        named = trainer.lightning_module.named_parameters()
+        return {(name, weight.shape): sampled(weight).tolist() for name, weight in named}
+
+    before = sample()
+    call_hooks()
+    after = sample()
+    has_changed = before != after and before.keys() == after.keys()
+    return bool(trainer.strategy.reduce_boolean_decision(has_changed, all=False))
