@@ -233,7 +233,12 @@ def test_ranks_are_told_if_their_data_is_not_divided_once(notices):
     Learner(one_buffer(), rank=1, ranks=2)
     Learner(DataLoader(Shuffled()), rank=1, ranks=2)
     assert notices.codes == ["ranks_read_alike"]
-    Learner(DataLoader(Shuffled()), rank=1, ranks=2, of_first_rank=lambda checksum: 0)
+    Learner(
+        DataLoader(Shuffled()),
+        rank=1,
+        ranks=2,
+        of_all_ranks=lambda value: [0 if isinstance(value, int) else value],
+    )
     assert notices.codes[1:] == ["ranks_read_differently"]
 
 

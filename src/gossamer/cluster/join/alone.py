@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -324,12 +325,25 @@ class AloneRun(Run):
                 self._rates.close()
             self._sum([0.0])  # any rank may read the folder after the loop
 
+    def _of_all_ranks(self, value: Any) -> list[Any]:
+        # `all_gather_object` would unpickle, so each rank fills its own range of a sum.
+        text, ranks = list(json.dumps(value).encode() + b"\n"), range(self._size)
+        sizes = self._all_reduce([len(text) * (rank == self._rank) for rank in ranks])
+        before, after = int(sum(sizes[: self._rank])), int(sum(sizes[self._rank + 1 :]))
+        joined = bytes(map(int, self._all_reduce([0] * before + text + [0] * after)))
+        return [json.loads(line) for line in joined.splitlines()]
+
     def _sum(self, values: list[float]) -> list[float]:
         """Return the sums over the data-parallel ranks."""
-        if self._is_exiting or self._size == 1:
+        if self._is_exiting:
+            return values
+        return [total / self._ranks_per_batch for total in self._all_reduce(values)]
+
+    def _all_reduce(self, values: Sequence[float]) -> Sequence[float]:
+        if self._size == 1:
             return values
         has_gloo = "gloo" in dist.get_backend_config(self._given_group)
         device = "cpu" if has_gloo else torch.accelerator.current_accelerator()
         sums = torch.tensor(values, dtype=torch.float64, device=device)
         dist.all_reduce(sums, group=self._given_group)
-        return (sums / self._ranks_per_batch).tolist()
+        return sums.tolist()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.join.loaders import PreparedLoader
+from gossamer.cluster.join.loaders.comparison import sample_or_warn
 from gossamer.cluster.join.options import Options, ask_coordinator
 from gossamer.cluster.join.ranks.site import Site, notify_of_site
 from gossamer.cluster.outcome import report_outcome
@@ -74,14 +75,9 @@ def declare(declaration: Declaration, options: Options, site: Site) -> Declared:
     return answer
 
 
-def shared_sample(loader: PreparedLoader | None, site: Site) -> DataSample | None:
+def shared_sample(loader: PreparedLoader | None) -> DataSample | None:
     """Return the sample of a loader whose data all sites must have."""
-    try:
-        return loader.sample() if loader is not None and loader.site_data.is_shared else None
-    except Exception as error:  # noqa: BLE001  the dataset may be readable only within the loop
-        text = f"the sites' data is not compared, as reading it before the run gave {error!r:.300}"
-        notify_of_site(site, "data_not_compared", text)
-        return None
+    return sample_or_warn(loader.sample) if loader and loader.site_data.is_shared else None
 
 
 def _saved_in(run: Path, worker: int) -> tuple[Reached, ...]:

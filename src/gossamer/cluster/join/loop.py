@@ -98,9 +98,9 @@ class Loops(ABC):
     def _pass_step(self) -> None:
         """Count a step whose batches the loop has drawn and left out."""
 
-    def _of_first_rank(self, value: Any) -> Any:
-        """Return the value that the site's rank 0 passes."""
-        return value
+    @abstractmethod
+    def _of_all_ranks(self, value: Any) -> list[Any]:
+        """Return the JSON value that each of the site's processes passes."""
 
     def _begin_pass(self, epoch: int | None) -> None:  # noqa: B027
         """Prepare for the body of the loop: an epoch, or with None a step."""
@@ -177,7 +177,7 @@ class Loops(ABC):
             queue=self._queue,
             on_draw=self._note_epoch_end,
             busy=lambda reason: self.busy(reason, at_most=_READING_PAST_S),
-            of_first_rank=self._of_first_rank,
+            of_all_ranks=self._of_all_ranks,
             is_alone=self.is_alone,
         )
         self._loader = prepared_loader(loader, run, shard=shard)

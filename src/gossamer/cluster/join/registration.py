@@ -105,11 +105,11 @@ class Registration(Run):
     def _own_data(self, saved: Sequence[object]) -> OwnData:
         """Return the size of this site's data; `saved` are the loaders in `state=`."""
         data, weights = self._declared_data, self._run_settings().data_weights
-        if data is None:
+        if data is None or self._loader is None:
             loaders = saved if self._unprepared is None else [self._unprepared]
             examples = own_data.examples_in(loaders, ranks=self._data_rank()[1])
         else:
-            examples = data.examples
+            examples = data.examples and data.examples * self._loader._run.num_parts
         is_implied = self._implies_size and not (weights or (data and data.is_shared))
         described, warning = own_data.described(
             examples, weights, self._method, is_implied=is_implied
@@ -161,8 +161,9 @@ class Registration(Run):
     def _data_rank(self) -> tuple[int, int]:
         return data_rank(self._given[0], self._site.rank, self._site.size)
 
-    def _of_first_rank(self, value: Any) -> Any:
-        return self._site.broadcast(lambda: {"value": value})["value"]
+    def _of_all_ranks(self, value: Any) -> list[Any]:
+        values = self._site.gather(value)
+        return list(self._site.broadcast(lambda: {"values": values})["values"])
 
     def _planned_sites(self) -> int:
         return self._reservation().num_workers
@@ -196,7 +197,7 @@ class Registration(Run):
             worker=self.worker,
             stage=Stage.START,
             data=self._declared_data,
-            sample=declaring.shared_sample(self._loader, self._site),
+            sample=declaring.shared_sample(self._loader),
             length=length,
             yields_to_rounds=self._yields_to_rounds,
         )
@@ -228,6 +229,7 @@ class Registration(Run):
             is_by_epochs=epochs is not None and self.tokens is None,
             is_asynchronous=self._method.is_asynchronous(self._reservation().num_workers),
             counts_batches=loader is not None and loader.counts_batches,
+            examples_per_place=1 if loader is None else loader.examples_per_place,
             shares_data=loader is not None and loader.cursor is None,
             cursor=None if loader is None else loader.cursor,
             former_cursor=None if loader is None else loader.former_cursor,

@@ -12,14 +12,7 @@ import torch
 from torch.utils.data import IterableDataset
 
 from gossamer.cluster.join.declaring import declare
-from gossamer.cluster.join.loaders.comparison import (
-    sample_of,
-    sample_of_keys,
-    sample_of_map,
-    sample_of_stream,
-)
-from gossamer.cluster.join.loaders.sampling import EndlessSampler, Sampling
-from gossamer.cluster.join.loaders.shards import shards_in
+from gossamer.cluster.join.loaders.comparison import sample_of_loader
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.cluster.join.ranks.site import notify_of_site
@@ -139,18 +132,7 @@ def is_shared(run: SiteRun, user: UserLoader) -> bool:
     """Wait for the other sites, and return whether all have this dataset."""
     if run.num_workers == 1:
         return True
-    if (shards := shards_in(user)) is not None:  # sites' own files may have the same names
-        sample = sample_of(lambda: shards.open(0, 0)).model_copy(update={"order": shards.count})
-    elif isinstance(user.dataset, IterableDataset):
-        sample = sample_of_stream(user).model_copy(update={"order": length_of(user.dataset) or 0})
-    elif length_of(user.keys) is None:
-        sample = sample_of_keys(user, [0])
-    else:
-        try:
-            sample = sample_of_map(user, Sampling(user, 0))
-        except EndlessSampler:
-            sample = sample_of_keys(user, [0])
-    asked = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample)
+    asked = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample_of_loader(user))
     agreement = declare(asked, run._options, run._site).agreement
     is_same = agreement.sites[0].is_shared if agreement.sites else agreement.has_one_dataset
     found = "the sites' training data differs"

@@ -41,6 +41,7 @@ class DataPlan:
         former_cursor: takes its place in a run that has begun with cursors, as up to 0.5.0.
         shards: of a stream that the run hands out.
         counts_batches: a place is a batch of unknown size.
+        examples_per_place: more than 1 if a place is a batch, or an item of each rank's part.
         has_ranks: the site has several processes.
     """
 
@@ -58,6 +59,7 @@ class DataPlan:
     shards: int = 0
     keeps_steps: bool = False
     counts_batches: bool = False
+    examples_per_place: int = 1
     has_ranks: bool = False
 
     def by_cursor(self) -> DataPlan:

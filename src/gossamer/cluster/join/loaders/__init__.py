@@ -20,6 +20,7 @@ from gossamer.cluster.join.loaders.iterable_loader import (
 )
 from gossamer.cluster.join.loaders.map_loader import MapLoader
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
+from gossamer.cluster.join.loaders.rank_parts import with_rank_parts
 from gossamer.cluster.join.loaders.sampling import EndlessSampler, replicas_of
 from gossamer.cluster.join.loaders.shard_loader import ShardLoader
 from gossamer.cluster.join.loaders.shard_readers import keep_mixing
@@ -40,7 +41,10 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     user = UserLoader(loader)
     run = replace(run, rank=0, ranks=1) if isinstance(loader, SiteLoader) else run
     # A loader that divides its data over more than the site's ranks has the data of all sites.
-    shard = shard or max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks
+    if max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks:
+        shard = True
+    elif run.ranks > 1 and not user.is_plain:  # a plain iterable is never divided over ranks
+        run = with_rank_parts(run, user)
     is_divided = shard and not run.is_alone
     if (shards := shards_in(user)) is not None:
         if is_divided and (field := keep_mixing(shards, user.loader)) and not run.rank:

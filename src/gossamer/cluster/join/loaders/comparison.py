@@ -9,18 +9,30 @@ import itertools
 import os
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
-from gossamer.cluster.join.loaders.sampling import Sampling, generators_kept, seeded
+from gossamer.cluster.join.loaders.sampling import (
+    EndlessSampler,
+    Sampling,
+    generators_kept,
+    sampler_at,
+    seeded,
+    spare_copy,
+)
+from gossamer.cluster.join.loaders.shards import shards_in
+from gossamer.cluster.join.loaders.streams import length_of, nodes_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy, start_on_cpu
 from gossamer.membership.protocol import SAMPLED, DataSample, Fingerprint
+from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled
+from gossamer.utils.private import set_private
 
 _Parts = dict[str, Fingerprint]  # of one item, by paths such as "['image'][0]"
 _KEYS_COMPARED = 256
@@ -30,15 +42,50 @@ _DECODING = 0.03  # relative to an image's contrast: JPEG decoders differ by abo
 _IMAGE_VALUES_MIN = 1024
 
 
-def sample_of(read: Callable[[], Iterable[Any]]) -> DataSample:
-    """Return the sample of a stream, given a function that reads its first items or its shards."""
-    return _sample_of_passes(lambda: map(_parts_of, read()))
+def sample_or_warn(read: Callable[[], DataSample | None]) -> DataSample | None:
+    """Return the sample that `read` takes; None, with a warning, if the data cannot be read yet."""
+    try:
+        return read()
+    except Exception as error:  # noqa: BLE001  the dataset may be readable only within the loop
+        text = f"the data is not compared, as reading it before the run gave {error!r:.300}"
+        notify_once("data_not_compared", text)
+        return None
 
 
-def sample_of_stream(user: UserLoader) -> DataSample:
-    """Return the sample of an `IterableDataset`'s first examples, whatever the batch size."""
-    loader = _loader(user, shallow_copy(user.dataset), None, _parts_of_example)
-    return _sample_of_passes(lambda: loader)
+def sample_of_loader(user: UserLoader) -> DataSample:
+    """Return the sample of any `DataLoader`, without a change of its position."""
+    if not isinstance(user.dataset, IterableDataset):
+        with suppress(EndlessSampler):
+            if length_of(user.keys) is not None:
+                return sample_of_map(user, Sampling(spare_copy(user), 0))
+        with generators_kept():
+            sampler = seeded(sampler_at(spare_copy(user).keys, 0, 0, rank=0), 0)
+            keys = list(itertools.islice(_unbatched(user, sampler), _KEYS_COMPARED))
+        return sample_of_keys(user, keys[::SAMPLED], zlib.crc32(repr(_parts_of(keys)).encode()))
+    if (shards := shards_in(user)) is not None:  # different files may have the same names
+        order = shards.count
+        sample = sample_or_warn(lambda: sample_of(lambda: shards.open(0, 0), _KEYS_COMPARED))
+    else:
+        order = length_of(user.dataset) or 0
+        sample = sample_or_warn(lambda: sample_of_stream(spare_copy(user), _KEYS_COMPARED))
+    return DataSample(order=order, parts=sample.parts if sample else {})
+
+
+def _unbatched(user: UserLoader, keys: Iterable[Any]) -> Iterable[Any]:
+    return keys if user.loader.batch_sampler is None else itertools.chain.from_iterable(keys)
+
+
+def sample_of(read: Callable[[], Iterable[Any]], among: int = SAMPLED) -> DataSample:
+    """Return a sample from `among` the first items, or shards, that a function reads."""
+    return _sample_of_passes(lambda: map(_parts_of, read()), among)
+
+
+def sample_of_stream(user: UserLoader, among: int = SAMPLED) -> DataSample:
+    """Return a sample from `among` an `IterableDataset`'s first examples, for any batch size."""
+    if nodes_of(stream := shallow_copy(user.dataset)) > 1:
+        set_private(stream, "_distributed", None)
+    loader = _loader(user, stream, None, _parts_of_example)
+    return _sample_of_passes(lambda: loader, among)
 
 
 def sample_of_map(user: UserLoader, sampling: Sampling) -> DataSample:
@@ -49,7 +96,8 @@ def sample_of_map(user: UserLoader, sampling: Sampling) -> DataSample:
     order = zlib.crc32(repr((length, _parts_of(keys))).encode())
     if user.loader.batch_sampler is not None:
         keys = [key for batch in keys for key in itertools.islice(batch, 1)]
-    return sample_of_keys(user, keys[:SAMPLED], order)
+    sample = sample_or_warn(lambda: sample_of_keys(user, keys[:SAMPLED], order))
+    return sample or DataSample(order=order, parts={})
 
 
 def sample_of_keys(user: UserLoader, keys: list[Any], order: int = 0) -> DataSample:
@@ -59,9 +107,11 @@ def sample_of_keys(user: UserLoader, keys: list[Any], order: int = 0) -> DataSam
     return DataSample(order=order, parts=_repeated(read[: len(keys)], read[len(keys) :]))
 
 
-def _sample_of_passes(read: Callable[[], Iterable[_Parts]]) -> DataSample:
+def _sample_of_passes(read: Callable[[], Iterable[_Parts]], among: int) -> DataSample:
     with generators_kept():
-        first, again = (list(itertools.islice(seeded(read, 0)(), SAMPLED)) for _ in range(2))
+        first, again = (list(itertools.islice(seeded(read, 0)(), among)) for _ in range(2))
+    stride = -(-len(first) // SAMPLED) or 1
+    first, again = first[::stride], again[::stride]
     parts = _repeated(first, again)
     if len(first) == 1:  # a kept batch hides its augmentation, so labels and tokens are preferred
         exact = {path: column for path, column in parts.items() if not column[0][1]}

@@ -149,7 +149,7 @@ class IterableLoader(KeyedLoader):
 
     def _differs_from_first_rank(self) -> bool:
         checksum = zlib.crc32(repr(self.sample()).encode())
-        return bool(self._run.of_first_rank(checksum) != checksum)
+        return bool(self._run.of_all_ranks(checksum)[0] != checksum)
 
 
 class UnshardedLoader(IterableLoader):
@@ -269,7 +269,7 @@ class BatchesLoader(IterableLoader):
             raise ConfigError("run.prepare: the loader has no batches; give it at least one")
         # Ranks that the program has seeded alike stay alike, and the others stay apart.
         states = generator_checksums()
-        pairs = zip(states, run.of_first_rank(states), strict=True)
+        pairs = zip(states, run.of_all_ranks(states)[0], strict=True)
         seeds = [derive_seed(self._seed, run.rank * (here != first)) for here, first in pairs]
         self._generators = SwappedGenerators(None if run.is_alone else seeds)
         has_ranks = run.ranks > 1 and not run.is_alone

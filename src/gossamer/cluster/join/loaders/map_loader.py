@@ -5,8 +5,9 @@ from __future__ import annotations
 import itertools
 from abc import abstractmethod
 from collections import deque
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any
 
 from gossamer.cluster.join.loaders.comparison import sample_of_map
@@ -170,24 +171,41 @@ class KeyedLoader(PreparedLoader):
         key = self._key(queue, places)
         if not self._has_key_processes:
             return key
-        return _SeededKey(key, shuffled(places[0], 1 << 32, self._seed))
+        return _SeededKey(key, shuffled(places[0], 1 << 32, self._seed + (self._run.part << 48)))
 
 
 class MapLoader(KeyedLoader):
-    """The loader of a map-style dataset, whose keys are those of `Sampling`."""
+    """The loader of a map-style dataset, whose keys are those of `Sampling`.
+
+    If the ranks have their own parts, a place stands for one item of each part. A shorter part is
+    spread evenly over the places of the longest, so its batches are smaller.
+    """
 
     def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
-        sampling = self._sampling = Sampling(user, _seed_of(run, shard=shard))
+        part = run.part if run.has_rank_parts else None
+        sampling = self._sampling = Sampling(user, _seed_of(run, shard=shard), part)
         super().__init__(user, run, sampling.batch, shard=shard)
-        self._examples, self._drops_last = sampling.length, sampling.drops_last
+        parts = [(sampling.length, sampling.examples_per_item())]
+        if run.has_rank_parts:
+            self.site_batch, self._share = sampling.batch, (0, 1)
+            parts = run.of_all_ranks(parts[0])
+        self._examples = self._longest = max(length for length, _ in parts)
+        self._drops_last = sampling.drops_last
+        self.examples_per_place = round(fmean(size for _, size in parts) * run.num_parts)
+        self.counts_batches = not self.examples_per_place
 
     def sample(self) -> DataSample:
         return sample_of_map(self._user, self._sampling)
 
     def _key(self, queue: StepQueue, places: list[int]) -> Any:
-        division = queue.settings.division
-        return self._sampling.key(places, division.stride if self._is_shared else 1, division.block)
+        division, length = queue.settings.division, self._sampling.length
+        scaled = [divmod(place * length, self._longest) for place in places]
+        # Of the places that fall on one item, the first takes it, unless batches have to be full.
+        kept = [place for place, rest in scaled if rest < length or self._drops_last]
+        stride = division.stride if self._is_shared else 1
+        return self._sampling.key(kept or [scaled[0][0]], stride, division.block)
 
     def _examples_at(self, queue: StepQueue, places: list[int]) -> int:
-        key = self._key(queue, places) if self._sampling.is_of_batches else places
-        return len(key) if isinstance(key, Sized) else 1
+        if self._sampling.is_batched and self._sampling.length == self._longest:
+            return len(places)
+        return length_of(self._key(queue, places)) or 1

@@ -35,9 +35,10 @@ class LoaderRun:
         queue: returns the site's queue; None before and after the run.
         on_draw: called with False for each batch, and with True when an iteration has ended.
         busy: announces a long read to the other sites.
-        of_first_rank: returns rank 0's value, as JSON; all ranks call it.
+        of_all_ranks: returns the JSON value that each of the site's processes passes.
         has_rank_parts: each rank's loader yields that rank's own part of the data, which is
             therefore divided over the sites only.
+        part, num_parts: the first rank that has this rank's part; the number of different parts.
     """
 
     seed: int
@@ -49,9 +50,11 @@ class LoaderRun:
     queue: Callable[[], StepQueue | None]
     on_draw: Callable[[bool], None] = lambda has_ended: None
     busy: Callable[[str], AbstractContextManager[object]] = nullcontext
-    of_first_rank: Callable[[Any], Any] = lambda value: value
+    of_all_ranks: Callable[[Any], list[Any]] = lambda value: [value]
     is_alone: bool = False
     has_rank_parts: bool = False
+    part: int = 0
+    num_parts: int = 1
 
 
 class PreparedLoader(DataLoader[Any], ABC):
@@ -66,10 +69,10 @@ class PreparedLoader(DataLoader[Any], ABC):
         has_told_length: the program has asked for `len`.
         shown_length: what `len` gives for now, in place of the site's share.
         cursor: of examples that only this site reads; None if any site can train them.
-        former_cursor, dealt_shards, counts_batches: see `DataPlan`.
+        former_cursor, dealt_shards, counts_batches, examples_per_place: see `DataPlan`.
     """
 
-    accumulate = optimizer_steps = site_batch = 1
+    accumulate = optimizer_steps = site_batch = examples_per_place = 1
     has_ended = counts_batches = has_told_length = False
     shown_length: int | None = None
     cursor: Cursor | None = None

@@ -5,15 +5,16 @@ from __future__ import annotations
 import itertools
 import random
 from collections import defaultdict, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from contextlib import contextmanager
+from copy import deepcopy
 from io import IOBase
 from types import GeneratorType, ModuleType
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import BatchSampler, DistributedSampler, SubsetRandomSampler
+from torch.utils.data import BatchSampler, IterableDataset, SubsetRandomSampler
 
 from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy
 from gossamer.errors import ConfigError
@@ -23,6 +24,7 @@ from gossamer.order.permutation import shuffled, strided
 _GENERATORS = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 _LIBRARIES = ("torch", "torchdata", "accelerate")
 _SHUFFLING = ("RandomSampler", "SeedableRandomSampler", "SubsetRandomSampler")
+_RANDOM = (*_SHUFFLING, "WeightedRandomSampler")
 _DISTRIBUTED = ("DistributedSampler", "StatefulDistributedSampler")
 
 
@@ -139,6 +141,32 @@ def replicas_of(sampler: Any) -> int:
     return max((getattr(layer, "num_replicas", 1) for layer in divided), default=1)
 
 
+def draws_share(user: UserLoader, ranks: int) -> bool:
+    """Return whether each rank draws its share of an epoch at random, which one seed would hide."""
+    sampler = getattr(user.loader.batch_sampler, "sampler", None)
+    if stock_name(sampler) not in _RANDOM or not isinstance(user.dataset, Sized):
+        return False
+    return abs(getattr(sampler, "num_samples", 0) * ranks - len(user.dataset)) < ranks
+
+
+def spare_copy(source: Any) -> Any:
+    """Return a copy of a stream, a sampler or their holder, whose reading leaves `source` as it is.
+
+    Raises `ConfigError` if `source` reads from an open file, or from a similar object.
+    """
+    spare = shallow_copy(source)
+    for name, part in _fields(source).items():
+        if isinstance(part, Iterator) and not hasattr(part, "__dict__"):
+            vars(source)[name], vars(spare)[name] = ((x for x in it) for it in itertools.tee(part))
+        elif isinstance(part, IterableDataset | list) or name in ("keys", "sampler"):
+            vars(spare)[name] = spare_copy(part)
+        elif isinstance(part, _GENERATORS):
+            vars(spare)[name] = deepcopy(part)
+        elif isinstance(part, Iterator) and isinstance(source, IterableDataset):
+            raise ConfigError(f"the stream's `{name}` can be read only once")
+    return spare
+
+
 def sampler_at(sampler: Any, epoch: int, seed: int, rank: int | None = None) -> Any:
     """Return a copy of a sampler that is seeded for an epoch, and perhaps for another rank."""
     return _SamplerCopy(sampler, seed).at(epoch, rank)
@@ -163,27 +191,30 @@ class Sampling:
     epoch, with the same seed at all sites. One that keeps a position of its own goes through all
     earlier epochs first, so that a restarted site has the same list.
 
+    Args:
+        part: see `LoaderRun`; None: the items of all ranks, where their division can be undone.
+
     Attributes:
         batch: items in a rank's batch.
     """
 
-    def __init__(self, user: UserLoader, seed: int) -> None:
-        self._seed = seed
-        self._is_batched = stock_name(user.keys) == BatchSampler.__name__
-        self.is_of_batches = not self._is_batched
-        self.batch = user.batch if self._is_batched else 1
-        self.drops_last: bool = self._is_batched and user.keys.drop_last
-        sampler = self._sampler = user.keys.sampler if self._is_batched else user.keys
+    def __init__(self, user: UserLoader, seed: int, part: int | None = None) -> None:
+        self._is_whole = part is None
+        keys = user.keys if self._is_whole else getattr(user.loader, user.keys_name)
+        self.is_batched = stock_name(keys) == BatchSampler.__name__
+        self.batch = user.batch if self.is_batched else 1
+        self.drops_last: bool = self.is_batched and keys.drop_last
+        sampler = self._sampler = keys.sampler if self.is_batched else keys
         self._lists: dict[int, Sequence[Any]] = {}  # by epoch
-        self._moved: list[
-            Any
-        ] = []  # each rank's sampler before `_next_epoch`, if it has a position
+        self._moved: list[Any] = []  # each rank's stateful sampler, before `_next_epoch`
         self._next_epoch = 0
         self._items: Sequence[Any] | None = None
         name = stock_name(sampler)
+        # Other samplers need one seed, as their ranks may take slices of one permutation.
+        self._seed = seed + ((part or 0) << 48) * (name in _RANDOM)
         self._shuffles = name in _SHUFFLING or (name in _DISTRIBUTED and sampler.shuffle)
-        if name in _DISTRIBUTED and isinstance(sampler, DistributedSampler):
-            self._items = range(len(sampler.dataset))  # type: ignore[arg-type]
+        if name in _DISTRIBUTED and self._is_whole:
+            self._items = range(len(sampler.dataset))
         elif name == SubsetRandomSampler.__name__:
             self._items = sampler.indices
         elif isinstance(sampler, Sequence):
@@ -195,6 +226,11 @@ class Sampling:
         self.length = len(self._listed(0) if self._items is None else self._items)
         if not self.length:
             raise ConfigError("run.prepare: the loader has no examples; give it at least one")
+
+    def examples_per_item(self) -> float:
+        """Return the mean size of the first items, without a short last one; 0 if it is unknown."""
+        keys = [self.key([place], 1, 1) for place in range(min(100, self.length - 1) or 1)]
+        return sum(len(key) for key in keys if isinstance(key, list)) / len(keys)
 
     def key(self, places: Sequence[int], stride: int, block: int) -> Any:
         """Return what the dataset is asked for in the batch of these places; see `strided`."""
@@ -212,7 +248,7 @@ class Sampling:
                     f"each epoch has as many: a longer one is cut, and a shorter one repeats some",
                 )
             items.append(listed[number % len(listed)])
-        return items if self._is_batched else items[0]
+        return items if self.is_batched else items[0]
 
     def _listed(self, epoch: int) -> Sequence[Any]:
         while epoch not in self._lists:
@@ -226,11 +262,12 @@ class Sampling:
     def _list(self, epoch: int) -> Sequence[Any]:
         """Return an epoch's items; those of all ranks in turn, if the sampler divides them."""
         seed = shuffled(epoch, 1 << 32, self._seed)
-        samplers = (self._moved if epoch else []) or [self._sampler] * replicas_of(self._sampler)
+        ranks = replicas_of(self._sampler) if self._is_whole else 1
+        samplers = (self._moved if epoch else []) or [self._sampler] * ranks
         copies, parts = [_SamplerCopy(sampler, seed) for sampler in samplers], []
         with generators_kept():
             for rank, copy in enumerate(copies):
-                sampler = seeded(copy, seed).at(epoch, rank)
+                sampler = seeded(copy, seed).at(epoch, rank if self._is_whole else None)
                 before = None if epoch else copy.position()
                 parts.append(_one_pass(sampler))
                 if self._moved or (not epoch and copy.position() != before):

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 
 import torch
-from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampler, IterableDataset
+from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampler
 
 from gossamer.cluster.join.loaders.zero_loader import as_data_loader
 from gossamer.errors import ConfigError
@@ -169,11 +169,6 @@ class UserLoader:
         splits = getattr(self._accelerated, "split_batches", None)  # a dispatcher has it
         if _is_of_accelerate(self.dataset):
             self.dataset = self.dataset.dataset
-        elif isinstance(self.dataset, IterableDataset) and ranks > 1 and splits is None:
-            raise ConfigError(
-                "run.prepare: Accelerate has divided this stream over the ranks already; call "
-                "`run.prepare` before `accelerator.prepare`, or leave `dispatch_batches` unset"
-            )
         while _is_of_accelerate(self.keys) and hasattr(self.keys, "batch_sampler"):
             if getattr(self.keys, "split_batches", False):
                 splits, ranks = True, self.keys.num_processes

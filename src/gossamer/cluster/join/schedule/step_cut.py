@@ -119,7 +119,8 @@ class StepCut:
             alone = f"{round(epochs * _epoch_steps_alone(plan, plan.size))} steps"
         elif plan.is_by_epochs:
             alone = "only this site's data"
-        whole, site_batch = f"{sum(sizes)}", f"a batch of {plan.size}"
+        whole = f"{sum(sizes) * plan.examples_per_place}"
+        site_batch = f"a batch of {plan.size * plan.examples_per_place}"
         if self._has_whole_data is None or plan.counts_batches:
             whole, site_batch = f"{len(sizes)} times the program's", "its own batch"
         return (

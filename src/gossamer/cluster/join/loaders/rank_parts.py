@@ -1,0 +1,39 @@
+"""Data that a program has divided over its ranks must not be divided over them again.
+
+Programs do that in countless ways, so the ranks compare samples of what their loaders yield. They
+read with one seed, and without the divisions that the run replaces, such as a DistributedSampler's.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from gossamer.cluster.coordinator.declarations import difference
+from gossamer.cluster.join.loaders.comparison import sample_of_loader
+from gossamer.cluster.join.loaders.prepared import LoaderRun
+from gossamer.cluster.join.loaders.sampling import draws_share
+from gossamer.cluster.join.loaders.user_loader import UserLoader
+from gossamer.membership.protocol import DataSample
+from gossamer.notices import notify
+
+
+def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
+    """Return `run` with the ranks' parts, if their loaders differ. All ranks call this."""
+    sample = sample_of_loader(user)
+    # Tensor-parallel processes have the same `run.rank`, and count once.
+    by_rank = dict(run.of_all_ranks([run.rank, sample.model_dump_json()]))
+    samples = {rank: DataSample.model_validate_json(text) for rank, text in by_rank.items()}
+    is_drawn = draws_share(user, run.ranks)
+    parts = {
+        rank: rank if is_drawn else min(n for n in samples if not difference(ours, samples[n]))
+        for rank, ours in samples.items()
+    }
+    if (num_parts := len(set(parts.values()))) > 1:
+        return replace(run, has_rank_parts=True, part=parts[run.rank], num_parts=num_parts)
+    if not sample.parts and not run.rank:
+        notify(
+            "ranks_not_compared",
+            "the ranks' examples cannot be compared, so the run assumes that each rank has the "
+            "whole dataset; if each has only a part, add an index or a label to the examples",
+        )
+    return run
