@@ -11,7 +11,7 @@ from gossamer.notices import notify_once
 # By module: the oldest release that is allowed, and the newest that was tested.
 RELEASES = {
     "accelerate": ("1.0", "1.16"),
-    "deepspeed": ("0.20.4", "0.20.4"),
+    "deepspeed": ("0.18.4", "0.20.4"),
     "lightning": ("2.5", "2.6"),  # 2.4 lacks `reset_restart_stage`
     "pytorch_lightning": ("2.5", "2.6"),
     "transformers": ("4.50", "5.27"),

@@ -74,9 +74,10 @@ class ZeroOptimizer(UserOptimizer):
     def _holders(self) -> dict[str, Any]:
         """Return the object that has each of the engine's changing numbers as an attribute."""
         wrapper, holders = self._engine.optimizer, dict.fromkeys(_OF_ENGINE, self._engine)
-        scaler = getattr(wrapper, "loss_scaler", getattr(wrapper, "loss_scale_config", None))
+        # In stage 0, older releases keep the loss scale in the wrapper, and have no hysteresis.
+        scaler = getattr(wrapper, "loss_scaler", getattr(wrapper, "loss_scale_config", wrapper))
         is_dynamic = getattr(scaler, "last_overflow_iter", None) is not None
-        return holders | dict.fromkeys(_OF_SCALER if is_dynamic else (), scaler)
+        return holders | {key: scaler for key in _OF_SCALER if is_dynamic and hasattr(scaler, key)}
 
     def _numbers(self) -> dict[str, float]:
         numbers = {key: getattr(holder, key) for key, holder in self._holders().items()}

@@ -42,6 +42,8 @@ _SETTINGS: dict[str, tuple[str, tuple[object, ...]]] = {
     "hybrid_engine.enabled": ("hybrid engine", (False,)),
     "compile.deepcompile": ("DeepCompile", (False,)),
     "data_efficiency.enabled": ("curriculum of data", (False,)),
+    "curriculum_learning.enabled": ("curriculum of data", (False,)),
+    "amp.enabled": ("use of Apex AMP", (False,)),
 }
 _USE_ZERO_3 = "and to save memory set zero_optimization.stage to 3"
 
