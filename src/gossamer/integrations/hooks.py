@@ -10,17 +10,19 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossamer.utils.private import get_private
+
 
 def wrap(owner: object, name: str, around: Callable[..., Any]) -> None:
     """Let `around` stand for an object's method, which it gets as its first argument."""
-    method = getattr(owner, name)
+    method = get_private(owner, name)
     setattr(owner, name, wraps(method)(partial(around, method)))
 
 
 @contextmanager
 def wrapped(owner: object, name: str, around: Callable[..., Any]) -> Iterator[None]:
     """Apply `wrap` within a `with`."""
-    method, is_own = getattr(owner, name), name in vars(owner)
+    method, is_own = get_private(owner, name), name in vars(owner)
     wrap(owner, name, around)
     try:
         yield

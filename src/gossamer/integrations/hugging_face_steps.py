@@ -10,6 +10,7 @@ from gossamer.cluster.join.trainer_run import MARK, TrainerRun
 from gossamer.errors import ConfigError
 from gossamer.integrations.hooks import StepFigures, wrapped
 from gossamer.integrations.output_folder import OutputFolder
+from gossamer.utils.private import set_private
 
 
 class StepFollower:
@@ -53,7 +54,8 @@ class StepFollower:
         """Continue at the run's step, after a start or a rollback."""
         state, step = self._trainer.state, self._part.step
         self._output.begin_again()
-        self._trainer._globalstep_last_logged = self._logged_step = step
+        set_private(self._trainer, "_globalstep_last_logged", step)
+        self._logged_step = step
         state.log_history = [entry for entry in state.log_history if entry.get("step", 0) <= step]
         self._show()
 

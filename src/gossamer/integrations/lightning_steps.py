@@ -12,6 +12,7 @@ from torch import Tensor
 
 from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
+from gossamer.utils.private import set_private
 
 
 class LoopFollower:
@@ -62,7 +63,7 @@ class LoopFollower:
         """Set the counters; within a batch Lightning has yet to count it as completed."""
         part, loop = self._part, self._loop
         set_global_step(self._trainer, step)
-        loop._batches_that_stepped = step - is_in_batch
+        set_private(loop, "_batches_that_stepped", step - is_in_batch)
         in_epoch = part.data.steps_in_epoch - (part.step - step)
         progress = loop.batch_progress
         for counts, steps in ((progress.total, step), (progress.current, max(0, in_epoch))):
@@ -110,7 +111,7 @@ class LoopFollower:
 
     def _log(self, log: Callable[[], None]) -> None:
         for step in self._due:
-            self._loop._batches_that_stepped = step - 1
+            set_private(self._loop, "_batches_that_stepped", step - 1)
             log()
 
 

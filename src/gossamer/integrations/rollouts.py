@@ -18,6 +18,7 @@ from torch.utils.data import IterableDataset
 from gossamer.cluster.join.loaders import PreparedLoader, SiteLoader
 from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
+from gossamer.utils.private import set_private
 
 _OF_PROCESSES = ("num_workers", "persistent_workers", "prefetch_factor", "multiprocessing_context")
 
@@ -84,7 +85,8 @@ class _RolloutLoader:
         first = trainer.accelerator.process_index * size  # a group may span ranks
         numbers = [row // trainer.num_generations for row in range(first, first + size)]
         # TRL picks from its buffer by this count. A callback may have ended a pass in mid-rollout.
-        trainer._step = self.part.data.uncounted = 0
+        set_private(trainer, "_step", 0)
+        self.part.data.uncounted = 0
         for prompts in self.prompts:
             # TRL needs full batches, so an epoch's last one may have a prompt in two groups.
             rows = [copy.deepcopy(prompts[number % len(prompts)]) for number in numbers]
@@ -109,17 +111,18 @@ def follow_rollouts(part: TrainerRun, trainer: Any) -> None:
     def _change_weights(call: Callable[..., Any], *given: Any, **named: Any) -> Any:
         # TRL sends vLLM the weights once for each `global_step`. But that may repeat, and an
         # evaluation has the shared model's.
-        trainer._last_loaded_step = -1
+        set_private(trainer, "_last_loaded_step", -1)
         result = call(*given, **named)
-        trainer._last_loaded_step = -1
+        set_private(trainer, "_last_loaded_step", -1)
         return result
 
     part.expect_sparse_rewards()
     handler = trainer.callback_handler
     part.hooks.enter_context(wrapped(part, "count_step", _count_step))
     part.hooks.enter_context(wrapped(trainer, "training_step", _training_step))
-    part.hooks.enter_context(wrapped(trainer, "evaluation_loop", _change_weights))
-    part.hooks.enter_context(wrapped(handler, "on_step_end", _change_weights))
+    if trainer.args.use_vllm:
+        part.hooks.enter_context(wrapped(trainer, "evaluation_loop", _change_weights))
+        part.hooks.enter_context(wrapped(handler, "on_step_end", _change_weights))
     for callback in handler.callbacks:
         if hasattr(callback, "sync_target_model"):
             _pace_reference(part, trainer, callback)

@@ -17,6 +17,7 @@ from torch import nn
 
 from gossamer.errors import ConfigError
 from gossamer.utils.limits import check_model_size
+from gossamer.utils.private import set_private
 from gossamer.utils.shell import needs_extra
 
 # The first that knows a configuration builds the whole model: of BART, the causal one is a half.
@@ -148,7 +149,7 @@ def _build(transformers: Any, config: Any) -> nn.Module:
             kinds = list(found) if isinstance(found, tuple | list) else [found]
     if not kinds:
         raise ConfigError(f"it names no class of a {config.model_type} in `architectures`")
-    config._attn_implementation = "eager"  # some models prefer kernels of the hub
+    set_private(config, "_attn_implementation", "eager")  # some models prefer kernels of the hub
     model: nn.Module = kinds[0](config)
     return model
 

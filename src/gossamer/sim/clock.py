@@ -23,6 +23,7 @@ from typing import Any, TypeVar, cast
 
 from gossamer.errors import Deadlock, SimulationError
 from gossamer.sim.scheduled import NS_PER_S, ScheduledCall, Sleep, to_ns
+from gossamer.utils.private import set_private
 
 __all__ = ["NS_PER_S", "VirtualLoop", "end_of_instant", "sleep_until_ns", "to_ns"]
 
@@ -379,7 +380,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
                         raise
         errors = self._take_lost()
         for task in self._tasks:
-            task._log_destroy_pending = False  # type: ignore[attr-defined]  # said here instead
+            set_private(task, "_log_destroy_pending", False)  # said here instead
             errors.append(SimulationError(f"cannot be cancelled: {_where(task)}"))
         return errors
 

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from functools import partial, wraps
 from typing import Any, ParamSpec
 
+from gossamer.utils.private import get_private
+
 P = ParamSpec("P")
 Around = Callable[["partial[Any]"], Any]
 """Runs in place of a function. It gets the call, which it may make, also with other keywords."""
@@ -25,7 +27,7 @@ def wrapper(function: Callable[P, Any], around: Around) -> Callable[P, Any]:
 @contextmanager
 def wrapped(owner: object, name: str, around: Around) -> Iterator[None]:
     """Wrap a function of a module, a class or an object for the length of a `with`."""
-    function, is_inherited = getattr(owner, name), name not in vars(owner)
+    function, is_inherited = get_private(owner, name), name not in vars(owner)
     setattr(owner, name, wrapper(function, around))
     try:
         yield

@@ -9,12 +9,13 @@ from __future__ import annotations
 import platform
 import sys
 from types import ModuleType
+from typing import Any
 
 from gossamer.errors import ConfigError
 
 
-def set_private(owner: object, name: str, value: object) -> None:
-    """Set the private attribute `name` of another library's object, class or module.
+def get_private(owner: object, name: str) -> Any:
+    """Return the private attribute `name` of another library's object, class or module.
 
     Raises:
         ConfigError: the attribute does not exist in the installed release of the library.
@@ -22,10 +23,16 @@ def set_private(owner: object, name: str, value: object) -> None:
     if not hasattr(owner, name):
         subject = owner if isinstance(owner, type | ModuleType) else type(owner)
         raise ConfigError(
-            f"Gossamer has to set {subject.__name__}.{name}, which does not exist in "
+            f"Gossamer needs {subject.__name__}.{name}, which does not exist in "
             f"{_releases_behind(subject)}. Upgrade Gossamer, or install a release that "
             f"docs/reference/versions.md lists as tested"
         )
+    return getattr(owner, name)
+
+
+def set_private(owner: object, name: str, value: object) -> None:
+    """Set another library's private attribute; raise as `get_private` does if it has gone."""
+    get_private(owner, name)
     setattr(owner, name, value)
 
 

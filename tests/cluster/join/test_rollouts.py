@@ -29,18 +29,21 @@ def folder(tmp_path):
     return tmp_path
 
 
-def together(folder, fails_at=(None, None), watch=lambda trainer: None, **options):
+def together(folder, fails_at=(None, None), watch_vllm=None, **options):
     """Train two sites in threads, which may fail at one of their batches."""
 
     def train(worker):
         def on_batch(trainer):
             if trainer._step == fails_at[worker]:
                 raise MemoryError
-            watch(trainer)
+            if watch_vllm:
+                watch_vllm(trainer)
 
         callback = GossamerCallback(gm.join(address, worker=worker, folder=folder / "run"))
         with building:  # Accelerate's state is global
             made = make_trainer(folder, worker, callbacks=[callback], on_batch=on_batch, **options)
+        if watch_vllm:  # the Trainer looks as with vLLM, but still generates by itself
+            made.args.use_vllm, made._last_loaded_step = True, -1
         built.wait()
         with suppress(MemoryError):
             made.train()
@@ -99,7 +102,7 @@ def test_an_epoch_rolls_out_each_prompt_once(folder, kind, iterations, per_gener
 
 def test_a_lost_sites_prompts_are_taken_over_while_the_step_repeats(folder):
     def watch(trainer):  # TRL's test for whether vLLM has the weights
-        assert getattr(trainer, "_last_loaded_step", -1) != trainer.state.global_step
+        assert trainer._last_loaded_step != trainer.state.global_step
         trainer._last_loaded_step = trainer.state.global_step
 
     mixing = {"beta": 0.1, "sync_ref_model": True, "ref_model_sync_steps": 5}

@@ -33,6 +33,7 @@ from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.training.trial_export import SAVING_ERRORS
 from gossamer.utils.checkpoint_folders import written_atomically
+from gossamer.utils.private import set_private
 from gossamer.utils.run_files import TEMPLATE
 
 
@@ -73,8 +74,8 @@ def _save_part(out: Path, model: nn.Module, state: dict[str, Tensor], shown: Pat
             save_model(out, model, state)
         except SAVING_ERRORS as error:
             bare = nn.Module()
-            bare._modules = model._modules
-            bare._parameters = model._parameters
+            set_private(bare, "_modules", model._modules)
+            set_private(bare, "_parameters", model._parameters)
             save_model(out, bare, state)
             notify(
                 "model_saved_bare",

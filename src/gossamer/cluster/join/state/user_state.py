@@ -16,6 +16,7 @@ from gossamer.cluster.join.state.generators import GlobalGenerators
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.user_state import GENERATORS, SHARDS, RankStates, StateSource
 from gossamer.errors import ConfigError
+from gossamer.utils.private import set_private
 
 _OF_OTHER_SHARD = "its position is in another shard of the data"
 _FAILURES = (
@@ -294,4 +295,4 @@ def _redirect(running: Any, loader: Any) -> None:
         running._shutdown_workers()
     running.__init__(loader, loader.next_iter_state)
     loader.next_iter_state = None
-    loader._iterator = running
+    set_private(loader, "_iterator", running)

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from gossamer.cluster.join.ranks.process_group import site_of
 from gossamer.cluster.join.ranks.site import Site, whole_of
 from gossamer.cluster.join.zero.partitions import even_partition
+from gossamer.utils.private import set_private
 
 
 def is_partitioned(model: nn.Module) -> bool:
@@ -39,7 +40,9 @@ class Outline:
         weights = {name: self._view_of(weight) for name, weight in module._parameters.items()}
         parts = {n: m if m is None else self._copy_of(m) for n, m in module._modules.items()}
         copy = self._modules[module]
-        vars(copy).update(vars(module) | {"_parameters": weights, "_modules": parts})
+        vars(copy).update(vars(module))
+        set_private(copy, "_parameters", weights)
+        set_private(copy, "_modules", parts)
         return copy
 
     def _view_of(self, weight: Any) -> Any:
