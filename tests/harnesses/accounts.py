@@ -18,6 +18,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Outgoing
 from gossamer.comm.syncers.letters import Letter, LetterContext, with_letters
+from gossamer.comm.syncers.messages import Answer
 from gossamer.errors import check
 from gossamer.methods.base import state_of
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo, LearnerState, SyncerState
@@ -58,7 +59,7 @@ class Life:
     tokens: tuple[int, ...]
 
 
-Answer = tuple[int, int, tuple[int, ...]]  # learner, global step that was asked for, note
+AnswerKey = tuple[int, int, tuple[int, ...]]  # learner, global step that was asked for, note
 
 
 @dataclass
@@ -69,7 +70,7 @@ class Accounts:
     undone: list[MergedShare] = field(default_factory=list)  # see `add`
     lives: list[Life] = field(default_factory=list)
     entries: Counter[int] = field(default_factory=Counter)  # by learner
-    answers: dict[Answer, int] = field(default_factory=dict)  # which life gave it: a letter may
+    answers: dict[AnswerKey, int] = field(default_factory=dict)  # which life gave it: one may
     # be merged when its learner has crashed and is back
     # By fragment and version: the shares that those values contain.
     contents: dict[tuple[int, int], frozenset[MergedShare]] = field(default_factory=dict)
@@ -216,7 +217,7 @@ class AccountedDiLoCo(DecoupledDiLoCo):
         self,
         state: SyncerState,
         part: Fragment,
-        answers: list[Letter],
+        answers: list[Answer],
         merge: Callable[[list[Tensor], list[float]], None],
         shares: Sequence[float] | None = None,
     ) -> list[tuple[int, int]]:
@@ -229,10 +230,10 @@ class AccountedDiLoCo(DecoupledDiLoCo):
         )
         contained = self._accounts.contents.get((p, before), frozenset())
         for answer in answers:
-            learner, (base, _, tokens) = answer.src, answer.note
+            learner, base, tokens = answer.sender, answer.version, answer.tokens
             if int(state.merged_in[p, learner]) != int(merged[learner]):
                 check(after > before, f"fragment {p}: version {before} became {after}")
-                life = self._accounts.answers[learner, answer.step, answer.note]
+                life = self._accounts.answers[learner, answer.step, (base, answer.steps, tokens)]
                 share = MergedShare(self._accounts.now(), p, learner, life, base, after, tokens)
                 check(base <= before, f"fragment {p}: version {base} was lost, not recovered")
                 self._accounts.add(share, before)

@@ -13,6 +13,7 @@ from torch import Tensor
 from gossamer.comm.syncers.letters import Letter
 from gossamer.measure.settings import Measure
 from gossamer.methods import AsyncDiLoCo, DiLoCo, Method
+from gossamer.methods.rivals.async_diloco import _Delta
 from gossamer.outer.delayed_nesterov import delayed_nesterov_step_
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.sim.compute import Timing
@@ -207,8 +208,8 @@ def test_the_same_outer_gradient_is_taken_once() -> None:
     delta = torch.ones_like(state.point)
 
     def take(step: int, taken: int, worker: int = 0) -> dict[str, int]:
-        note = (taken, 0, 64, 10**9)
-        return method._take(ctx, state, Letter(worker, step, note, delta.clone()))  # type: ignore[arg-type]
+        letter = Letter(worker, step, (taken, 0, 64, 10**9), delta.clone())
+        return method._take(ctx, state, _Delta.of(letter))  # type: ignore[arg-type]
 
     assert take(1, 0) == {"merged_samples": 64, "staleness": 0}
     after = state.point.clone()

@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from gossamer.comm.syncers.notes import WHOLE_RUN
+from gossamer.comm.syncers.messages import WHOLE_RUN
 from gossamer.comm.syncers.outer_step import Occasion, OuterStep
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.metrics import EFFECTIVE_STEPS

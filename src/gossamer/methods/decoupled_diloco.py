@@ -5,7 +5,7 @@ Best for    most runs, as the preset `recommended`, which is the default. No lea
 
 Source:     "Decoupled DiLoCo", 2026, arXiv:2604.21428v1, Algorithms 1 and 2.
 
-Update      The default rule, without `due_steps` (`gossamer.comm.syncers.overlap`):
+Update      The default rule, without `due_steps` (`gossamer.comm.syncers.merge_policy`):
             learner, each step:   theta <- InnerOpt(theta);  report t, tokens to the syncer
                                   when Theta_p arrives, keep the steps that it lacks:
                                   theta_p <- Theta_p + (theta_p - theta_p as pulled)
@@ -99,18 +99,12 @@ from gossamer.comm.context import Context, MethodState
 from gossamer.comm.syncers.background import BackgroundLearner
 from gossamer.comm.syncers.default_learner import DefaultLearner
 from gossamer.comm.syncers.learner import LearnerState
-from gossamer.comm.syncers.letters import (
-    Letter,
-    LetterContext,
-    with_letters,
-)
-from gossamer.comm.syncers.notes import AnswerNote
+from gossamer.comm.syncers.letters import LetterContext, with_letters
+from gossamer.comm.syncers.messages import Answer
 from gossamer.comm.syncers.paper_learner import PaperLearner
 from gossamer.comm.syncers.quorum import SAFETY
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.shards import (
-    LEARNERS_MAX,
-)
+from gossamer.comm.syncers.shards import LEARNERS_MAX
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.syncers.syncer import SyncerFragments, SyncerState
 from gossamer.errors import ConfigError
@@ -353,6 +347,7 @@ class DecoupledDiLoCo(OuterMethod):
             blend=self.blend,
             in_step=not self.is_asynchronous(ctx.num_workers),
             beside=self.syncers_divide == "learners",
+            has_data_weights=ctx.data_weights is not None,
             tells_speedup=self.scales_steps,
             is_frequent=self.merges_often(ctx.num_workers),
         )
@@ -470,7 +465,7 @@ class DecoupledDiLoCo(OuterMethod):
         self,
         state: SyncerState,
         part: Fragment,
-        answers: list[Letter],
+        answers: list[Answer],
         merge: Callable[[list[Tensor], list[float]], None],
         shares: Sequence[float] | None = None,
     ) -> list[tuple[int, int]]:
@@ -487,13 +482,13 @@ class DecoupledDiLoCo(OuterMethod):
         weights = list[float]()
         merged: dict[int, tuple[int, int]] = {}
         for answer in answers:
-            version, steps, tokens = AnswerNote.of(answer)
+            steps, tokens = answer.steps, answer.tokens
             weight = token_weight(tokens, steps)
             # A learner that has not received the last merge it was in would be counted twice.
-            if weight > 0 and version >= int(state.merged_in[p, answer.src]):
+            if weight > 0 and answer.version >= int(state.merged_in[p, answer.sender]):
                 deltas.append(answer.payload)
-                weights.append(weight if shares is None else shares[answer.src] / steps)
-                merged[answer.src] = tokens, steps
+                weights.append(weight if shares is None else shares[answer.sender] / steps)
+                merged[answer.sender] = tokens, steps
         if not any(weights):
             return []
         for learner, (tokens, _) in merged.items():

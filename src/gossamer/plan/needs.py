@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import torch
 
-from gossamer.comm.syncers.overlap import OPEN_VALUES_MAX
+from gossamer.comm.syncers.merge_policy import OPEN_VALUES_MAX
 from gossamer.membership.checkpoint_plan import OLDER_KEPT, SMALL_MODEL_BYTES, rounds_between
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method

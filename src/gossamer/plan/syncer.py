@@ -12,7 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from statistics import median_low
 
-from gossamer.comm.syncers.overlap import OPEN_VALUES_MAX
+from gossamer.comm.syncers.merge_policy import OPEN_VALUES_MAX
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
@@ -23,7 +23,7 @@ from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
 
-_AWAITED_ROUNDS = 2  # for a slow answer, once half have come (`comm.syncers.overlap`)
+_AWAITED_ROUNDS = 2  # for a slow answer, once half have come (`comm.syncers.merge_policy`)
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,14 +8,9 @@ from torch import Tensor
 
 from gossamer.comm.context import Context
 from gossamer.comm.syncers.background import BackgroundLearner
-from gossamer.comm.syncers.default_learner import Pull
+from gossamer.comm.syncers.fragment_record import Work
 from gossamer.comm.syncers.learner import SENT
-from gossamer.comm.syncers.letters import (
-    COUNTS,
-    Letter,
-    newest,
-)
-from gossamer.comm.syncers.notes import UpdateNote
+from gossamer.comm.syncers.messages import Pull, RestoreRequest, Update, read
 from gossamer.comm.syncers.paper_learner import PaperLearner
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.methods.base import Method
@@ -49,14 +44,10 @@ class _SmallLearner(PaperLearner):
 
     async def _answer_requests(self) -> None:
         for syncer, kind, p in self.ctx.arrived():
-            if kind == "restore":
+            if kind == RestoreRequest.kind:
                 await self._answer_restore(syncer)
-            elif kind == "pull":
-                # No note fits a fragment that does not exist, so its pull counts as damaged.
-                within = COUNTS if p < len(self.fragments) else range(0)
-                pull = newest(self.ctx, syncer, kind, numbers=2, part=p, within=within)
-                if pull is not None:
-                    self.state.owed[str(p)] = list(Pull(syncer, pull.step, *pull.note))
+            elif kind == Pull.kind and (pull := read(self.ctx, Pull, syncer, p)):
+                self.records[p].pull = pull
         await self._answer_owed()
 
     async def _receive(self) -> None:
@@ -65,46 +56,41 @@ class _SmallLearner(PaperLearner):
 
     async def _answer_owed(self) -> None:
         state = self.state
-        for name in sorted(state.owed):
-            p, pull = int(name), Pull(*state.owed[name])
-            if self._is_ready(p, pull):
-                del state.owed[name]
-                await self._answer(pull.syncer, pull.step, self.fragments[p])
+        for p in sorted(range(len(self.records)), key=str):
+            if (pull := self.records[p].pull) and self._is_ready(p, pull):
+                self.records[p].pull = None
+                await self._answer(pull.sender, pull.step, self.fragments[p])
                 if state.versions[p] < pull.version and self.ctx.rules.keeps_missed_steps:
-                    del state.residuals[SENT + name]  # no merge takes work on an older version
+                    del state.residuals[f"{SENT}{p}"]  # no merge takes work on an older version
 
     async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
         state, p = self.state, part.index
         await super()._answer(syncer, step, part)
         state.residuals[f"{SENT}{p}"] = await self._answered_values(part)
-        state.sent[str(p)] = [int(state.steps[p]), int(state.tokens[p]), state.train_s]
+        self.records[p].sent = self._unmerged_work(p)
 
     def _is_ready(self, p: int, pull: Pull) -> bool:
         """Return whether this learner has trained enough on the version that is asked for."""
         state = self.state
         if int(state.versions[p]) < pull.version:
             # The pull has overtaken the update, unless that was sent before this learner came.
-            return not state.heard[p] and str(p) not in state.sent
+            return not self.records[p].update_step and self.records[p].sent is None
         # A pseudo-gradient of carried steps alone is stale, and the outer momentum would overshoot.
-        carried = state.carried.get(str(p), 0)
+        carried = self.records[p].carried_steps or 0
         return int(state.steps[p]) - carried >= max(1, min(carried // 2, pull.delay_max))
 
     async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
-        state = self.state
-        name = str(part.index)
-        sent, counters = self._sent_values(part, merged), state.sent.pop(name, None)
-        state.residuals.pop(SENT + name, None)
-        if merged and sent is not None and counters is not None:
-            steps, tokens, until_s = counters
+        state, record = self.state, self.records[part.index]
+        sent, work, record.sent = self._sent_values(part, merged), record.sent, None
+        state.residuals.pop(f"{SENT}{part.index}", None)
+        if merged and sent is not None and work is not None:
             await self.ctx.compute(self._add, part, values, sent)
-            self._settle(part, merged, int(steps), int(tokens), until_s)
+            self._settle(part, merged, work)
         elif self.ctx.rules.keeps_missed_steps and state.steps[part.index]:
             await self._update_after_miss(part, values, merged)
         else:
             await super()._update(part, values, merged)
-        state.carried[name] = int(state.steps[part.index])
-        if name in state.owed and Pull(*state.owed[name]).step <= state.heard[part.index]:
-            del state.owed[name]  # its merge is over
+        record.end_merge(carried_steps=int(state.steps[part.index]))
 
     async def _update_after_miss(self, part: Fragment, values: Tensor, merged: int) -> None:
         """Apply an update without this process's answer, and keep its steps for the next merge.
@@ -118,14 +104,14 @@ class _SmallLearner(PaperLearner):
             return
         received = await ctx.compute(gather, state.anchor, part.slices)
         await ctx.compute(self._add, part, values, received)
-        self._settle(part, merged, 0, 0, state.settled_s[p])
+        self._settle(part, merged, Work(0, 0, state.settled_s[p]))
 
     async def _answered_values(self, part: Fragment) -> Tensor:
         return await self.ctx.compute(gather, self._stepped, part.slices)
 
     def _sent_values(self, part: Fragment, merged: int) -> Tensor | None:
         """Return the kept values of the answer that is in an update with `merged` own tokens."""
-        _, tokens, _ = self.state.sent.get(str(part.index), (0, 0, 0))
+        _, tokens, _ = self.records[part.index].sent or (0, 0, 0)
         if self.ctx.rules.keeps_missed_steps and not 0 < merged == tokens:
             return None
         return self.state.residuals.get(f"{SENT}{part.index}")
@@ -144,20 +130,20 @@ class _LargeLearner(BackgroundLearner, _SmallLearner):
         """By fragment, what an update that is in the anchor already adds to the parameters."""
         return {}
 
-    async def _prepare(self, part: Fragment, update: Letter) -> None:
+    async def _prepare(self, part: Fragment, update: Update) -> None:
         await super()._prepare(part, update)
-        p, note = part.index, UpdateNote(*update.note)
-        sent = self._sent_values(part, self._merged_tokens(p, note))
-        if sent is not None and note.version > self.state.versions[p]:
+        p = part.index
+        sent = self._sent_values(part, self._merged_tokens(update))
+        if sent is not None and update.version > self.state.versions[p]:
             self._shifts[p] = await self.ctx.compute(self._shift, part, update.payload, sent)
 
     def _shift(self, part: Fragment, values: Tensor, sent: Tensor) -> Tensor:
         return self._write_anchor(part, values).sub_(sent).mul_(1 - self.rule.blend)
 
     async def _make_rooms(self) -> None:
-        pulled = {self._next} | {p for _, kind, p in self.ctx.arrived() if kind == "pull"}
+        pulled = {self._next} | {p for _, kind, p in self.ctx.arrived() if kind == Pull.kind}
         for p, like in enumerate(self.likes):
-            if p not in pulled and str(p) not in self.state.owed:
+            if p not in pulled and self.records[p].pull is None:
                 self._rooms.pop(p, None)
             elif p not in self._rooms and has_blocks(like):
                 self._rooms[p] = await self.ctx.compute(like.clone)

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state, state_tensors
-from gossamer.comm.syncers.overlap import OPEN_VALUES_MAX
+from gossamer.comm.syncers.merge_policy import OPEN_VALUES_MAX
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.updates import needs_copy

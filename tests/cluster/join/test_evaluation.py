@@ -20,7 +20,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.join.engine.evaluation import sums_of
 from gossamer.cluster.storage.selection import select_models
-from gossamer.comm.syncers.reports import Unmerged
+from gossamer.comm.syncers.merge_watch import Unmerged
 from gossamer.measure.sketches import sketch_parameters
 from gossamer.methods import Method
 from harnesses.joining import PATIENCE_S, with_syncers

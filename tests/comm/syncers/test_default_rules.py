@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import pytest
 import torch
 
-from gossamer.comm.syncers.letters import NOTHING, Letter
-from gossamer.comm.syncers.notes import AnswerNote, UpdateNote
+from gossamer.comm.syncers.letters import NOTHING
+from gossamer.comm.syncers.messages import Answer, Update, read
 from gossamer.comm.traffic import CONTROL
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
@@ -55,27 +55,27 @@ class Syncer:
     """A scripted syncer, whose pull of global step 10 has had the answer `first`."""
 
     ctx: Any
-    first: Letter
+    first: Answer
 
     def pull(self, version: int = 10, delay_max: int = 0, step: int = 30) -> None:
         self.ctx.post(0, "pull", NOTHING, step=step, note=(version, delay_max), traffic=CONTROL)
 
     def update(self, version: int = 10, *, has_answer: bool = True, step: int = 0) -> None:
         """Send values that all equal their version."""
-        merged = (10, AnswerNote.of(self.first).tokens) if has_answer else (0, 0)
+        merged = (10, self.first.tokens) if has_answer else (0, 0)
         values = torch.full((NUMEL,), float(version))
-        self.ctx.post(0, "update", values, step=step or version, note=UpdateNote(version, *merged))
+        self.ctx.post(0, "update", values, step=step or version, note=(version, *merged))
 
 
-def answers_to(script: Callable[[Syncer], Awaitable[None]]) -> list[Letter]:
+def answers_to(script: Callable[[Syncer], Awaitable[None]]) -> list[Answer]:
     """Return a learner's first answer, and its answer to what a script then sends, if any."""
-    answers: list[Letter] = []
+    answers: list[Answer] = []
 
     class Scripted(DecoupledDiLoCo):
         async def run_syncer(self, ctx: Any, state: Any) -> None:
             async def take_answer() -> None:
                 seen = 0
-                while (answer := ctx.poll(0, "fragment")) is None:
+                while (answer := read(ctx, Answer, 0)) is None:
                     seen = await ctx.mail(seen)
                 answers.append(answer)
 
@@ -105,7 +105,7 @@ def test_a_learner_adds_fresh_steps_to_those_that_it_carried_over_an_update(
         syncer.pull(delay_max=delay_max)
 
     _, answer = answers_to(script)
-    assert 0 <= AnswerNote.of(answer).steps - (carried + fresh) <= LAG
+    assert 0 <= answer.steps - (carried + fresh) <= LAG
 
 
 @pytest.mark.parametrize(
@@ -128,14 +128,14 @@ def test_an_update_keeps_the_steps_that_it_lacks(
         syncer.pull()
 
     first, answer = answers_to(script)
-    sent, note = AnswerNote.of(first).steps, AnswerNote.of(answer)
+    sent = first.steps
     dropped = int(answer.payload.argmax()) - 1
     allowed = {"start": [0], "answer": [sent], "update": range(sent + after, sent + after + LAG)}
     assert dropped in allowed[kept_from]
     expected = torch.full((NUMEL,), 10.0)
-    expected[1 + dropped :][: note.steps] += 1
+    expected[1 + dropped :][: answer.steps] += 1
     assert torch.equal(answer.payload, expected)
-    assert note.tokens == note.steps
+    assert answer.tokens == answer.steps
 
 
 # The letters after the first answer, ten steps apart; the versions of the further answers.
@@ -158,7 +158,7 @@ def test_a_learner_answers_open_pulls_with_the_newest_version(name: str) -> None
             await pause(syncer.ctx, 10)
 
     _, *answers = answers_to(script)
-    assert [AnswerNote.of(answer).version for answer in answers] == versions
+    assert [answer.version for answer in answers] == versions
     assert [answer.payload[0] for answer in answers] == versions
 
 
@@ -209,10 +209,10 @@ def merges_with(last: Learner, **settings: Any) -> list[Merge]:
                         if ctx.worker == 0:
                             share = round(float(update.payload[2] - values[2]), 2)
                             merges.append(Merge(step - update.step, share))
-                        values, version = update.payload, UpdateNote(*update.note).version
+                        values, version = update.payload, Update.of(update).version
                     if step in due:
                         trained = values + (torch.arange(NUMEL) == ctx.worker)
-                        note = AnswerNote(version, own.steps, own.tokens)
+                        note = (version, own.steps, own.tokens)
                         ctx.post(syncer, "fragment", trained, step=due[step], note=note)
                     await pause(ctx, 0.5)
 

@@ -67,7 +67,7 @@ def test_the_grace_window_leaves_time_for_the_result_s_way() -> None:
         script.coming.append((step * STEP_S, "report", report))
     reports = Reports(
         script, minimum=1, in_step=True, due_steps=4, meanwhile=script.meanwhile,  # type: ignore[arg-type]
-        known={},
+        saved={},
     )  # fmt: skip
 
     async def closes_after(step: int) -> float:
@@ -94,7 +94,7 @@ def test_a_learner_that_does_not_answer_is_no_sign_of_a_slow_network() -> None:
     script = Script(silent=(1,))
     reports = Reports(
         script, minimum=1, in_step=True, due_steps=4, meanwhile=script.meanwhile,  # type: ignore[arg-type]
-        known={},
+        saved={},
     )  # fmt: skip
     work = reports.pull((0, 1), 1, 0, script.answer)
     assert [letter.src for letter in asyncio.run(work)] == [0]
@@ -106,7 +106,7 @@ def test_another_learner_answers_in_place_of_one_that_dies() -> None:
     script = Script(silent=(0,), ends={0: 5.0})
     reports = Reports(
         script, minimum=1, in_step=False, due_steps=4, meanwhile=script.meanwhile,  # type: ignore[arg-type]
-        known={"connected": [0, 1], "steps": [(0, 1), (1, 1)]},
+        saved={"connected": [0, 1], "steps": [(0, 1), (1, 1)]},
     )  # fmt: skip
     work = reports.pull((0,), 1, 0, script.answer)
     assert [letter.src for letter in asyncio.run(work)] == [1]
@@ -120,7 +120,7 @@ def test_requests_keep_their_distance_while_a_learner_has_not_reported() -> None
         script.coming.append((step * STEP_S / 4, "report", report))
     reports = Reports(
         script, minimum=1, in_step=False, due_steps=0, meanwhile=script.meanwhile,  # type: ignore[arg-type]
-        known={},
+        saved={},
     )  # fmt: skip
 
     async def two_requests() -> None:
@@ -128,7 +128,7 @@ def test_requests_keep_their_distance_while_a_learner_has_not_reported() -> None
         await reports.gather(2, grace=0.0)
 
     asyncio.run(two_requests())
-    assert reports.known()["requested_s"] == STEP_S
+    assert reports.saved()["requested_s"] == STEP_S
 
 
 def test_a_wait_that_was_doubled_is_short_again_once_answers_are_quick() -> None:

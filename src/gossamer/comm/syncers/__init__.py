@@ -1,9 +1,12 @@
 """Communication of methods with syncers: servers that merge what learners send in time.
 
-- `letters`: messages that belong to no round, and of which only the newest counts.
-- `learner`, `syncer`: the two sides of Decoupled DiLoCo's letters, with their `notes` and `rule`.
-- `default_learner`: the learner of the default rule; `paper_learner`, `background`: the paper's.
-- `overlap`: when a merge stops waiting, and whom it asks; `quorum`, `reports`: by the paper's rule.
+- `messages`: all that learners and syncers send; `letters`: how the runtimes carry it.
+- `learner`, `syncer`: the two sides of Decoupled DiLoCo, with their common `rule`.
+- The default rule: `default_learner`, with a `fragment_record` for each fragment; `merge_policy`,
+  which decides when a syncer pulls and stops waiting, and `overlap`, which carries that out.
+- The paper's rule: `paper_learner` and `background`; `quorum` for the syncer.
+- `reports`: what a syncer knows of its learners; `merge_watch`: warnings when merges stop.
+- `block_merge`: the mean of the answers; `downlink`: updates under a codec.
 - `outer_step`: a merge's step on the weights; `buffer_merges`: the same for buffers.
 - `shards`: several syncers that divide the fragments or the learners.
 - `share`: the part of the model that one syncer process holds.

@@ -15,11 +15,10 @@ from typing import NamedTuple
 from torch import Tensor
 
 from gossamer.comm.syncers.learner import LearnerState
-from gossamer.comm.syncers.letters import Letter, LetterContext
-from gossamer.comm.syncers.notes import AnswerNote
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.messages import Answer, Update
 from gossamer.comm.syncers.paper_learner import PaperLearner
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.shards import post_answer
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import has_blocks, new_like
 
@@ -30,9 +29,8 @@ class _CopiedAnswer(NamedTuple):
     """An answer that has yet to be checked and sent."""
 
     syncer: int
-    step: int
     part: Fragment
-    note: AnswerNote
+    answer: Answer
     values: Tensor
 
 
@@ -53,7 +51,7 @@ class BackgroundLearner(PaperLearner):
         self._unsent: list[_CopiedAnswer] = []
         self._sends_at_once = False
         self._rooms: dict[int, Tensor] = {}  # by fragment: memory for its next copy
-        self._decoded: dict[int, Letter] = {}  # by fragment: its update, for the step's end
+        self._decoded: dict[int, Update] = {}  # by fragment: its update, for the step's end
 
     async def _serve(self) -> None:
         """Do nothing, as `_exchange` takes the pulls."""
@@ -86,17 +84,16 @@ class BackgroundLearner(PaperLearner):
         """Send the answers that were copied, up to the first that is suspect."""
         ctx = self.ctx
         while self._unsent:
-            syncer, step, part, note, values = self._unsent[0]
+            syncer, part, answer, values = self._unsent[0]
             if await ctx.is_suspect(part.slices, values):
                 return
-            values = await self._payload_of(part, values)
-            post_answer(ctx, self.rule, part, values, note, syncer=syncer, step=step)
+            self._send_answer(syncer, answer, await self._payload_of(part, values))
             del self._unsent[0]
 
     def _is_early(self, p: int) -> bool:
         return p in self._decoded or super()._is_early(p)
 
-    async def _prepare(self, part: Fragment, update: Letter) -> None:
+    async def _prepare(self, part: Fragment, update: Update) -> None:
         self._decoded[part.index] = update
 
     async def _make_rooms(self) -> None:
@@ -125,14 +122,14 @@ class BackgroundLearner(PaperLearner):
     async def _answer_anew(self) -> None:
         """Replace the copies that were not sent by answers that the guard checks first."""
         unsent, self._unsent, self._sends_at_once = self._unsent, [], True
-        for answer in unsent:
-            await self._answer(answer.syncer, answer.step, answer.part)
+        for syncer, part, answer, _ in unsent:
+            await self._answer(syncer, answer.step, part)
         self._sends_at_once = False
 
-    async def _send(self, syncer: int, step: int, part: Fragment, note: AnswerNote) -> None:
+    async def _send(self, syncer: int, part: Fragment, answer: Answer) -> None:
         if self._sends_at_once:
-            await super()._send(syncer, step, part, note)
+            await super()._send(syncer, part, answer)
             return
         values = await self.ctx.copy_parameters(part.slices, self._rooms.pop(part.index, None))
-        self._unsent.append(_CopiedAnswer(syncer, step, part, note, values))
+        self._unsent.append(_CopiedAnswer(syncer, part, answer, values))
         self._next = (part.index + 1) % len(self.fragments)

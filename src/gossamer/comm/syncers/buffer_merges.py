@@ -15,14 +15,13 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.syncers.learner import LearnerState
-from gossamer.comm.syncers.letters import Letter, LetterContext
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.messages import Buffers, MergedBuffers, read, read_all, send
 from gossamer.comm.syncers.shards import in_charge
-from gossamer.comm.traffic import CONTROL
 from gossamer.mixing.merge import weighted_average
 from gossamer.training.turn import BufferWrite
 from gossamer.utils.tensors import is_finite
 
-_KIND = "buffers"
 _SENT = "buffers."  # in `residuals`: a chunk as it was sent
 _CHUNK_VALUES, _CHUNKS_MAX = 1 << 16, 64
 _ROUNDS_AWAITED = 4  # after which an answer counts as lost
@@ -30,7 +29,7 @@ _KEPT_RATIO = 3  # the fewest steps whose changes are sent, for each that an ans
 
 
 class LearnerBuffers:
-    """A learner's side."""
+    """Sends a learner's buffers to the syncer, and takes their merges."""
 
     def __init__(self, ctx: LetterContext, state: LearnerState, round_steps: int) -> None:
         self._round_steps = round_steps
@@ -57,22 +56,21 @@ class LearnerBuffers:
             if mark != known["mark"] and step >= known["next"]:
                 known.update(mark=mark, step=step, next=step + _ROUNDS_AWAITED * self._round_steps)
                 sent = state.residuals[f"{_SENT}{index}"] = await ctx.compute(chunk.clone)
-                syncer, note = in_charge(ctx, 0), (known["counts"],)
-                ctx.post(syncer, _KIND, sent, step=step, part=index, note=note, traffic=CONTROL)
+                message = Buffers(step=step, part=index, payload=sent, is_current=known["counts"])
+                send(ctx, in_charge(ctx, 0), message)
 
     def have_come(self) -> bool:
         """Return whether `receive` has work."""
-        return bool(self._chunks) and any(kind == _KIND for _, kind, _ in self._ctx.arrived())
+        return bool(self._chunks) and any(k == Buffers.kind for _, k, _ in self._ctx.arrived())
 
     async def receive(self) -> BufferWrite:
         """Take the means that have come, for the turn that begins now."""
         ctx, state = self._ctx, self._state
         write = await ctx.compute(BufferWrite.blank, ctx.replica.buffers, ctx.replica.counters)
         targets = _chunks_of(*write)
-        for syncer, kind, index in ctx.arrived():
-            mean = ctx.poll(syncer, kind, index) if kind == _KIND else None
-            known = state.buffers_sent.get(str(index))
-            if mean and known and mean.step == known["step"] and _fits(mean, self._chunks[index]):
+        for mean in read_all(ctx, MergedBuffers):
+            index, known = mean.part, state.buffers_sent.get(str(mean.part))
+            if known and mean.step == known["step"] and _fits(mean.payload, self._chunks[index]):
                 sent = state.residuals.pop(f"{_SENT}{index}")
                 await ctx.compute(_enter, targets[index], mean.payload, sent)
                 next_step = state.step + _KEPT_RATIO * (state.step - mean.step)
@@ -89,8 +87,7 @@ def _chunks_of(*vectors: Tensor) -> list[Tensor]:
     ]
 
 
-def _fits(letter: Letter, like: Tensor) -> bool:
-    values = letter.payload
+def _fits(values: Tensor, like: Tensor) -> bool:
     is_alike = (values.shape, values.dtype) == (like.shape, like.dtype)
     return is_alike and (not values.is_floating_point() or is_finite(values))
 
@@ -105,22 +102,23 @@ async def merge_buffers(ctx: LetterContext, awaited: Callable[[], list[int]]) ->
     """Answer for each chunk that all `awaited` learners have sent; a syncer's side."""
     senders: dict[int, set[int]] = {}
     for learner, kind, index in ctx.arrived():
-        if kind == _KIND:
+        if kind == Buffers.kind:
             senders.setdefault(index, set()).add(learner)
     for index, learners in sorted(senders.items()):
         if not learners.issuperset(awaited()):
             continue
-        letters = [own for m in sorted(learners) if (own := ctx.poll(m, _KIND, index))]
-        if (mean := await ctx.compute(_merged, letters, ctx.data_weights)) is not None:
-            for letter in letters:
-                ctx.post(letter.src, _KIND, mean, step=letter.step, part=index, traffic=CONTROL)
+        chunks = [chunk for m in sorted(learners) if (chunk := read(ctx, Buffers, m, index))]
+        if (mean := await ctx.compute(_merged, chunks, ctx.data_weights)) is not None:
+            for chunk in chunks:
+                send(ctx, chunk.sender, MergedBuffers(step=chunk.step, part=index, payload=mean))
 
 
-def _merged(letters: list[Letter], shares: tuple[float, ...] | None) -> Tensor | None:
-    sound = [own for own in letters if _fits(own, letters[0].payload)]
-    counted = [own for own in sound if any(own.note) and (not shares or shares[own.src])] or sound
-    if not (vectors := [own.payload for own in counted]):
+def _merged(chunks: list[Buffers], shares: tuple[float, ...] | None) -> Tensor | None:
+    weights = {chunk.sender: shares[chunk.sender] if shares else 1.0 for chunk in chunks}
+    sound = [chunk for chunk in chunks if _fits(chunk.payload, chunks[0].payload)]
+    counted = [chunk for chunk in sound if chunk.is_current and weights[chunk.sender]] or sound
+    if not (vectors := [chunk.payload for chunk in counted]):
         return None
     if not vectors[0].is_floating_point():
         return torch.stack(vectors).amax(0)
-    return weighted_average(vectors, [shares[own.src] or 1.0 if shares else 1.0 for own in counted])
+    return weighted_average(vectors, [weights[chunk.sender] or 1.0 for chunk in counted])

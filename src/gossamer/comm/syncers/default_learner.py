@@ -1,4 +1,4 @@
-"""The learner of Decoupled DiLoCo's default rule; `overlap` has the syncer's side.
+"""Training must not wait for the network, so the default rule's learner merges beside its steps.
 
 It trains in turns (`gossamer.training.turn`). A turn begins by adding the updates that have come,
 and by copying the fragments that were pulled. During its steps a second task checks, encodes and
@@ -16,21 +16,33 @@ from __future__ import annotations
 
 import asyncio
 import math
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 from torch import Tensor
 
 from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
+from gossamer.comm.syncers.fragment_record import (
+    FragmentRecord,
+    PendingAnswer,
+    PendingUpdate,
+    State,
+    Work,
+)
 from gossamer.comm.syncers.learner import SENT, Learner, LearnerState, Take
-from gossamer.comm.syncers.letters import COUNTS, NOTHING, Letter, LetterContext
-from gossamer.comm.syncers.notes import WHOLE_RUN, AnswerNote, PaceNote, UpdateNote
-from gossamer.comm.syncers.reports import StepTimes, send_report
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.messages import (
+    WHOLE_RUN,
+    LastMergeRequest,
+    Pull,
+    Report,
+    Update,
+    read_all,
+    send,
+)
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.shards import post_answer
-from gossamer.comm.traffic import CONTROL
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.mixing.final_model import ROUNDS_KEPT_MAX
 from gossamer.mixing.fragments import Fragment
@@ -44,38 +56,6 @@ _REPORT_S = 0.3  # between two reports; a syncer takes a second's silence for ji
 _COUNTS_PER_ROUND = 8  # at least, where the run's tokens set the learning rate and the end
 
 
-class Pull(NamedTuple):
-    """A syncer's request, at a global step, for the work on a version of a fragment."""
-
-    syncer: int
-    step: int
-    version: int
-    delay_max: int  # steps on that version for which the answer may be held back
-
-
-@dataclass
-class _Answer:
-    """An answer that has yet to be sent; it has `values` once its turn has copied them."""
-
-    pull: Pull
-    note: AnswerNote
-    values: Tensor | None = None
-
-
-class _Update(NamedTuple):
-    """An update that is in the anchor, and has yet to reach the parameters.
-
-    Args:
-        merged: this learner's tokens in it.
-        settled: the steps, tokens and training time that it stands for; None: all so far.
-    """
-
-    version: int
-    write: Write
-    merged: int
-    settled: list[float] | None
-
-
 class DefaultLearner(Learner):
     """A learner whose updates come when they can, and which keeps the steps that they lack."""
 
@@ -87,9 +67,7 @@ class DefaultLearner(Learner):
         fragments: tuple[Fragment, ...],
     ) -> None:
         super().__init__(ctx, state, rule, fragments)
-        self._answers: dict[int, _Answer] = {}  # by fragment, as are the updates
-        self._updates: dict[int, _Update] = {}
-        self._decoding: int | None = None  # the fragment whose anchor is being written
+        self._copying: list[FragmentRecord] = []  # in the order in which their answers began
         self._has_suspect = False
         self._is_idle = False  # it waits for its last merge
         self._steps_here = 0  # since the method began
@@ -127,23 +105,24 @@ class DefaultLearner(Learner):
 
     async def receive(self) -> None:
         has_written = True
-        while has_written:  # further letters may follow from an update
-            await self._read_letters(is_training=False)
-            has_written = bool(self._updates)
+        while has_written:  # further updates may follow from one
+            await self._read_messages(is_training=False)
+            has_written = self._has_updates
             await self._finish_work()
 
     async def _finish_work(self) -> None:
         """Apply the decoded updates and send the copied answers, so that the state is whole."""
         await self._send_answers()
-        if self._updates:
+        if self._has_updates:
             await self.ctx.take_turn(Turn(writes=self._take_writes()))
-        for p, suspect in list(self._answers.items()):
-            slices = self.fragments[p].slices
+        for record in list(self._copying):  # the guard suspects one of these copies
+            assert record.answer is not None
+            slices = self.fragments[record.index].slices
             await self.ctx.refresh_parameters(slices)
-            self._begin_answer(p, suspect.pull)
+            self._begin_answer(record, record.answer.pull)
             values = await self.ctx.compute(gather, self.ctx.replica.parameters, slices)
             await self.ctx.compute(check_finite, self.ctx, values, "fragment")
-            await self._send(p, values)
+            await self._send(record, values)
         self._has_suspect = False
 
     # ------------------------------------------------------------------------------- the last merge
@@ -195,11 +174,9 @@ class DefaultLearner(Learner):
 
     def _ask_for_merges(self, versions: list[tuple[int, int]]) -> None:
         for p, version in versions:
-            step = self.state.step + version  # grows with either, as only newer letters count
+            step = self.state.step + version  # grows with either, as only newer messages count
             for syncer in self._syncers_of(self.fragments[p]):
-                self.ctx.post(
-                    syncer, "last", NOTHING, step=step, part=p, note=(version,), traffic=CONTROL
-                )
+                send(self.ctx, syncer, LastMergeRequest(step=step, part=p, version=version))
 
     # ---------------------------------------------------------------------------------------- turns
 
@@ -212,14 +189,15 @@ class DefaultLearner(Learner):
         writes = self._take_writes()
         self._take_pulls()
         self._show_speedup()
-        due = [p for p, steps in self._steps_to_answers().items() if steps <= 0]
-        answers = [self._begin_answer(p, Pull(*state.owed.pop(str(p)))) for p in due]
+        due = [pull for pull, steps in self._answerable_pulls() if steps <= 0]
+        due.sort(key=lambda pull: str(pull.part))  # the order that tapes have
+        answers = [self._begin_answer(self.records[pull.part], pull) for pull in due]
         if not (limit or writes or due):
             return
 
         def on_copied(copies: list[Tensor]) -> None:
             for answer, values in zip(answers, copies, strict=True):
-                answer.values = values
+                answer.weights = values
             self._has_work.set()
 
         if self.length.is_counted:
@@ -228,13 +206,13 @@ class DefaultLearner(Learner):
         self._turn = Turn(
             writes=writes,
             buffers=buffers,
-            reads=[self.fragments[p].slices for p in due],
+            reads=[self.fragments[pull.part].slices for pull in due],
             on_copied=on_copied,
             limit=limit,
             tell_at=self._steps_to_report(),
             on_steps=self._on_steps,
         )
-        if writes:  # letters may have waited for them
+        if writes:  # messages may have waited for them
             self._has_work.set()
         del writes
         self._limit_turn()
@@ -244,15 +222,16 @@ class DefaultLearner(Learner):
 
     def _limit_turn(self) -> None:
         """Let the turn end as soon as an update or a pull needs the model."""
-        steps = min(self._steps_to_answers().values(), default=self._turn.limit)
-        if self._updates or self._has_suspect or self._has_buffers or not self.length.steps_left():
+        steps = min((steps for _, steps in self._answerable_pulls()), default=self._turn.limit)
+        has_work = self._has_updates or self._has_suspect or self._has_buffers
+        if has_work or not self.length.steps_left():
             steps = 0
         self._turn.limit = min(self._turn.limit, max(1, self.state.step - self._turn_began + steps))
 
     def _on_steps(self, report: TrainReport, seconds: float) -> None:
         is_report_due = report.num_steps >= self._steps_to_report()
         if report.num_steps:
-            self.times.add(seconds / report.num_steps)
+            self._add_step_time(seconds / report.num_steps)
         self._count(report, seconds)
         self._steps_here += report.num_steps
         self.merges.step(report.num_steps)
@@ -267,7 +246,7 @@ class DefaultLearner(Learner):
 
     @property
     def _step_s(self) -> float:
-        return max(1e-6, self.times.median_ns() / 1e9) if self.state.step_times else _REPORT_S
+        return max(1e-6, self._step_ns() / 1e9) if self.state.step_times else _REPORT_S
 
     @property
     def _interval(self) -> int:
@@ -278,12 +257,12 @@ class DefaultLearner(Learner):
         return merge_interval(period, self.ctx.num_rounds, self._merge_s / self._step_s)
 
     def _report(self) -> None:
-        ctx, pace = self.ctx, tuple[int, ...]()
+        ctx, report = self.ctx, Report(step=self.state.step, step_ns=round(self._step_s * 1e9))
         if self.rule.is_frequent:
             run_steps = ctx.num_rounds * self.rule.schedule.period
             share = ctx.replica.share_of_run or ctx.replica.steps_completed / run_steps
-            pace = PaceNote(self._interval, round(share * WHOLE_RUN))
-        send_report(ctx, self.state.step, StepTimes([self._step_s]), *pace)
+            report = replace(report, interval=self._interval, progress=round(share * WHOLE_RUN))
+        self._send_report(report)
 
     def _steps_to_report(self) -> int:
         """Return the steps until the next report: by time, or as a fragment falls due."""
@@ -308,103 +287,106 @@ class DefaultLearner(Learner):
             async with self.lock:
                 self._has_work.clear()
                 await self._send_answers()
-                await self._read_letters(is_training=True)
+                await self._read_messages(is_training=True)
                 self._has_buffers = self._buffers.have_come()
                 self._limit_turn()
 
-    async def _read_letters(self, *, is_training: bool) -> None:
+    async def _read_messages(self, *, is_training: bool) -> None:
         if not self._has_suspect:  # the guard needs the anchor as it is
             await self._receive_updates(
                 partial(self._decode, is_training=is_training), waits=self._is_idle
             )
-        for syncer in self.ctx.syncers if not self._updates else ():
+        for syncer in self.ctx.syncers if not self._has_updates else ():
             await self._answer_restore(syncer)
         self._take_pulls()
 
     # ---------------------------------------------------------------------------------------- pulls
 
     def _take_pulls(self) -> None:
-        for syncer, kind, p in self.ctx.arrived():
-            if kind == "pull":
-                # No note fits a fragment that does not exist, so its pull counts as damaged.
-                within = COUNTS if p < len(self.fragments) else range(0)
-                pull = self._newest_pull(syncer, 2, within, p)
-                if pull is not None:
-                    self.state.owed[str(p)] = list(Pull(syncer, pull.step, *pull.note))
+        for pull in filter(self._accept, read_all(self.ctx, Pull)):
+            record = self.records[pull.part]
+            record.pull = pull
+            if not record.is_busy:
+                record.release()
 
-    def _steps_to_answers(self) -> dict[int, int]:
-        """Return the steps that each pulled fragment still needs, unless it waits for more."""
-        state, needed = self.state, {}
-        for name in sorted(state.owed):
-            p, pull = int(name), Pull(*state.owed[name])
-            if self._is_busy(p):
+    def _answerable_pulls(self) -> Iterator[tuple[Pull, int]]:
+        """Yield each pull that waits only for steps, and how many it still needs."""
+        for p, record in enumerate(self.records):
+            if (pull := record.pull) is None or record.is_busy:
                 continue
-            if int(state.versions[p]) >= pull.version:
+            if int(self.state.versions[p]) >= pull.version:
                 # A pseudo-gradient of carried steps alone is stale, and momentum would overshoot.
-                carried = state.carried.get(name, 0)
+                carried = record.carried_steps or 0
                 fresh = max(1, min(carried // 2, pull.delay_max))
-                needed[p] = 0 if self._is_idle else carried + fresh - int(state.steps[p])
-            elif not state.heard[p] and name not in state.sent:
+                yield pull, 0 if self._is_idle else carried + fresh - int(self.state.steps[p])
+            elif not record.update_step and record.sent is None:
                 # The update was sent before this learner came. Otherwise the pull has overtaken it.
-                needed[p] = 0
-        return needed
+                yield pull, 0
 
-    def _begin_answer(self, p: int, pull: Pull) -> _Answer:
-        state = self.state
-        note = self._note_answer(p, pull.step)
-        state.sent[str(p)] = [note.steps, note.tokens, state.train_s]
-        state.residuals.pop(f"{SENT}{p}", None)
-        answer = self._answers[p] = _Answer(pull, note)
-        return answer
+    def _begin_answer(self, record: FragmentRecord, pull: Pull) -> PendingAnswer:
+        if record.state is not State.COPYING:  # else a suspect copy is replaced
+            record.pull = None
+            self._copying.append(record)
+        record.enter(State.COPYING)
+        record.sent = self._unmerged_work(record.index)
+        self.state.residuals.pop(f"{SENT}{record.index}", None)
+        record.answer = PendingAnswer(pull, self._new_answer(record.index, pull.step))
+        return record.answer
 
     async def _send_answers(self) -> None:
         """Send the answers that were copied, up to the first that is suspect."""
-        for p, answer in list(self._answers.items()):
-            if answer.values is not None and not self._has_suspect:
-                slices = self.fragments[p].slices
-                self._has_suspect = await self.ctx.is_suspect(slices, answer.values)
+        for record in list(self._copying):
+            if (answer := record.answer) and answer.weights is not None and not self._has_suspect:
+                slices = self.fragments[record.index].slices
+                self._has_suspect = await self.ctx.is_suspect(slices, answer.weights)
                 if not self._has_suspect:
-                    await self._send(p, answer.values)
+                    await self._send(record, answer.weights)
 
-    async def _send(self, p: int, values: Tensor) -> None:
-        ctx, part = self.ctx, self.fragments[p]
-        payload = await self._payload_of(part, values)
-        answer = self._answers.pop(p)
-        pull, note, answer.values = answer.pull, answer.note, None
-        post_answer(ctx, self.rule, part, payload, note, syncer=pull.syncer, step=pull.step)
-        if note.version >= pull.version:  # no merge takes work on an older version
-            self.state.residuals[f"{SENT}{p}"] = values
+    async def _send(self, record: FragmentRecord, weights: Tensor) -> None:
+        payload = await self._payload_of(self.fragments[record.index], weights)
+        answer = record.answer
+        assert answer is not None
+        self._send_answer(answer.pull.sender, answer.message, payload)
+        if answer.message.version >= answer.pull.version:  # no merge takes work on an older one
+            self.state.residuals[f"{SENT}{record.index}"] = weights
+        self._copying.remove(record)
+        record.answer = answer.weights = None
+        record.enter(State.SENT)
+        record.release()
 
     # -------------------------------------------------------------------------------------- updates
 
-    def _is_busy(self, p: int) -> bool:
-        return p in self._answers or p in self._updates or p == self._decoding
+    @property
+    def _has_updates(self) -> bool:
+        return any(record.update for record in self.records)
 
     def _is_early(self, p: int) -> bool:
-        return self._is_busy(p)
+        return self.records[p].is_busy
 
     async def _read_update(self, syncer: int, kind: str, part: Fragment, take: Take) -> None:
-        self._decoding = part.index
+        record = self.records[part.index]
+        record.enter(State.APPLYING)
         await super()._read_update(syncer, kind, part, take)
-        self._decoding = None
+        if record.update is None:  # it was outdated or unusable
+            record.release()
 
-    async def _decode(self, part: Fragment, update: Letter, *, is_training: bool) -> None:
+    async def _decode(self, part: Fragment, update: Update, *, is_training: bool) -> None:
         """Write an update to the anchor, and work out what it does to the parameters."""
-        state, p, note = self.state, part.index, UpdateNote(*update.note)
-        state.heard[p], state.pulled[p] = update.step, -1
-        if note.version <= int(state.versions[p]):
+        state, p, record = self.state, part.index, self.records[part.index]
+        record.update_step, record.answered_at = update.step, -1
+        if update.version <= int(state.versions[p]):
             return
-        merged, steps = self._merged_tokens(p, note), int(state.steps[p])
-        sent, settled = state.residuals.pop(f"{SENT}{p}", None), state.sent.get(str(p))
-        if sent is None or settled is None or not 0 < merged == settled[1]:
+        merged, steps = self._merged_tokens(update), int(state.steps[p])
+        sent, work = state.residuals.pop(f"{SENT}{p}", None), record.sent
+        if sent is None or work is None or not 0 < merged == work.tokens:
             # The steps are kept for the next merge. After a restart the update may have some of
             # them already, which then count twice.
-            age = max(steps, note.version - int(state.versions[p]))  # as after a pause
+            age = max(steps, update.version - int(state.versions[p]))  # as after a pause
             is_kept = age <= ROUNDS_KEPT_MAX * self.rule.schedule.period
-            sent, settled = None, [0, 0, state.settled_s[p]] if is_kept else None
-        replaces = settled is None or not (is_training or self.rule.blend or steps > settled[0])
+            sent, work = None, Work(0, 0, state.settled_s[p]) if is_kept else None
+        replaces = work is None or not (is_training or self.rule.blend or steps > work.steps)
         write = await self.ctx.compute(self._move_anchor, part, update.payload, sent, replaces)
-        self._updates[p] = _Update(note.version, write, merged, settled)
+        record.update = PendingUpdate(update.version, write, merged, work)
 
     def _move_anchor(
         self, part: Fragment, values: Tensor, sent: Tensor | None, replaces: bool
@@ -423,22 +405,21 @@ class DefaultLearner(Learner):
 
     def _take_writes(self) -> list[Write]:
         """Count the decoded updates as applied, and return their writes."""
-        state, updates, self._updates = self.state, sorted(self._updates.items()), {}
-        for p, update in updates:
-            name, settled = str(p), update.settled
-            if settled is None:
+        state = self.state
+        updates = [(record, record.update) for record in self.records if record.update]
+        for record, update in updates:
+            p = record.index
+            if update.replaced is None:
                 self.ctx.record(OVERWRITTEN_STEPS, float(state.steps[p]))
                 self._buffers.note_stale()
                 state.stale_steps = self.rule.schedule.period
-                settled = [int(state.steps[p]), int(state.tokens[p]), state.train_s]
-            steps, tokens, until_s = settled
-            self._settle(self.fragments[p], update.merged, int(steps), int(tokens), until_s)
-            state.versions[p], state.carried[name] = update.version, int(state.steps[p])
-            state.sent.pop(name, None)
-            if name in state.owed and Pull(*state.owed[name]).step <= state.heard[p]:
-                del state.owed[name]  # its merge is over
+            replaced = update.replaced or self._unmerged_work(p)
+            self._settle(self.fragments[p], update.merged_tokens, replaced)
+            state.versions[p] = update.version
+            record.end_merge(carried_steps=int(state.steps[p]))
+            record.release()
         if updates:
             unmerged = int((state.steps * (state.tokens > 0)).max())
-            is_lost = any(update.settled is None for _, update in updates)
+            is_lost = any(update.replaced is None for _, update in updates)
             self.ctx.replica.on_settled(self._steps_here - (0 if is_lost else unmerged), is_lost)
         return [update.write for _, update in updates]

@@ -1,41 +1,38 @@
-"""Updates under `codec_down`: a syncer sends its outer step, and not the weights.
+"""Few bits would put weights on a coarse grid, so under `codec_down` a syncer sends its step.
 
 The syncer takes the step as it is decoded, so it holds the same bits as its learners. It needs no
 copy of what they hold, and all of them get the same payload. With error feedback, what a payload
-loses is added to the fragment's next step. The letters are:
-
-- "update": the encoded step, the version that it starts from, and the checksum of its result.
-- "version": only a note, where there is no new step, as after a syncer's restart.
-- "lacks": a learner cannot follow, as after a join, a lost update or a rollback.
-- "exact": the answer to that, the fragment without a codec. No "update" replaces it on its way.
+loses is added to the fragment's next step. A learner that lacks the weights which a step starts
+from, as after a join, a lost update or a rollback, sends a `WeightsRequest`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
+from gossamer.codec import encoded
 from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import Digest, checksum
-from gossamer.comm.coding import Coding
-from gossamer.comm.syncers.letters import (
-    LOST,
-    NOTHING,
-    Letter,
-    LetterContext,
-    checked_letter,
-    newest,
-    newest_unencoded,
-    payload_of,
+from gossamer.comm.coding import AS_IS, Coding
+from gossamer.comm.syncers.fragment_record import FragmentRecord
+from gossamer.comm.syncers.letters import LOST, LetterContext
+from gossamer.comm.syncers.messages import (
+    EmptyUpdate,
+    ExactUpdate,
+    StepUpdate,
+    Update,
+    WeightsRequest,
+    decode,
+    read,
+    read_all,
+    send,
 )
-from gossamer.comm.syncers.notes import UpdateNote
 from gossamer.comm.syncers.shards import Merging
-from gossamer.comm.traffic import CONTROL
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import (
     cut_slices,
@@ -48,12 +45,11 @@ from gossamer.training.layout import (
 )
 from gossamer.utils.tensors import as_one_call
 
-KINDS = ("exact", "update", "version")
-"""The letters that `StepReceiver` takes."""
+UPDATES = {update.kind: update for update in (ExactUpdate, StepUpdate, EmptyUpdate)}
+"""The messages that `StepReceiver` takes, by kind."""
 
 _UNSENT = "unsent"  # in `residuals`: a step's payload, as a merge is saved before it is sent
-_MARKS = 2**61 - 1  # a prime, so that a note's number depends on all bits
-_NUMBERS = len(UpdateNote._fields)
+_CHECKSUMS = 2**61 - 1  # a prime, so that a header's number depends on all bits
 
 
 class _Sending(Merging, Protocol):
@@ -65,7 +61,6 @@ class _Receiving(Protocol):
     anchor: Tensor
     versions: Tensor
     step: int
-    lacking: dict[str, int]
 
 
 def sends_steps(ctx: LetterContext) -> bool:
@@ -73,8 +68,8 @@ def sends_steps(ctx: LetterContext) -> bool:
     return ctx.encoding.has_points and ctx.rules.encodes_differences
 
 
-def _mark(values: Tensor) -> int:
-    return checksum(values) % _MARKS
+def _checksum(values: Tensor) -> int:
+    return checksum(values) % _CHECKSUMS
 
 
 class UpdateSender:
@@ -104,38 +99,38 @@ class UpdateSender:
         state, encoding = self._state, self._ctx.encoding
         codec = block_codec_of(encoding.codec_down)
         if codec is not None and has_blocks(delta) and not encoding.feeds_back_down:
-            state.residuals[_UNSENT], mark = self._round_by_blocks(part, delta, codec)
+            state.residuals[_UNSENT], result = self._round_by_blocks(part, delta, codec)
         else:
-            state.residuals[_UNSENT], mark = self._round_at_once(part, delta)
-        state.unsent = [int(state.versions[part.index]), mark]
+            state.residuals[_UNSENT], result = self._round_at_once(part, delta)
+        state.unsent = [int(state.versions[part.index]), result]
 
     @as_one_call
     def _round_by_blocks(
         self, part: Fragment, delta: Tensor, codec: BlockCodec
     ) -> tuple[Tensor, int]:
         """Do all of `_round_at_once` for one block after the other, while it is in the cache."""
-        point = self._state.point
+        weights = self._state.point
         payload, digest = codec.new_payload(delta), Digest(delta, checks_finite=False)
         blocks = codec.pieces_of(delta)
-        places = cut_slices(part.slices, [block.numel() for block in blocks])
+        positions = cut_slices(part.slices, [block.numel() for block in blocks])
         starts, steps = (new_like(blocks[0]) for _ in range(2))
 
         def step_of(block: Tensor, slices: Sequence[slice]) -> Tensor:
-            views, step = list(views_of(point, slices)), steps[: block.numel()]
+            views, step = list(views_of(weights, slices)), steps[: block.numel()]
             start = torch.cat(views, out=starts[: block.numel()])
             self._step(slices, block)
             return torch.sub(start, torch.cat(views, out=step) if views[1:] else views[0], out=step)
 
-        rounded = codec.encode_pieces(map(step_of, blocks, places), delta, payload, rounds=True)
-        for step, slices in zip(rounded, places, strict=True):
-            values = point[slices[0]] if len(slices) == 1 else step
+        rounded = codec.encode_pieces(map(step_of, blocks, positions), delta, payload, rounds=True)
+        for step, slices in zip(rounded, positions, strict=True):
+            values = weights[slices[0]] if len(slices) == 1 else step
             digest.add(torch.sub(starts[: step.numel()], step, out=values))
             if values is step:
-                scatter(point, slices, values)
-        return payload, digest.checksum % _MARKS
+                scatter(weights, slices, values)
+        return payload, digest.checksum % _CHECKSUMS
 
     def _round_at_once(self, part: Fragment, delta: Tensor) -> tuple[Tensor, int]:
-        """Take the outer step as it is decoded; return its payload, and the mark of its result."""
+        """Take the outer step as it is decoded; return its payload, and its result's checksum."""
         state, encoding = self._state, self._ctx.encoding
         before = gather(state.point, part.slices)
         self._step(part.slices, delta)
@@ -151,94 +146,95 @@ class UpdateSender:
         if error is not None:
             error.sub_(values)
         scatter(state.point, part.slices, values)
-        return payload, _mark(values)
+        return payload, _checksum(values)
 
     async def payload(self, part: Fragment) -> Tensor | None:
         """Return the payload of a fragment's update; None if only its version is to be sent."""
-        ctx, state = self._ctx, self._state
+        ctx, state, codec = self._ctx, self._state, self._ctx.encoding.codec_down
         if self._sends_steps:
             return state.residuals.pop(_UNSENT, None)
-        return await ctx.compute(lambda: payload_of(ctx, gather(state.point, part.slices)))
+        return await ctx.compute(lambda: encoded(gather(state.point, part.slices), codec))
 
     def post(self, learner: int, p: int, payload: Tensor | None, step: int) -> None:
         """Send a learner the update of fragment p, as of a global step."""
-        ctx, note = self._ctx, self._note(learner, p)
+        fields = self._fields(learner, p, step)
         if payload is None:
-            ctx.post(learner, "version", NOTHING, step=step, part=p, note=note, traffic=CONTROL)
+            update: Update = EmptyUpdate(**fields)
+        elif self._sends_steps:
+            base, result = self._state.unsent
+            update = StepUpdate(**fields, payload=payload, base_version=base, checksum=result)
         else:
-            ctx.post(
-                learner, "update", payload, step=step, part=p, note=(*note, *self._state.unsent)
-            )
+            update = Update(**fields, payload=payload)
+        send(self._ctx, learner, update)
 
-    def _note(self, learner: int, p: int) -> UpdateNote:
+    def _fields(self, learner: int, p: int, step: int) -> dict[str, Any]:
+        """Return the fields that all kinds of `Update` have."""
         state = self._state
-        if learner >= state.merged_in.shape[1]:
-            return UpdateNote(int(state.versions[p]), 0, 0)
-        merged = int(state.merged_in[p, learner]), int(state.merged_tokens[p, learner])
-        return UpdateNote(int(state.versions[p]), *merged)
+        is_known = learner < state.merged_in.shape[1]
+        return {
+            "step": step,
+            "part": p,
+            "version": int(state.versions[p]),
+            "merged_in": int(state.merged_in[p, learner]) if is_known else 0,
+            "merged_tokens": int(state.merged_tokens[p, learner]) if is_known else 0,
+        }
 
     async def serve(self) -> None:
         """Send learners the exact fragments that they have asked for."""
-        ctx = self._ctx
+        ctx, state = self._ctx, self._state
         payloads: dict[int, Tensor] = {}
-        for learner, kind, p in ctx.arrived() if self._sends_steps else ():
-            asked = newest(ctx, learner, kind, numbers=1, part=p) if kind == "lacks" else None
-            if asked is None or p >= len(self._fragments):
-                continue
-            note = self._note(learner, p)
-            if note.version == LOST:
+        for request in read_all(ctx, WeightsRequest) if self._sends_steps else ():
+            learner, p = request.sender, request.part
+            if p >= len(self._fragments) or (version := int(state.versions[p])) == LOST:
                 continue
             if p not in payloads:
-                payloads[p] = await ctx.compute(
-                    gather, self._state.point, self._fragments[p].slices
-                )
-            step = max(note.version, *asked.note)
-            ctx.post(learner, "exact", payloads[p], step=step, part=p, note=note)
+                payloads[p] = await ctx.compute(gather, state.point, self._fragments[p].slices)
+            fields = self._fields(learner, p, max(version, request.update_step))
+            send(ctx, learner, ExactUpdate(**fields, payload=payloads[p]))
 
 
 class StepReceiver:
-    """Turns the encoded steps that a learner receives into its fragments' values."""
+    """Turns the encoded steps that a learner receives into its fragments' weights."""
 
-    def __init__(self, ctx: LetterContext, state: _Receiving) -> None:
+    def __init__(
+        self, ctx: LetterContext, state: _Receiving, records: list[FragmentRecord]
+    ) -> None:
         self._ctx = ctx
         self._state = state
+        self._records = records
 
-    async def take(self, syncer: int, kind: str, part: Fragment) -> Letter | None:
-        """Take a letter as an update without a codec; None if it cannot be applied.
+    async def take(self, syncer: int, kind: str, part: Fragment) -> Update | None:
+        """Take an update, with the fragment's weights as its payload; None if it is unusable.
 
-        One whose version is not newer than the learner's has no values.
+        An update whose version is not newer than the learner's is not decoded.
         """
         ctx, state, p = self._ctx, self._state, part.index
-        like = state.anchor[: part.numel]
-        if kind == "exact":
+        like, record = state.anchor[: part.numel], self._records[p]
+        if kind == ExactUpdate.kind:
             ctx.record("exact_updates", 1.0)
-            return await newest_unencoded(ctx, syncer, kind, numbers=_NUMBERS, like=like, part=p)
-        version = int(state.versions[p])
-        earlier = ("exact",) if kind == "update" else ("exact", "update")
+            return await decode(ctx, read(ctx, ExactUpdate, syncer, p), like, AS_IS)
+        earlier = {ExactUpdate.kind, StepUpdate.kind} - {kind}
         if {(syncer, other, p) for other in earlier} & set(ctx.arriving()):
-            return None  # this letter has overtaken the values that it follows from
-        letter = ctx.poll(syncer, kind, p)
-        if letter is None:
-            return None
-        note, step_note = letter.note[:_NUMBERS], letter.note[_NUMBERS:]
-        if len(note) == _NUMBERS and UpdateNote(*note).version <= version:
-            return replace(letter, note=note)
-        if step_note[:1] == (version,):
-            step = await checked_letter(ctx, letter, kind, numbers=_NUMBERS + 2, like=like)
-            if step is not None and await ctx.compute(self._step, part, step) == step_note[1]:
-                state.lacking.pop(str(p), None)
-                return replace(step, note=note)
-        state.lacking[str(p)] = letter.step
+            return None  # this update has overtaken the weights that it follows from
+        update, version = read(ctx, UPDATES[kind], syncer, p), int(state.versions[p])
+        if update is None or update.version <= version:
+            return update
+        if isinstance(update, StepUpdate) and update.base_version == version:
+            step = await decode(ctx, update, like)
+            if step and await ctx.compute(self._take_step, part, step.payload) == step.checksum:
+                record.unusable_step = None
+                return step
+        record.unusable_step, record.needs_weights = update.step, True
         return None
 
-    def _step(self, part: Fragment, step: Letter) -> int:
-        """Overwrite a decoded step with the values that it leads to, and return their checksum."""
-        if step.payload.is_meta:
+    def _take_step(self, part: Fragment, step: Tensor) -> int:
+        """Overwrite a decoded step with the weights that it leads to, and return their checksum."""
+        if step.is_meta:
             return 0
-        return _mark(subtract_from_(self._state.anchor, part.slices, step.payload))
+        return _checksum(subtract_from_(self._state.anchor, part.slices, step))
 
     def ask(self, syncers: Sequence[int], *, at_once: bool) -> None:
-        """Ask for the exact values of the fragments that could not follow.
+        """Ask for the exact weights of the fragments whose updates were unusable.
 
         One after the other: on a link that only fits the codec, fragments that came side by side
         would all be out of date on arrival.
@@ -247,13 +243,13 @@ class StepReceiver:
             syncers: the syncer of each fragment.
             at_once: ask for all, as the learner waits for them.
         """
-        ctx, state = self._ctx, self._state
-        if not state.lacking or (not at_once and any(k == "exact" for _, k, _ in ctx.arriving())):
+        ctx = self._ctx
+        steps = {r.index: r.unusable_step for r in self._records if r.unusable_step is not None}
+        if not steps or (not at_once and any(k == ExactUpdate.kind for _, k, _ in ctx.arriving())):
             return
         # The fragment that was merged last has the most time until its next merge.
-        names = sorted(state.lacking, key=lambda name: (state.lacking[name], name))
-        for name in names if at_once else names[-1:]:
-            p, note = int(name), (state.lacking.pop(name),)
-            ctx.post(
-                syncers[p], "lacks", NOTHING, step=state.step, part=p, note=note, traffic=CONTROL
-            )
+        order = sorted(steps, key=lambda p: (steps[p], str(p)))
+        for p in order if at_once else order[-1:]:
+            self._records[p].unusable_step = None
+            request = WeightsRequest(step=self._state.step, part=p, update_step=steps[p])
+            send(ctx, syncers[p], request)

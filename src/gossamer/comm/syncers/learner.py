@@ -1,34 +1,37 @@
-"""A learner's side of Decoupled DiLoCo's letters: it answers pulls, and applies updates."""
+"""Under either rule a learner must count each step once, as it answers pulls and takes updates."""
 
 from __future__ import annotations
 
 import asyncio
+import statistics
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from torch import Tensor
 
 from gossamer.comm.context import OPTIONAL, MethodState
-from gossamer.comm.syncers.downlink import KINDS, StepReceiver, sends_steps
-from gossamer.comm.syncers.letters import (
-    Letter,
-    LetterContext,
-    newest,
-    newest_vector,
-)
-from gossamer.comm.syncers.notes import AnswerNote, RestoreNote, UpdateNote
-from gossamer.comm.syncers.reports import (
-    MergeWatch,
-    StepTimes,
-    Unmerged,
+from gossamer.comm.syncers.downlink import UPDATES, StepReceiver, sends_steps
+from gossamer.comm.syncers.fragment_record import FragmentRecord, Work
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.merge_watch import MergeWatch, Unmerged
+from gossamer.comm.syncers.messages import (
+    Answer,
+    AnswerToRelay,
+    PaperPull,
+    Pull,
+    Report,
+    RestoredWeights,
+    RestoreRequest,
+    Update,
+    decode,
+    read,
+    reject,
+    send,
 )
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.shards import (
-    answer_restore,
-    in_charge,
-)
+from gossamer.comm.syncers.shards import in_charge
 from gossamer.comm.syncers.token_budget import RoundLength
 from gossamer.metrics import EFFECTIVE_STEPS
 from gossamer.mixing.fragments import Fragment
@@ -38,20 +41,20 @@ from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import TrainReport
 
 SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
+_STEPS_KEPT = 9  # a step's time is their median, so that a single interruption does not count
 
-Take = Callable[[Fragment, Letter], Awaitable[None]]
+Take = Callable[[Fragment, Update], Awaitable[None]]
 
 
 @dataclass(kw_only=True)
 class LearnerState(MethodState):
-    """The values last received by a learner [P], and counters of each fragment, int64.
+    """A learner's checkpoint.
 
     Args:
-        steps, tokens: done on the fragment, and in no update that was received.
+        anchor: the weights that it has last received [P].
+        steps, tokens: done on each fragment, and in no update that was received.
         versions: the version of the fragment as received: the global step of its last merge.
-        pulled: own step after which it was read for a merge whose update is not here yet; else -1.
-        heard: the global step of the newest update of it.
-        asked: the global step of the first pull since this learner (re)joined; -1: none.
+        pulled, heard, asked, owed, sent, carried, lacking: the `records` at the last boundary.
         step_times: seconds of the last steps.
         step: own steps so far, and those for whose time it has waited for a last merge.
         owner: whose counters these are; another worker's after a donation.
@@ -59,13 +62,9 @@ class LearnerState(MethodState):
         told: see `SharedRounds`.
         train_s: seconds of all own steps so far.
         settled_s: for each fragment, the part of `train_s` that was merged or discarded.
-        owed: by fragment, the `Pull` that is still to be answered.
-        sent: by fragment, `steps`, `tokens` and `train_s` at the answer whose update is awaited.
-        carried: by fragment, the steps that were kept when its last update came.
-        lacking: by fragment, the global step of an update for which exact values are needed.
         stale_steps: steps until its buffers count in a final model, after overwritten work.
         speedup_percent: `Replica.speedup` in the newest pull; 0 before the first.
-        buffers_sent: by chunk of the buffers, what `LearnerBuffers` knows of its last letter.
+        buffers_sent: by chunk of the buffers, what `LearnerBuffers` knows of its last message.
     """
 
     update_base: ClassVar[str] = "anchor"
@@ -92,9 +91,43 @@ class LearnerState(MethodState):
     speedup_percent: int = field(default=0, metadata=OPTIONAL)
     buffers_sent: dict[str, dict[str, int]] = field(default_factory=dict, metadata=OPTIONAL)
 
+    def records(self) -> Iterator[FragmentRecord]:
+        """Yield the fragments' records as `store` has left them."""
+        for p in range(len(self.versions)):
+            name, pull = str(p), None
+            if name in self.owed:
+                syncer, step, version, delay_max = self.owed[name]
+                pull = Pull(sender=syncer, step=step, part=p, version=version, delay_max=delay_max)
+            yield FragmentRecord(
+                p,
+                answered_at=int(self.pulled[p]),
+                update_step=int(self.heard[p]),
+                first_pull_step=int(self.asked[p]),
+                pull=pull,
+                sent=Work._make(self.sent[name]) if name in self.sent else None,
+                carried_steps=self.carried.get(name),
+                unusable_step=self.lacking.get(name),
+                needs_weights=name in self.lacking,
+            )
+
+    def store(self, records: list[FragmentRecord]) -> None:
+        """Write the fragments' records to the checkpoint's keys."""
+        self.owed, self.sent, self.carried, self.lacking = {}, {}, {}, {}
+        for p, record in enumerate(records):
+            self.pulled[p], self.heard[p] = record.answered_at, record.update_step
+            self.asked[p] = record.first_pull_step
+            if pull := record.pull:
+                self.owed[str(p)] = [pull.sender, pull.step, pull.version, pull.delay_max]
+            if record.sent is not None:
+                self.sent[str(p)] = list(record.sent)
+            if record.carried_steps is not None:
+                self.carried[str(p)] = record.carried_steps
+            if record.unusable_step is not None:
+                self.lacking[str(p)] = record.unusable_step
+
 
 class Learner(ABC):
-    """A learner's rounds, counters and letters, under either rule.
+    """A learner's rounds, counters and messages, under either rule.
 
     Attributes:
         lock: held while vectors and their counters are changed or read, as `ctx.compute` may wait.
@@ -120,8 +153,7 @@ class Learner(ABC):
             state.asked.zero_()  # from its own checkpoint, so earlier pulls were its own too
             for p in state.sent:
                 state.residuals.pop(SENT + p, None)
-            state.owed, state.sent, state.carried = {}, {}, {}
-            state.lacking = {}
+            state.owed, state.sent, state.carried, state.lacking = {}, {}, {}, {}
         if state.owner != ctx.worker:  # a donor's state: the donor reports that work
             state.owner = ctx.worker
             state.steps.zero_()
@@ -132,7 +164,8 @@ class Learner(ABC):
         state.settled_s = state.settled_s or [state.train_s] * len(fragments)
         self.unmerged = Unmerged(ctx, has_due_steps=rule.due_steps is not None)
         self.merges = MergeWatch(ctx, rule.schedule.period)
-        self.times = StepTimes(state.step_times)
+        self.records = list(state.records())
+        self._step_receiver = StepReceiver(ctx, state, self.records)
         self.length = RoundLength(ctx, state, rule)
 
     @abstractmethod
@@ -150,11 +183,13 @@ class Learner(ABC):
         is_in_round = False  # at a boundary a learner is saved, and may resume with its work
         if not ctx.continues:
             await self.receive()  # updates may have been merged during the state transfer
+            self.state.store(self.records)
         try:
             async for round_ in ctx.rounds(self.state):
                 is_in_round = True
                 self.length.begin_round(round_.index)
                 await self.train(round_.index)
+                self.state.store(self.records)
                 self.unmerged.end_round(round_.index)
                 is_in_round = False
             self.length.check()
@@ -165,15 +200,15 @@ class Learner(ABC):
                 self._discard_unmerged()
             ctx.record(f"{kept}_tokens", float(self.state.tokens.sum()))
 
-    def _newest_pull(self, syncer: int, numbers: int, within: range, p: int = 0) -> Letter | None:
-        """Take a pull whose note has so many `numbers`, beside a speedup."""
-        if not self.rule.tells_speedup:
-            return newest(self.ctx, syncer, "pull", numbers=numbers, part=p, within=within)
-        pull = newest(self.ctx, syncer, "pull", numbers=numbers + 1, part=p)
-        if pull is None or pull.note[0] not in within:
-            return None
-        self.state.speedup_percent = pull.note[-1]
-        return replace(pull, note=pull.note[:-1])
+    def _add_step_time(self, seconds: float) -> None:
+        self.state.step_times = [*self.state.step_times, seconds][-_STEPS_KEPT:]
+
+    def _step_ns(self) -> int:
+        return round(statistics.median(self.state.step_times) * 1e9)
+
+    def _send_report(self, report: Report) -> None:
+        for syncer in self.ctx.syncers:
+            send(self.ctx, syncer, report)
 
     def _show_speedup(self) -> None:
         """Give the replica the newest speedup; between steps, so that a replay has the same."""
@@ -195,7 +230,7 @@ class Learner(ABC):
         return syncers if self.rule.beside else (syncers[part.index % len(syncers)],)
 
     def _check_merges(self) -> None:
-        """After the last round: spoil the result if merges have ceased, or never began."""
+        """After the last round: mark the result as failed if merges ceased, or never began."""
         has_merge = bool((self.state.versions > 0).any())
         third = self.ctx.num_rounds * self.rule.schedule.period // 3
         harmless = min(APART_STEPS, third) if self.rule.due_steps is None else 0
@@ -206,25 +241,49 @@ class Learner(ABC):
         """Record the work that is lost with this learner: all that it has not sent."""
         state = self.state
         for part, settled_s in zip(self.fragments, state.settled_s, strict=True):
-            *_, sent_s = state.sent.get(str(part.index), [settled_s])
-            self._discard(part, state.train_s - sent_s)
+            sent = self.records[part.index].sent
+            self._discard(part, state.train_s - (sent.until_s if sent else settled_s))
 
     def _discard(self, part: Fragment, seconds: float) -> None:
         self.ctx.record("discarded_s", seconds * part.numel / self.state.anchor.numel())
 
     # ---------------------------------------------------------------------------------------- pulls
 
-    def _note_answer(self, p: int, step: int) -> AnswerNote:
-        """Note that fragment p is read now, for the pull of a global step."""
-        state = self.state
-        state.pulled[p] = state.step
+    def _accept(self, request: Pull | PaperPull | RestoreRequest) -> bool:
+        """Return whether a request is for a fragment that exists, and take a pull's speed-up."""
+        p = request.part if isinstance(request, Pull) else request.fragment
+        if p >= len(self.fragments):
+            reject(self.ctx, request.sender, f"it asks for fragment {p} of {len(self.fragments)}")
+            return False
+        if not isinstance(request, RestoreRequest) and request.speedup_percent is not None:
+            self.state.speedup_percent = request.speedup_percent
+        return True
+
+    def _new_answer(self, p: int, step: int) -> Answer:
+        """Return the answer to a global step's pull, without payload; fragment p is read now."""
+        state, record = self.state, self.records[p]
+        record.answered_at = state.step
         # The steps of a syncer that is back from an old checkpoint begin there.
-        if state.asked[p] < 0 or (step < state.asked[p] and self.ctx.rules.restores_any_merge):
-            state.asked[p] = step
-        return AnswerNote(int(state.versions[p]), int(state.steps[p]), int(state.tokens[p]))
+        is_earlier = step < record.first_pull_step and self.ctx.rules.restores_any_merge
+        if record.first_pull_step < 0 or is_earlier:
+            record.first_pull_step = step
+        steps, tokens, _ = self._unmerged_work(p)
+        return Answer(step=step, part=p, version=int(state.versions[p]), steps=steps, tokens=tokens)
+
+    def _unmerged_work(self, p: int) -> Work:
+        return Work(int(self.state.steps[p]), int(self.state.tokens[p]), self.state.train_s)
+
+    def _send_answer(self, syncer: int, answer: Answer, payload: Tensor) -> None:
+        """Send a `_new_answer` to a syncer, through the syncer at this site if there is one."""
+        home = in_charge(self.ctx, self.ctx.worker) if self.rule.beside else syncer
+        answer = replace(answer, payload=payload)
+        if home == syncer:
+            send(self.ctx, home, replace(answer, part=self.rule.answer_part(answer.part)))
+        else:
+            send(self.ctx, home, AnswerToRelay(**vars(answer), puller=syncer))
 
     async def _payload_of(self, part: Fragment, values: Tensor) -> Tensor:
-        """Return the payload of an answer with a fragment's copy; see `answer_pull`."""
+        """Return the payload of an `Answer` with a fragment's copy, which stays as it is."""
         encoding = self.ctx.encoding
 
         def encoded() -> Tensor:
@@ -236,53 +295,56 @@ class Learner(ABC):
         return values if encoding.is_exact else await self.ctx.compute(encoded)
 
     async def _answer_restore(self, syncer: int) -> None:
-        state = self.state
-        lost = newest(self.ctx, syncer, "restore", numbers=1, within=range(len(self.fragments)))
-        if lost is not None:
-            (p,) = lost.note
-            note = RestoreNote(int(state.versions[p]), state.trained)
-            await answer_restore(self.ctx, lost, self.fragments[p], state.anchor, note)
+        ctx, state = self.ctx, self.state
+        if (request := read(ctx, RestoreRequest, syncer)) and self._accept(request):
+            p = request.fragment
+            version, total = int(state.versions[p]), state.trained
+            weights = await ctx.compute(gather, state.anchor, self.fragments[p].slices)
+            restored = RestoredWeights(
+                step=request.step, part=p, payload=weights, version=version, total_tokens=total
+            )
+            send(ctx, syncer, restored)
 
     # -------------------------------------------------------------------------------------- updates
 
     async def _receive_updates(self, take: Take, *, waits: bool) -> None:
-        """Read the updates that are due, and ask for the values that could not follow."""
+        """Read the updates that are due, and ask for the weights of unusable ones."""
         syncers = self._senders()
         await self._read_updates(syncers, take)
         if sends_steps(self.ctx):
-            StepReceiver(self.ctx, self.state).ask(syncers, at_once=waits)
+            self._step_receiver.ask(syncers, at_once=waits)
 
     def _senders(self) -> list[int]:
         """Return the syncer that sends each fragment's updates."""
-        own = in_charge(self.ctx, self.ctx.worker) if self.rule.beside else None
-        return [self._syncers_of(part)[0] if own is None else own for part in self.fragments]
+        home = in_charge(self.ctx, self.ctx.worker) if self.rule.beside else None
+        return [self._syncers_of(part)[0] if home is None else home for part in self.fragments]
 
     async def _read_updates(self, syncers: list[int], take: Take) -> None:
         """Check and decode the updates that are due, and `take` each."""
-        for syncer, kind, p in self._letters(syncers):
-            if kind in KINDS and syncer in syncers[p : p + 1] and not self._is_early(p):
+        for syncer, kind, p in self._arrived(syncers):
+            if kind in UPDATES and syncer in syncers[p : p + 1] and not self._is_early(p):
                 await self._read_update(syncer, kind, self.fragments[p], take)
 
-    def _letters(self, syncers: list[int]) -> list[tuple[int, str, int]]:
-        """Return sender, kind and part of the letters to look at, in their order."""
+    def _arrived(self, syncers: list[int]) -> list[tuple[int, str, int]]:
+        """Return sender, kind and part of the messages to look at, in their order."""
         # Sorted, a fragment's exact values come before the step that may follow from them.
         return sorted(self.ctx.arrived())
 
     async def _read_update(self, syncer: int, kind: str, part: Fragment, take: Take) -> None:
         ctx, p = self.ctx, part.index
         if sends_steps(ctx):
-            update = await StepReceiver(ctx, self.state).take(syncer, kind, part)
+            update = await self._step_receiver.take(syncer, kind, part)
         else:
-            update = await newest_vector(ctx, syncer, kind, numbers=3, like=self.likes[p], part=p)
+            update = await decode(ctx, read(ctx, Update, syncer, p), self.likes[p])
         if update is not None:
             await take(part, update)
 
-    def _merged_tokens(self, p: int, note: UpdateNote) -> int:
+    def _merged_tokens(self, update: Update) -> int:
         """Return this learner's tokens that an update has, and the one before it had not."""
         # What was merged before the first pull came from an earlier process of this learner.
-        is_mine = 0 <= int(self.state.asked[p]) <= note.merged_in
-        is_new = note.merged_in > int(self.state.versions[p])
-        return note.merged_tokens if is_mine and is_new else 0
+        is_mine = 0 <= self.records[update.part].first_pull_step <= update.merged_in
+        is_new = update.merged_in > int(self.state.versions[update.part])
+        return update.merged_tokens if is_mine and is_new else 0
 
     def _write_anchor(self, part: Fragment, values: Tensor) -> Tensor:
         """Write an update to the anchor, and return its values."""
@@ -291,10 +353,10 @@ class Learner(ABC):
         # In a site each value is on its own rank now.
         return gather(anchor, part.slices) if isinstance(anchor, ShardedTensor) else values
 
-    def _settle(self, part: Fragment, merged: int, steps: int, tokens: int, until_s: float) -> None:
+    def _settle(self, part: Fragment, merged: int, replaced: Work) -> None:
         """Take the work that an update has replaced off the counters; `merged` tokens are in it."""
-        state = self.state
-        p = part.index
+        state, p = self.state, part.index
+        steps, tokens, until_s = replaced
         # Below zero where an update came between answer and merge: those counted as discarded.
         self.ctx.record("discarded_tokens", float(tokens - merged))
         overwritten = (1 - self.rule.blend) * (1 - merged / max(1, tokens))

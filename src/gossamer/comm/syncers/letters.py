@@ -22,14 +22,12 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
 
-from gossamer.codec import encoded
-from gossamer.comm.coding import AS_IS, Coding
 from gossamer.comm.context import Context, Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
@@ -37,9 +35,8 @@ from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.training.turn import Turn
 
 NOTHING = torch.zeros(1, dtype=torch.uint8, device="cpu")
-"""The payload of letters that have only a note."""
+"""The payload of letters that have only a header."""
 
-COUNTS = range(2**63)  # what the numbers of a note usually are
 LOST = -1  # the version of values that a syncer has lost with its disk; older than all others
 _DOUBLINGS_MAX = 10
 
@@ -66,7 +63,7 @@ class Letter:
     Args:
         src: the sender's peer id.
         step: larger ones are newer.
-        note: small numbers that say what the payload is; they are there without numerics too.
+        note: the header, whose numbers `gossamer.comm.syncers.messages` names.
         payload: the receiver's own.
         process_id: the id of its sender's process; empty in the simulator.
     """
@@ -159,7 +156,7 @@ class LetterContext(Context, Mail, Protocol):
         """Warn the user of a problem that does not end the run; once for each topic."""
 
     def spoil(self, cause: str) -> None:
-        """Mark this worker's result as spoilt: it is written, and the run ends with this error."""
+        """Mark this worker's result as failed: it is written, and the run ends with this error."""
 
     def warn_of(self, src: int, error: PayloadCorrupt) -> None:
         """Warn the user that a letter was invalid; once for each sender."""
@@ -179,114 +176,3 @@ def with_letters(ctx: Context) -> LetterContext:
     if not isinstance(ctx, LetterContext):
         raise ConfigError("methods with a syncer need a runtime that has letters")
     return ctx
-
-
-def payload_of(ctx: LetterContext, values: Tensor) -> Tensor:
-    """Encode `values` as the payload of a letter from this process; see `newest`."""
-    return encoded(values, _codec_of(ctx, ctx.worker))
-
-
-def _codec_of(ctx: LetterContext, peer_id: int) -> str:
-    return ctx.encoding.codec_down if peer_id in ctx.syncers else ctx.encoding.codec
-
-
-def newest(
-    ctx: LetterContext,
-    src: int,
-    kind: str,
-    *,
-    numbers: int,
-    like: Tensor = NOTHING,
-    part: int = 0,
-    coding: Coding | None = None,
-    within: range = COUNTS,
-) -> Letter | None:
-    """Take the newest letter as `Mail.poll` does, and check and decode it.
-
-    One that is damaged counts as lost: its note has not so many `numbers`, all `within` a range, or
-    its payload is not of so many values as `like`, in `coding` or else the encoding of its sender.
-    It is read at once; for a letter with a part of the model, see `newest_vector`.
-    """
-    letter = ctx.poll(src, kind, part)
-    if letter is None:
-        return None
-    if coding is None:
-        coding = AS_IS if like is NOTHING else Coding(_codec_of(ctx, src))
-    try:
-        _check_note(letter, kind, numbers, within)
-        return _decoded(letter, coding, like)
-    except PayloadCorrupt as error:
-        _note_damaged(ctx, src, error)
-        return None
-
-
-async def newest_vector(
-    ctx: LetterContext,
-    src: int,
-    kind: str,
-    *,
-    numbers: int,
-    like: Tensor,
-    part: int = 0,
-    coding: Coding | None = None,
-    within: range = COUNTS,
-    step: int | None = None,
-    decodes: bool = True,
-) -> Letter | None:
-    """Take the newest letter as `newest` does, and check and decode it by `ctx.compute`.
-
-    With a `step`, a letter of another step is dropped unread: it may rightly have another size.
-    Without `decodes`, a payload that can be decoded block by block is only checked.
-    """
-    letter = ctx.poll(src, kind, part)
-    if letter is None or step not in (None, letter.step):
-        return None
-    return await checked_letter(
-        ctx, letter, kind, numbers=numbers, like=like, coding=coding, within=within, decodes=decodes
-    )
-
-
-async def checked_letter(
-    ctx: LetterContext,
-    letter: Letter,
-    kind: str,
-    *,
-    numbers: int,
-    like: Tensor,
-    coding: Coding | None = None,
-    within: range = COUNTS,
-    decodes: bool = True,
-) -> Letter | None:
-    """Return a letter that was taken, decoded; None if it is damaged. See `newest_vector`."""
-    src = letter.src
-    try:
-        _check_note(letter, kind, numbers, within)
-        coding = coding or Coding(_codec_of(ctx, src))
-        return await ctx.compute(_decoded, letter, coding, like, decodes=decodes)
-    except PayloadCorrupt as error:
-        _note_damaged(ctx, src, error)
-        return None
-
-
-async def newest_unencoded(
-    ctx: LetterContext, src: int, kind: str, *, numbers: int, like: Tensor, part: int = 0
-) -> Letter | None:
-    """Take the newest letter as `newest_vector` does, of a kind that is sent without a codec."""
-    return await newest_vector(ctx, src, kind, numbers=numbers, like=like, part=part, coding=AS_IS)
-
-
-def _check_note(letter: Letter, kind: str, numbers: int, within: range) -> None:
-    if len(letter.note) != numbers or not all(number in within for number in letter.note):
-        raise PayloadCorrupt(f"a {kind!r} letter cannot have the note {letter.note[:8]}")
-
-
-def _decoded(letter: Letter, coding: Coding, like: Tensor, *, decodes: bool = True) -> Letter:
-    vector = coding.of(like)
-    read = vector.read if decodes or not vector.goes_by_blocks else vector.accept
-    values = read(letter.payload)
-    return letter if values is letter.payload else replace(letter, payload=values)
-
-
-def _note_damaged(ctx: LetterContext, src: int, error: PayloadCorrupt) -> None:
-    ctx.record("damaged_letters", 1.0)
-    ctx.warn_of(src, error)

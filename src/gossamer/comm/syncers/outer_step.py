@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from gossamer.comm.syncers.notes import WHOLE_RUN
+from gossamer.comm.syncers.messages import WHOLE_RUN
 from gossamer.outer.fused import fused_add_
 from gossamer.outer.nesterov import nesterov_step_on_
 from gossamer.outer.rule import OuterValues

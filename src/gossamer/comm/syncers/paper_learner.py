@@ -6,22 +6,14 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.downlink import sends_steps
 from gossamer.comm.syncers.learner import Learner, LearnerState
-from gossamer.comm.syncers.letters import (
-    Letter,
-    LetterContext,
-)
-from gossamer.comm.syncers.notes import AnswerNote, UpdateNote
-from gossamer.comm.syncers.reports import (
-    send_report,
-)
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.messages import Answer, PaperPull, Report, Update, read
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.shards import (
-    answer_pull,
-)
 from gossamer.mixing.fragments import Fragment
-from gossamer.training.layout import gather, scatter
+from gossamer.training.layout import gather, scatter, subtract_from_
 from gossamer.training.replica import TrainReport
 
 _REPEAT_S, _REPEATS_MAX = 5.0, 32  # of a waiting learner's report: least pause; in a deadline
@@ -78,12 +70,12 @@ class PaperLearner(Learner):
         self._show_speedup()
         began_s = self.ctx.now()
         report = await self.ctx.train(1, in_parts=self.copy is None)
-        self.times.add(self.ctx.now() - began_s)
+        self._add_step_time(self.ctx.now() - began_s)
         self.merges.step()
         return replace(report, num_steps=1)  # even if a program's loop has ended
 
     def _report(self, report: TrainReport) -> None:
-        send_report(self.ctx, self.state.step, self.times)
+        self._send_report(Report(step=self.state.step, step_ns=self._step_ns()))
         self.length.add(1, report.num_samples)
 
     # ---------------------------------------------------------------------------------------- pulls
@@ -101,10 +93,8 @@ class PaperLearner(Learner):
 
     async def _answer_requests(self) -> None:
         for syncer in self.ctx.syncers:
-            pull = self._newest_pull(syncer, 1, range(len(self.fragments)))
-            if pull is not None:
-                (p,) = pull.note
-                await self._answer(syncer, pull.step, self.fragments[p])
+            if (pull := read(self.ctx, PaperPull, syncer)) and self._accept(pull):
+                await self._answer(syncer, pull.step, self.fragments[pull.fragment])
             await self._answer_restore(syncer)
 
     @property
@@ -113,12 +103,19 @@ class PaperLearner(Learner):
         return self.ctx.replica.parameters if self.copy is None else self.copy
 
     async def _answer(self, syncer: int, step: int, part: Fragment) -> None:
-        await self._send(syncer, step, part, self._note_answer(part.index, step))
+        await self._send(syncer, part, self._new_answer(part.index, step))
 
-    async def _send(self, syncer: int, step: int, part: Fragment, note: AnswerNote) -> None:
+    async def _send(self, syncer: int, part: Fragment, answer: Answer) -> None:
         await self.ctx.refresh_parameters(part.slices)
-        values = (self.state.anchor, self._stepped)
-        await answer_pull(self.ctx, self.rule, part, values, note, syncer=syncer, step=step)
+        self._send_answer(syncer, answer, await self.ctx.compute(self._encode, part))
+
+    def _encode(self, part: Fragment) -> Tensor:
+        """Return the payload of an `Answer`, straight from the parameters."""
+        values = gather(self._stepped, part.slices)
+        if not self.ctx.encoding.is_exact and not values.is_meta:
+            values = subtract_from_(self.state.anchor, part.slices, values)
+        check_finite(self.ctx, values, "fragment")
+        return self.ctx.encoding.posted(str(part.index), values)
 
     # -------------------------------------------------------------------------------------- updates
 
@@ -129,33 +126,32 @@ class PaperLearner(Learner):
     async def _receive(self) -> None:
         await self._receive_updates(self._apply, waits=self.rule.in_step)
 
-    def _letters(self, syncers: list[int]) -> list[tuple[int, str, int]]:
+    def _arrived(self, syncers: list[int]) -> list[tuple[int, str, int]]:
         ctx = self.ctx
         if sends_steps(ctx):
-            return super()._letters(syncers)
+            return super()._arrived(syncers)
         # One look is cheaper than a poll for each fragment, but is not on older tapes.
         came = {p for *_, p in ctx.arrived()} if ctx.rules.works_beside_steps else None
-        return [(own, "update", p) for p, own in enumerate(syncers) if came is None or p in came]
+        return [(s, Update.kind, p) for p, s in enumerate(syncers) if came is None or p in came]
 
-    async def _apply(self, part: Fragment, update: Letter) -> None:
+    async def _apply(self, part: Fragment, update: Update) -> None:
         """Note an update, and adopt its values if they are newer."""
         ctx, state, p = self.ctx, self.state, part.index
         # A syncer that is back from an old checkpoint repeats steps that nobody waits for.
         is_monotonic = self.rule.in_step and ctx.rules.restores_any_merge
-        state.heard[p] = max(update.step, int(state.heard[p]) if is_monotonic else 0)
-        state.pulled[p] = -1
-        note = UpdateNote(*update.note)
-        if note.version <= int(state.versions[p]):
+        record = self.records[p]
+        record.update_step = max(update.step, record.update_step if is_monotonic else 0)
+        record.answered_at = -1
+        if update.version <= int(state.versions[p]):
             return
         await ctx.refresh_parameters(part.slices, to_write=True)
-        await self._update(part, update.payload, self._merged_tokens(p, note))
-        state.versions[p] = note.version
+        await self._update(part, update.payload, self._merged_tokens(update))
+        state.versions[p] = update.version
 
     async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
         """Apply an update that has `merged` tokens of this learner."""
-        state, p = self.state, part.index
         await self.ctx.compute(self._write, part, values)
-        self._settle(part, merged, int(state.steps[p]), int(state.tokens[p]), state.train_s)
+        self._settle(part, merged, self._unmerged_work(part.index))
 
     def _write(self, part: Fragment, values: Tensor) -> None:
         self._write_parameters(part, self._write_anchor(part, values))
@@ -172,7 +168,7 @@ class PaperLearner(Learner):
         due_steps, step = self.rule.due_steps or 0, self.state.step + self._steps_ahead
         if self.rule.in_step:
             return self.rule.schedule.steps_since(p, step) < due_steps
-        pulled = int(self.state.pulled[p])
+        pulled = self.records[p].answered_at
         return pulled >= 0 and step < pulled + due_steps
 
     async def _await_due(self) -> None:
@@ -184,9 +180,9 @@ class PaperLearner(Learner):
         until_s = ctx.now() + ctx.deadline
         pause_s = max(_REPEAT_S, ctx.deadline / _REPEATS_MAX)
         p = self.rule.schedule.due(step)
-        while p is not None and state.heard[p] < step and ctx.now() < until_s:
+        while p is not None and self.records[p].update_step < step and ctx.now() < until_s:
             before, seen = seen, await ctx.mail(seen, min(pause_s, until_s - ctx.now()))
             if seen == before and ctx.rules.syncers_catch_up:
                 # A syncer that has restarted waits for this report, and no next one will come.
-                send_report(ctx, state.step, self.times)
+                self._send_report(Report(step=state.step, step_ns=self._step_ns()))
             await self.receive()

@@ -12,11 +12,12 @@ class MergeRule:
     """The timing of pulls, merges and updates; see `gossamer.methods.decoupled_diloco`.
 
     Args:
-        due_steps: tau; None: as long as the transfers take (`gossamer.comm.syncers.overlap`).
+        due_steps: tau; None: as long as the transfers take (`gossamer.comm.syncers.merge_policy`).
         in_step: learners wait for an update that is late.
         beside: each syncer is at the site of its own learners.
         is_frequent: merges come by `merge_interval`, and not once in the period of `schedule`.
-        tells_speedup: a pull's note ends with `Replica.speedup`, in percent.
+        tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
+        has_data_weights: each learner has a fixed share in a merge, however slow it is.
     """
 
     schedule: Schedule
@@ -28,9 +29,10 @@ class MergeRule:
     beside: bool
     is_frequent: bool = False
     tells_speedup: bool = False
+    has_data_weights: bool = False
 
     def answer_part(self, fragment: int, learner: int = 0) -> int:
-        """Return the `part` of an answer's letter, such that no awaited one replaces another.
+        """Return the `part` of an `Answer`, such that no awaited one replaces another.
 
         Args:
             learner: whose answer it is, where a syncer relays it.

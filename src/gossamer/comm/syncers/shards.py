@@ -10,7 +10,7 @@ all-reduce by direct exchange: each syncer sends 2 (S-1)/S of the values, encode
 same bits. What passes between a learner and the syncer at its site is exact.
 
 With `ByLearner` any syncer can do another's part. While one is away the next one serves its
-learners and merges its fragments; one that is back asks for what it has missed. Letters may be
+learners and merges its fragments; one that is back asks for what it has missed. Messages may be
 lost, and two syncers may for a moment both believe that they are in charge. So a result names the
 values that it is a step from, by a checksum: a syncer that holds others asks for the whole
 fragment, and takes part with weight zero until it has it. Of two copies the one with the later
@@ -31,27 +31,30 @@ from torch import Tensor
 
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import AS_IS, Coding
-from gossamer.comm.shown import check_finite
-from gossamer.comm.syncers.letters import (
-    LOST,
-    NOTHING,
-    Letter,
-    LetterContext,
-    newest,
-    newest_vector,
+from gossamer.comm.syncers.letters import LOST, LetterContext
+from gossamer.comm.syncers.messages import (
+    Answer,
+    AnswerToRelay,
+    Copy,
+    CopyRequest,
+    MergedGradient,
+    RelayedAnswer,
+    RestoredWeights,
+    decode,
+    read,
+    reject,
+    send,
 )
-from gossamer.comm.syncers.notes import AnswerNote, RestoreNote, ShareNote
 from gossamer.comm.syncers.outer_step import Occasion, OuterStep
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.traffic import CONTROL
 from gossamer.errors import EncodingError
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, scatter, subtract_from_
 
 LEARNERS_MAX = 127
-"""Learners of syncers that divide them: the note of a letter has two numbers for each."""
+"""Learners of syncers that divide them: the header of a `Copy` has two numbers for each."""
 
-_MARKS = 2**62  # a note's numbers have 64 bits with their sign
+_CHECKSUMS = 2**62  # a header's numbers have 64 bits with their sign
 
 
 class Merging(Protocol):
@@ -72,75 +75,14 @@ def in_charge(ctx: LetterContext, index: int) -> int:
     return next((syncer for syncer in order if syncer in present), order[0])
 
 
-async def answer_pull(
-    ctx: LetterContext,
-    rule: MergeRule,
-    part: Fragment,
-    values: tuple[Tensor, Tensor],
-    note: AnswerNote,
-    *,
-    syncer: int,
-    step: int,
-) -> None:
-    """Send a learner's fragment to a syncer, through the syncer at its site if there is one.
-
-    Args:
-        values: [P] as they were last received, and as they are now. Where there is a codec the
-            difference is sent: few bits would put the values themselves on a coarse grid, and what
-            a syncer's codec has lost is no progress of the learner's.
-        syncer, step: the sender and the global step of the pull.
-    """
-    payload = await ctx.compute(_pulled, ctx, part, *values)
-    post_answer(ctx, rule, part, payload, note, syncer=syncer, step=step)
-
-
-def post_answer(
-    ctx: LetterContext,
-    rule: MergeRule,
-    part: Fragment,
-    payload: Tensor,
-    note: AnswerNote,
-    *,
-    syncer: int,
-    step: int,
-) -> None:
-    """Send a payload like that of `answer_pull`."""
-    home = in_charge(ctx, ctx.worker) if rule.beside else syncer
-    if home == syncer:
-        ctx.post(home, "fragment", payload, step=step, part=rule.answer_part(part.index), note=note)
-    else:
-        ctx.post(home, "relayed", payload, step=step, part=part.index, note=(*note, syncer))
-
-
-def _pulled(ctx: LetterContext, part: Fragment, received: Tensor, now: Tensor) -> Tensor:
-    """Return the payload of `answer_pull`."""
-    values = gather(now, part.slices)
-    if not ctx.encoding.is_exact and not values.is_meta:
-        values = subtract_from_(received, part.slices, values)
-    check_finite(ctx, values, "fragment")
-    return ctx.encoding.posted(str(part.index), values)
-
-
-async def answer_restore(
-    ctx: LetterContext, request: Letter, part: Fragment, received: Tensor, note: RestoreNote
-) -> None:
-    """Give a syncer that has lost a fragment the values that a learner has last received.
-
-    Args:
-        received: [P].
-    """
-    payload = await ctx.compute(gather, received, part.slices)
-    ctx.post(request.src, "received", payload, step=request.step, part=part.index, note=note)
-
-
-def _latest_received(answers: Sequence[Letter]) -> int:
+def _latest_received(answers: Sequence[Answer]) -> int:
     """Return the version of the latest merge that the learners of these answers have."""
-    return max((AnswerNote.of(answer).version for answer in answers), default=0)
+    return max((answer.version for answer in answers), default=0)
 
 
-def _shares(answers: Sequence[Letter]) -> dict[int, ShareNote]:
-    """Return the notes of the answers that other syncers have relayed, by learner."""
-    return {a.src: ShareNote(*a.note) for a in answers if a.note != AnswerNote.of(a)}
+def _copy_versions(answers: Sequence[Answer]) -> list[int]:
+    """Return the versions that the syncers have which have relayed any of these answers."""
+    return [answer.copy_version for answer in answers if isinstance(answer, RelayedAnswer)]
 
 
 class ByFragment:
@@ -169,18 +111,24 @@ class ByFragment:
         return False
 
     def answer_key(self, learner: int, part: Fragment) -> tuple[int, str, int]:
-        """Return sender, kind and part of the letter that brings a learner's answer."""
-        return learner, "fragment", self._rule.answer_part(part.index)
+        """Return sender, kind and part of the message that brings a learner's answer."""
+        return learner, Answer.kind, self._rule.answer_part(part.index)
 
-    async def answer(self, learner: int, part: Fragment, step: int | None = None) -> Letter | None:
+    async def answer(self, learner: int, part: Fragment, step: int) -> Answer | None:
         """Take a learner's answer to the pull of a global step, if it has come."""
-        like = self._state.point[: part.numel]
-        key = self._rule.answer_part(part.index)
-        return await newest_vector(
-            self._ctx, learner, "fragment", numbers=3, like=like, part=key, step=step, decodes=False
-        )
+        sender, kind, key = self.answer_key(learner, part)
+        is_relayed = kind == RelayedAnswer.kind
+        answer = read(self._ctx, RelayedAnswer if is_relayed else Answer, sender, key)
+        if answer is None or answer.step != step:  # another pull's may rightly have another size
+            return None
+        coding = Coding(self._ctx.encoding.codec_across) if is_relayed else None
+        answer = await decode(self._ctx, answer, self._like(part), coding, lazily=True)
+        return answer and replace(answer, sender=learner)
 
-    async def outer_gradients(self, part: Fragment, answers: Sequence[Letter]) -> list[Letter]:
+    def _like(self, part: Fragment) -> Tensor:
+        return self._state.point[: part.numel]
+
+    async def outer_gradients(self, part: Fragment, answers: Sequence[Answer]) -> list[Answer]:
         """Return answers with outer gradients: the syncer's own value minus the learner's."""
         return [
             replace(answer, payload=await self._outer_gradient(part, answer.payload))
@@ -188,11 +136,11 @@ class ByFragment:
         ]
 
     async def _outer_gradient(self, part: Fragment, given: Tensor) -> Tensor:
-        if given.is_meta or not self._ctx.encoding.is_exact:  # see `answer_pull`
+        if given.is_meta or not self._ctx.encoding.is_exact:  # see `Answer`
             return given
         return await self._ctx.compute(subtract_from_, self._state.point, part.slices, given)
 
-    def is_outdated(self, part: Fragment, answers: Sequence[Letter], cycle: int) -> bool:
+    def is_outdated(self, part: Fragment, answers: Sequence[Answer], cycle: int) -> bool:
         """Return whether a fragment is lost, or a learner has a later merge of it.
 
         Args:
@@ -206,18 +154,15 @@ class ByFragment:
         """Return whether to leave another syncer one more cycle to send a lost fragment."""
         return False
 
-    async def received(self, learner: int, part: Fragment) -> Letter | None:
-        """Take a learner's newest `answer_restore`, if one has come."""
-        ctx = self._ctx
-        like = self._state.point[: part.numel]
-        return await newest_vector(
-            ctx, learner, "received", numbers=2, like=like, part=part.index, coding=AS_IS
-        )
+    async def received(self, learner: int, part: Fragment) -> RestoredWeights | None:
+        """Take a learner's newest answer to a `RestoreRequest`, if one has come."""
+        weights = read(self._ctx, RestoredWeights, learner, part.index)
+        return await decode(self._ctx, weights, self._like(part), AS_IS)
 
-    def restore(self, part: Fragment, received: Letter) -> None:
+    def restore(self, part: Fragment, received: RestoredWeights) -> None:
         """Take a learner's values of a fragment if they are newer; the momentum begins at zero."""
         state = self._state
-        version = RestoreNote(*received.note).version
+        version = received.version
         if version > int(state.versions[part.index]):
             scatter(state.point, part.slices, received.payload)
             scatter(state.momentum, part.slices, torch.zeros_like(received.payload))
@@ -235,7 +180,7 @@ class ByFragment:
         """Send the result of a global step to the other syncers."""
 
     async def serve(self) -> None:
-        """Handle the letters that other syncers wait on; called before each wait of this one."""
+        """Handle the messages that other syncers wait for; called before each wait."""
 
 
 class ByLearner(ByFragment):
@@ -266,16 +211,16 @@ class ByLearner(ByFragment):
         self._broadcast = tell
         self._encoding = replace(ctx.encoding, codec=ctx.encoding.codec_across)
         self._coding = Coding(self._encoding.codec)
-        self._marks: dict[int, int] = {}  # by fragment, where known: see `_mark`
+        self._checksums: dict[int, int] = {}  # by fragment, where known: see `_checksum`
         self._sought: dict[int, int] = {}  # by fragment: a version that may be lost
         self._awaited: set[int] = set()  # see `awaits_copy`
         self._restored: set[int] = set()  # fragments that the other copies have yet to hear of
-        self._result: tuple[int, Tensor] | None = None  # mark before the merge, and the payload
+        self._result: tuple[int, Tensor] | None = None  # `base_checksum` and the payload
         self._handlers = {
-            "relayed": self._relay,
-            "merged": self._follow,
-            "behind": self._compare,
-            "whole": self._adopt,
+            AnswerToRelay.kind: self._relay,
+            MergedGradient.kind: self._follow,
+            CopyRequest.kind: self._compare,
+            Copy.kind: self._adopt,
         }
         for part in fragments:  # it may be back from a crash
             self._ask(part, self._others())
@@ -298,56 +243,36 @@ class ByLearner(ByFragment):
         home = in_charge(self._ctx, learner)
         if home == self._ctx.worker:
             return super().answer_key(learner, part)
-        return home, "share", self._rule.answer_part(part.index, learner)
+        return home, RelayedAnswer.kind, self._rule.answer_part(part.index, learner)
 
     def _content(self, part: Fragment) -> Tensor:
         """Return a fragment's values and momentum."""
         state = self._state
         return torch.cat([gather(state.point, part.slices), gather(state.momentum, part.slices)])
 
-    def _mark(self, part: Fragment) -> int:
+    def _checksum(self, part: Fragment) -> int:
         """Return a checksum of a fragment's values, momentum and version, to compare copies."""
-        if part.index not in self._marks:
+        if part.index not in self._checksums:
             found = checksum(self._content(part)) * 1_000_003 + self.version(part)
-            self._marks[part.index] = found % _MARKS
-        return self._marks[part.index]
+            self._checksums[part.index] = found % _CHECKSUMS
+        return self._checksums[part.index]
 
-    async def _computed_mark(self, part: Fragment) -> int:
-        """Return `_mark`, by `ctx.compute` where it is not known."""
-        known = self._marks.get(part.index)
-        return await self._ctx.compute(self._mark, part) if known is None else known
+    async def _computed_checksum(self, part: Fragment) -> int:
+        """Return `_checksum`, by `ctx.compute` where it is not known."""
+        known = self._checksums.get(part.index)
+        return await self._ctx.compute(self._checksum, part) if known is None else known
 
     # ------------------------------------------------------------------------ what it merges itself
 
-    async def answer(self, learner: int, part: Fragment, step: int | None = None) -> Letter | None:
-        ctx = self._ctx
-        home = in_charge(self._ctx, learner)
-        if home == ctx.worker:
-            return await super().answer(learner, part, step)
-        like = self._state.point[: part.numel]
-        key = self._rule.answer_part(part.index, learner)
-        share = await newest_vector(
-            ctx,
-            home,
-            "share",
-            numbers=5,
-            like=like,
-            part=key,
-            coding=self._coding,
-            step=step,
-            decodes=False,
-        )
-        return None if share is None else replace(share, src=learner)
-
-    async def outer_gradients(self, part: Fragment, answers: Sequence[Letter]) -> list[Letter]:
+    async def outer_gradients(self, part: Fragment, answers: Sequence[Answer]) -> list[Answer]:
         """Return outer gradients from this copy's values; those from others have no weight.
 
         None are returned where a learner or syncer has a later merge than this copy. This syncer
         then asks for that merge; see `is_outdated` if no syncer has it.
         """
         p, restores = part.index, self._ctx.rules.restores_any_merge
-        shares = _shares(answers)
-        latest = max([_latest_received(answers), *(s.copy_version for s in shares.values())])
+        copies = _copy_versions(answers)
+        latest = max([_latest_received(answers), *copies])
         if latest > self.version(part) and (restores or latest > self._sought.get(p, 0)):
             self._sought[p] = latest
             if not (restores and self._is_copy_coming(part)):
@@ -355,22 +280,22 @@ class ByLearner(ByFragment):
             return []
         if restores and p in self._restored:
             self._restored.remove(p)
-            if shares:  # of older copies: a merge now would discard the other sites' work
+            if copies:  # which are older: a merge now would discard the other sites' work
                 return []
-        given: list[Letter] = []
+        given: list[Answer] = []
         for answer in answers:
-            if (share := shares.get(answer.src)) is None:
+            if not isinstance(answer, RelayedAnswer):
                 given += await super().outer_gradients(part, [answer])
+            elif answer.copy_checksum == await self._computed_checksum(part):
+                given.append(answer)
             else:
-                is_alike = share.copy_mark == await self._computed_mark(part)
-                note = AnswerNote.of(answer) if is_alike else AnswerNote(share.version, 0, 0)
-                given.append(replace(answer, note=note))
+                given.append(replace(answer, steps=0, tokens=0))
         return given
 
-    def is_outdated(self, part: Fragment, answers: Sequence[Letter], cycle: int) -> bool:
+    def is_outdated(self, part: Fragment, answers: Sequence[Answer], cycle: int) -> bool:
         """Count a learner's later merge only if no syncer has it: a copy has the momentum too."""
         latest = _latest_received(answers)
-        copies = [share.copy_version for share in _shares(answers).values()]
+        copies = _copy_versions(answers)
         if self._ctx.rules.restores_any_merge and latest > max([self.version(part), *copies]):
             has_asked = copies or latest <= self._sought.get(part.index, 0) or not self._others()
             if has_asked and not self._is_copy_coming(part):
@@ -378,29 +303,31 @@ class ByLearner(ByFragment):
         return super().is_outdated(part, (), cycle)
 
     def _is_copy_coming(self, part: Fragment) -> bool:
-        letters = (*self._ctx.arriving(), *self._ctx.arrived())
-        return any(kind in ("whole", "merged") and p == part.index for _, kind, p in letters)
+        keys = (*self._ctx.arriving(), *self._ctx.arrived())
+        return any(
+            kind in (Copy.kind, MergedGradient.kind) and p == part.index for _, kind, p in keys
+        )
 
     def awaits_copy(self, part: Fragment) -> bool:
         is_first = part.index not in self._awaited and int(self._state.versions[part.index]) == LOST
         self._awaited.add(part.index)
         return is_first and bool(self._others())
 
-    def restore(self, part: Fragment, received: Letter) -> None:
+    def restore(self, part: Fragment, received: RestoredWeights) -> None:
         super().restore(part, received)
         self._restored.add(part.index)
-        self._marks.pop(part.index, None)
+        self._checksums.pop(part.index, None)
 
     def agree(self, part: Fragment, delta: Tensor) -> Tensor:
         written = self._encoding.coding(f"merged.{part.index}", delta).of(delta)
         payload = written.encode(written.source)
         written.feed_back(payload)
-        self._result = self._mark(part), payload
+        self._result = self._checksum(part), payload
         return written.decode(payload)
 
     def _empty_result(self, part: Fragment) -> tuple[int, Tensor]:
-        nothing = torch.zeros_like(self._state.point[: part.numel])
-        return self._mark(part), self._coding.of(nothing).encode(nothing)
+        nothing = torch.zeros_like(self._like(part))
+        return self._checksum(part), self._coding.of(nothing).encode(nothing)
 
     async def hand_on(self, part: Fragment, step: int) -> None:
         state = self._state
@@ -408,12 +335,22 @@ class ByLearner(ByFragment):
         if self._result is None:  # nobody was in it; learners in step wait for just that news
             self._result = await self._ctx.compute(self._empty_result, part)
         else:
-            self._marks.pop(p, None)
+            self._checksums.pop(p, None)
         (before, payload), self._result = self._result, None
         merged_tokens = state.merged_tokens[p] * (state.merged_in[p] == step)
+        occasion = self._outer.occasion
+        merged = MergedGradient(
+            step=step,
+            part=p,
+            payload=payload,
+            base_checksum=before,
+            merge_kind=occasion.kind,
+            steps=occasion.steps,
+            progress=occasion.progress,
+            tokens=tuple(merged_tokens.tolist()),
+        )
         for syncer in self._others():
-            note = (before, *self._outer.occasion, *merged_tokens.tolist())
-            self._ctx.post(syncer, "merged", payload, step=step, part=p, note=note)
+            send(self._ctx, syncer, merged)
 
     # ------------------------------------------------------------------------- what others wait for
 
@@ -425,9 +362,8 @@ class ByLearner(ByFragment):
     async def _relay(self, learner: int, part: Fragment) -> None:
         """Pass a learner's outer gradient on to the syncer that has asked for it."""
         ctx = self._ctx
-        like = self._state.point[: part.numel]
-        given = await newest_vector(ctx, learner, "relayed", numbers=4, like=like, part=part.index)
-        if given is None or (asker := given.note[-1]) not in self._others():
+        given = await decode(ctx, read(ctx, AnswerToRelay, learner, part.index), self._like(part))
+        if given is None or given.puller not in self._others():
             return
         delta = await self._outer_gradient(part, given.payload)
         try:
@@ -435,82 +371,84 @@ class ByLearner(ByFragment):
         except EncodingError:  # too large for the codec: its learner has diverged
             ctx.record("damaged_letters", 1.0)
             return
-        note = ShareNote(*AnswerNote.of(given), self.version(part), await self._computed_mark(part))
-        key = self._rule.answer_part(part.index, learner)
-        ctx.post(asker, "share", payload, step=given.step, part=key, note=note)
+        relayed = RelayedAnswer(
+            step=given.step,
+            part=self._rule.answer_part(part.index, learner),
+            payload=payload,
+            version=given.version,
+            steps=given.steps,
+            tokens=given.tokens,
+            copy_version=self.version(part),
+            copy_checksum=await self._computed_checksum(part),
+        )
+        send(ctx, given.puller, relayed)
 
     async def _follow(self, syncer: int, part: Fragment) -> None:
         """Take the outer step that another syncer has merged, or ask for the whole fragment."""
         state = self._state
         p = part.index
-        like = self._state.point[: part.numel]
-        first = 1 + len(Occasion._fields)
-        numbers = first + state.merged_in.shape[1]
-        merged = await newest_vector(
-            self._ctx, syncer, "merged", numbers=numbers, like=like, part=p, coding=self._coding
-        )
-        if merged is None or merged.step <= self.version(part):
+        merged = read(self._ctx, MergedGradient, syncer, p)
+        merged = await decode(self._ctx, merged, self._like(part), self._coding)
+        if merged is None or not self._is_usable(merged, merged.tokens):
             return
-        (before, *occasion), tokens = merged.note[:first], merged.note[first:]
+        tokens = merged.tokens
         for learner, count in enumerate(tokens):
             self._encoding.settle(f"{learner}.{p}", is_merged=count > 0)
-        if before != await self._computed_mark(part):
+        if merged.base_checksum != await self._computed_checksum(part):
             self._ask(part, [syncer])
             return
         if any(tokens):
-            self._outer.occasion = Occasion(*occasion)
+            self._outer.occasion = Occasion(merged.merge_kind, merged.steps, merged.progress)
             await self._ctx.compute(self._take_step, part, merged.payload)
             is_in = torch.tensor(tokens, device="cpu") > 0
             state.merged_in[p, is_in] = state.versions[p] = merged.step
             state.merged_tokens[p, is_in] = torch.tensor(tokens, device="cpu")[is_in]
-            self._marks.pop(p, None)
+            self._checksums.pop(p, None)
         await self._broadcast(part, merged.step)
+
+    def _is_usable(self, message: Copy | MergedGradient, by_learner: Sequence[int]) -> bool:
+        """Return whether a message is newer than this copy, and has a number for each learner."""
+        if len(by_learner) != self._state.merged_in.shape[1]:
+            reject(self._ctx, message.sender, f"its header is for {len(by_learner)} workers")
+            return False
+        return message.step > self.version(self._fragments[message.part])
 
     def _ask(self, part: Fragment, syncers: Sequence[int]) -> None:
         """Send syncers the version of this copy of a fragment; see `_compare`."""
         step = round(self._ctx.now() * 1e9)  # the newest counts, also after a restart
+        request = CopyRequest(step=step, part=part.index, version=self.version(part))
         for syncer in syncers:
-            self._ctx.post(
-                syncer,
-                "behind",
-                NOTHING,
-                step=step,
-                part=part.index,
-                note=(self.version(part),),
-                traffic=CONTROL,
-            )
+            send(self._ctx, syncer, request)
 
     async def _compare(self, syncer: int, part: Fragment) -> None:
         """Send another syncer a fragment of which it has an older merge; ask for a newer one."""
         state = self._state
         p = part.index
         mine = self.version(part)
-        asked = newest(self._ctx, syncer, "behind", numbers=1, part=p)
-        if asked is None or (theirs := asked.note[0]) == mine:
+        asked = read(self._ctx, CopyRequest, syncer, p)
+        if asked is None or asked.version == mine:
             return
-        if theirs > mine:
+        if asked.version > mine:
             self._ask(part, [syncer])
             return
-        note = (*state.merged_in[p].tolist(), *state.merged_tokens[p].tolist())
+        merges, tokens = tuple(state.merged_in[p].tolist()), tuple(state.merged_tokens[p].tolist())
         content = await self._ctx.compute(self._content, part)
-        self._ctx.post(syncer, "whole", content, step=mine, part=p, note=note)
+        copy = Copy(step=mine, part=p, payload=content, merged_in=merges, merged_tokens=tokens)
+        send(self._ctx, syncer, copy)
 
     async def _adopt(self, syncer: int, part: Fragment) -> None:
         """Take another syncer's copy of a fragment where it has a later merge."""
         state = self._state
         p = part.index
-        learners = state.merged_in.shape[1]
         like = state.point.new_empty(2 * part.numel)
-        whole = await newest_vector(
-            self._ctx, syncer, "whole", numbers=2 * learners, like=like, part=p, coding=AS_IS
-        )
-        if whole is None or whole.step <= self.version(part):
+        copy = await decode(self._ctx, read(self._ctx, Copy, syncer, p), like, AS_IS)
+        if copy is None or not self._is_usable(copy, copy.merged_in):
             return
-        point, momentum = whole.payload.chunk(2)
-        await self._ctx.compute(scatter, state.point, part.slices, point)
+        weights, momentum = copy.payload.chunk(2)
+        await self._ctx.compute(scatter, state.point, part.slices, weights)
         await self._ctx.compute(scatter, state.momentum, part.slices, momentum)
-        state.versions[p] = whole.step
-        state.merged_in[p] = torch.tensor(whole.note[:learners], device="cpu")
-        state.merged_tokens[p] = torch.tensor(whole.note[learners:], device="cpu")
-        self._marks.pop(p, None)
-        await self._broadcast(part, whole.step)
+        state.versions[p] = copy.step
+        state.merged_in[p] = torch.tensor(copy.merged_in, device="cpu")
+        state.merged_tokens[p] = torch.tensor(copy.merged_tokens, device="cpu")
+        self._checksums.pop(p, None)
+        await self._broadcast(part, copy.step)

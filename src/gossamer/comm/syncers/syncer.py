@@ -1,4 +1,4 @@
-"""A syncer's side of Decoupled DiLoCo's letters: it pulls, restores and broadcasts fragments."""
+"""Learners never wait for each other, so a syncer pulls, merges and broadcasts their fragments."""
 
 from __future__ import annotations
 
@@ -20,24 +20,14 @@ from gossamer.comm.state import make_room
 from gossamer.comm.syncers.block_merge import difference_readers, merge_by_blocks, payload_readers
 from gossamer.comm.syncers.buffer_merges import merge_buffers
 from gossamer.comm.syncers.downlink import UpdateSender
-from gossamer.comm.syncers.letters import (
-    LOST,
-    Letter,
-    LetterContext,
-)
-from gossamer.comm.syncers.notes import AnswerNote, RestoreNote
+from gossamer.comm.syncers.letters import LOST, LetterContext
+from gossamer.comm.syncers.merge_policy import MergePolicy
+from gossamer.comm.syncers.messages import Answer
 from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
 from gossamer.comm.syncers.overlap import OverlappedPulls
-from gossamer.comm.syncers.reports import (
-    Pulled,
-    Reports,
-    warn_of_restoring,
-)
+from gossamer.comm.syncers.reports import Pulled, Reports, warn_of_restoring
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.syncers.shards import (
-    ByFragment,
-    ByLearner,
-)
+from gossamer.comm.syncers.shards import ByFragment, ByLearner
 from gossamer.comm.syncers.token_budget import Tally, budget_of
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import APART_STEPS, merge_fragment, weights_if_apart
@@ -50,14 +40,16 @@ _KEPT_BYTES_MAX = 1 << 29
 
 @dataclass(kw_only=True)
 class SyncerState(MethodState):
-    """Theta [P], its momentum [P]; versions [fragments]: steps of the last merges; steps done.
+    """A syncer's checkpoint, which is saved after a merge and before its broadcast.
 
-    `merged_in` (its version) and `merged_tokens` [fragments, M] are of the last merge that a
-    learner was in. `reports` is what `Reports` knew then, and `trained` is a `Tally`'s. `newest` is
-    the fragment of the last merge: a state is saved before it is broadcast. In a syncer's own
-    process Theta and its momentum are only of its share (`syncer_share`). With `codec_down`,
-    `unsent` has the version before the last merge, and the checksum of its result. With
-    `has_trend` the momentum is the trend of `OuterStep`.
+    Args:
+        point, momentum: the global weights and the outer momentum [P], or a `SyncerShare` of them.
+        versions: the global step of each fragment's last merge.
+        merged_in, merged_tokens: [fragments, learners]; see `Update`.
+        reports, trained: the saved state of `Reports` and `MergePolicy`, and that of `Tally`.
+        step, newest: the global step and the fragment of the last merge.
+        unsent: the `base_version` and `checksum` of that merge's `StepUpdate`.
+        has_trend: the momentum is the trend of `OuterStep`.
     """
 
     by_learner: ClassVar[tuple[str, ...]] = ("merged_in", "merged_tokens")
@@ -81,7 +73,7 @@ class SyncerState(MethodState):
 
 
 class SyncerFragments:
-    """One syncer's fragments, and its letters about them.
+    """One syncer's fragments, and its messages about them.
 
     Args:
         values: of the outer step.
@@ -120,27 +112,20 @@ class SyncerFragments:
         self._tally = None
         if (budget := budget_of(ctx, in_step=rule.in_step)) is not None:
             self._tally = Tally(ctx, budget, state.trained, tells_all=rule.due_steps is not None)
-        known = state.reports if ctx.continues else {}
-        self._reports = (
-            OverlappedPulls(
-                ctx,
-                self.shards,
-                fragments,
-                rule,
-                meanwhile=self._meanwhile,
-                known=known,
-            )
-            if rule.due_steps is None
-            else Reports(
-                ctx,
-                minimum=rule.quorum,
-                in_step=rule.in_step,
-                due_steps=rule.due_steps,
-                meanwhile=self._meanwhile,
-                known=known,
-            )
+        saved = state.reports if ctx.continues else {}
+        self._reports = Reports(
+            ctx,
+            minimum=rule.quorum,
+            in_step=rule.in_step,
+            due_steps=rule.due_steps or 0,
+            meanwhile=self._meanwhile,
+            saved=saved,
+            tells_speedup=rule.tells_speedup,
         )
-        self._reports.tells_speedup = rule.tells_speedup
+        self._pulls = None  # under the paper's rule
+        if rule.due_steps is None:
+            policy = MergePolicy(rule, [part.numel for part in fragments], saved)
+            self._pulls = OverlappedPulls(ctx, policy, self._reports, self.shards, fragments)
 
     async def _meanwhile(self) -> None:
         await self.shards.serve()
@@ -149,8 +134,8 @@ class SyncerFragments:
             self._reports.warn_if_ahead(self._state.step, self._rule.schedule.period)
         if self._tally is not None:
             self._tally.update()
-        if isinstance(self._reports, OverlappedPulls) and self._ctx.rules.trains_in_turns:
-            await merge_buffers(self._ctx, self._reports.reporting)
+        if self._pulls and self._ctx.rules.trains_in_turns:
+            await merge_buffers(self._ctx, self._pulls.policy.reporting)
 
     async def repeat_broadcasts(self) -> None:
         """At the start: send the merge that was saved last; after a crash, all that may be lost."""
@@ -164,10 +149,7 @@ class SyncerFragments:
         """Return the answers for the next merge, and advance the state to its global step."""
         state = self._state
         while True:
-            if isinstance(self._reports, OverlappedPulls):
-                pulled = await self._reports.next(state.step)
-            else:
-                pulled = await self._pull_quorum()
+            pulled = await (self._pulls.next(state.step) if self._pulls else self._pull_quorum())
             part = pulled.part
             is_outdated = self.shards.is_outdated(part, pulled.answers, self._rule.schedule.period)
             if is_outdated and not await self._restore(part, pulled.answers):
@@ -197,27 +179,27 @@ class SyncerFragments:
             await self._reports.gather(step, grace=0.0)
             self._state.step = step
 
-    async def _restore(self, part: Fragment, answers: list[Letter]) -> bool:
+    async def _restore(self, part: Fragment, answers: list[Answer]) -> bool:
         """Restore a fragment from the learner with its latest merge; return whether it came."""
         if not answers or self.shards.awaits_copy(part):
             return False
-        ahead = max(answers, key=lambda answer: AnswerNote.of(answer).version)
+        ahead = max(answers, key=lambda answer: answer.version)
         take = partial(self.shards.received, part=part)
-        came = await self._reports.restore(ahead.src, ahead.step, part.index, take)
+        came = await self._reports.restore(ahead.sender, ahead.step, part.index, take)
         if not came:
             return False
-        received = max(came, key=lambda letter: RestoreNote(*letter.note).version)
+        received = max(came, key=lambda weights: weights.version)
         if self._ctx.rules.restores_any_merge:
             make_room(self._state, self.shards.learners())
         await self._ctx.compute(self.shards.restore, part, received)
-        warn_of_restoring(self._ctx, received.src)
+        warn_of_restoring(self._ctx, received.sender)
         if self._tally is not None:
-            self._tally.raise_to(RestoreNote(*received.note).trained)
+            self._tally.raise_to(received.total_tokens)
         # In place of a learner that has gone, one with older values may have answered.
-        is_newest = self.shards.version(part) >= AnswerNote.of(ahead).version
+        is_newest = self.shards.version(part) >= ahead.version
         return is_newest or not self._ctx.rules.restores_any_merge
 
-    async def outer_gradients(self, pulled: Pulled) -> list[Letter]:
+    async def outer_gradients(self, pulled: Pulled) -> list[Answer]:
         """Return the answers that may be merged, with the payloads that `merge` takes."""
         given = list(pulled.answers)
         if not self._subtracts_in_merge(pulled.part):
@@ -232,21 +214,22 @@ class SyncerFragments:
         self._share = self._share_of(given, pulled.part) if kind == MergeKind.LAST else 1.0
         return given
 
-    def _share_of(self, answers: Sequence[Letter], part: Fragment) -> float:
+    def _share_of(self, answers: Sequence[Answer], part: Fragment) -> float:
         """Return the share of the recent learners that have steps in a last merge.
 
         Learners end one after the other, and the last must count no more than it has so far.
         """
         state, shares = self._state, self._ctx.data_weights
         since = int(state.versions[part.index]) - self._rule.schedule.period
-        here = {answer.src for answer in answers if AnswerNote.of(answer).tokens}
+        here = {answer.sender for answer in answers if answer.tokens}
         merged_in = enumerate(state.merged_in[part.index].tolist())
         recent = here | {m for m, at in merged_in if at >= since and m not in self._ctx.syncers}
-        own, total = (sum(shares[m] if shares else 1 for m in sorted(ms)) for ms in (here, recent))
-        return own / total if own else 1.0
+        weights = {m: shares[m] if shares else 1 for m in sorted(recent)}
+        merged = sum(weights[m] for m in sorted(here))
+        return merged / sum(weights.values()) if merged else 1.0
 
-    def _is_behind(self, answer: Letter, part: Fragment) -> bool:
-        return AnswerNote.of(answer).version < int(self._state.versions[part.index])
+    def _is_behind(self, answer: Answer, part: Fragment) -> bool:
+        return answer.version < int(self._state.versions[part.index])
 
     def _goes_by_blocks(self, part: Fragment) -> bool:
         return self._ctx.rules.merges_by_blocks and has_blocks(self._state.point[: part.numel])
@@ -313,11 +296,13 @@ class SyncerFragments:
             )
         lacks = any(self._is_behind(answer, pulled.part) for answer in pulled.answers)
         pulled.answers.clear()  # or they would take up memory beside those of the next merge
-        return self._reports.may_tell(pulled.part.index, repeats=lacks and not merged)
+        return self._reports.may_send_update(pulled.part.index, repeats=lacks and not merged)
 
     async def save(self, part: Fragment) -> None:
         """Save the state after a merge of this fragment."""
-        self._state.reports = self._reports.known()
+        self._state.reports = self._reports.saved()
+        if self._pulls:
+            self._state.reports |= self._pulls.policy.saved()
         self._state.newest = part.index
         await self._ctx.checkpoint(self._state)
 
@@ -337,5 +322,5 @@ class SyncerFragments:
         learners = self.shards.learners()
         make_room(state, learners)
         for learner in learners:
-            if self._rule.beside or not self._reports.skips(learner, p):
+            if self._rule.beside or not (self._pulls and self._pulls.policy.skips(learner, p)):
                 self._updates.post(learner, p, payload, step)

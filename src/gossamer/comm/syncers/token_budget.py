@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from gossamer.comm.syncers.letters import NOTHING, LetterContext, newest
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.messages import TokensTotal, TokensTrained, read, send
 from gossamer.comm.syncers.rule import MergeRule
-from gossamer.comm.traffic import CONTROL
 
 _LEFT = "left"  # under which a count has the tokens of learners that are gone
 # Before a learner estimates the sum: a step may take longer than the deadline.
@@ -127,10 +127,9 @@ class SharedRounds:
         tokens, steps = before.tokens + tokens, before.steps + num_steps
         self._told[:] = before._replace(tokens=tokens, steps=steps)[: len(self._told)]
         for syncer in ctx.syncers:
-            ctx.post(syncer, "trained", NOTHING, step=steps, note=(tokens,), traffic=CONTROL)
-            told = newest(ctx, syncer, "total", numbers=1)
-            if told is not None:
-                self.trained = max(self.trained, told.note[0])
+            send(ctx, syncer, TokensTrained(step=steps, tokens=tokens))
+            if total := read(ctx, TokensTotal, syncer):
+                self.trained = max(self.trained, total.tokens)
                 self._note_total_received()
         if self._estimate() > self.trained:
             ctx.warn_once(
@@ -172,7 +171,7 @@ class SharedRounds:
         return self._estimate() * self._ctx.num_rounds >= (round_index + 1) * self._tokens
 
     def check(self) -> None:
-        """After the last round: spoil the result if the run has ended by an estimate."""
+        """After the last round: mark the result as failed if the run has ended by an estimate."""
         if self.trained < self._tokens <= self._estimate():
             done = f"{self.trained} of {self._tokens:g} tokens"
             if self._ctx.tokens is None:
@@ -191,7 +190,7 @@ class Tally:
         trained: tokens by learner, those of learners that are gone under a name of their own. Kept
             up to date, so that a syncer which saves it resumes with it.
         tells_all: each new total goes to all learners, as with `due_steps`. Otherwise only one that
-            ends a round does, and the others answer reports: M letters in a step, not M squared.
+            ends a round does, and the others answer reports: M messages a step, not M squared.
     """
 
     def __init__(
@@ -219,12 +218,11 @@ class Tally:
             self._close(name)
         reporters = []
         for name, learner in connected.items():
-            letter = newest(ctx, learner, "trained", numbers=1)
-            if letter is None:
+            if (report := read(ctx, TokensTrained, learner)) is None:
                 continue
-            if letter.note[0] < trained.get(name, 0):  # it has left, and is back already
+            if report.tokens < trained.get(name, 0):  # it has left, and is back already
                 self._close(name)
-            trained[name] = letter.note[0]
+            trained[name] = report.tokens
             self._stale.discard(name)
             reporters.append(learner)
         total = sum(trained.values())
@@ -236,7 +234,7 @@ class Tally:
             is_for_all = self._tells_all or self._rounds_in(total) > self._rounds_in(self._told)
             self._told = total
             for learner in connected.values() if is_for_all else reporters:
-                ctx.post(learner, "total", NOTHING, step=total, note=(total,), traffic=CONTROL)
+                send(ctx, learner, TokensTotal(step=total, tokens=total))
 
     def _rounds_in(self, total: int) -> float:
         return total * self._ctx.num_rounds // self._budget

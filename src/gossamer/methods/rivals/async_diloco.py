@@ -55,40 +55,64 @@ Fails       a worker that has no answer within the deadline trains on; its next 
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
 import torch
 from pydantic import Field
 from torch import Tensor
 
+from gossamer.codec import encoded
+from gossamer.comm.coding import AS_IS
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.news import Row, steps_by_speed
 from gossamer.comm.shown import check_finite
-from gossamer.comm.syncers.letters import (
-    COUNTS,
-    LOST,
-    NOTHING,
-    Letter,
-    LetterContext,
-    newest,
-    newest_unencoded,
-    newest_vector,
-    next_doublings,
-    payload_of,
-    with_letters,
-)
-from gossamer.comm.syncers.reports import MergeWatch, warn_of_restoring
+from gossamer.comm.syncers.letters import LOST, LetterContext, next_doublings, with_letters
+from gossamer.comm.syncers.merge_watch import MergeWatch
+from gossamer.comm.syncers.messages import Message, decode, read, send
+from gossamer.comm.syncers.reports import warn_of_restoring
 from gossamer.comm.syncers.share import SyncerShare
-from gossamer.comm.traffic import CONTROL
+from gossamer.comm.traffic import PAYLOAD
 from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
 from gossamer.outer.delayed_nesterov import delayed_nesterov_step_
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 
 UNKNOWN = -1  # no number of outer gradients: until the server has sent one, it refuses them
-_NOTED = range(UNKNOWN, COUNTS.stop)  # by a worker with its outer gradient
+
+
+class _Hello(Message):
+    kind = "hello"  # a joiner asks for the model
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Delta(Message):
+    """A worker's outer gradient; `AsyncWorkerState` explains the fields of these messages."""
+
+    kind, traffic, minimum = "delta", PAYLOAD, UNKNOWN
+    taken: int
+    version: int
+    samples: int
+    step_ns: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Model(Message):
+    kind, traffic = "model", PAYLOAD
+    asked: int
+    taken: int
+    version: int
+    steps: int
+
+
+class _Restore(Message):
+    kind = "restore"  # a server that has lost the model asks for a worker's
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Restored(Message):
+    kind, traffic = "received", PAYLOAD
+    version: int
 
 
 @dataclass(kw_only=True)
@@ -177,7 +201,7 @@ class AsyncDiLoCo(Method):
             state.taken = UNKNOWN
             state.samples = 0
             state.doublings = 0
-            ctx.post(server, "hello", NOTHING, step=state.asked, traffic=CONTROL)
+            send(ctx, server, _Hello(step=state.asked))
             await self._receive(ctx, state)
         state.owner = ctx.worker
         merges = MergeWatch(ctx, 1)
@@ -193,9 +217,15 @@ class AsyncDiLoCo(Method):
             await ctx.compute(delta.sub_, replica.parameters)
             await ctx.compute(check_finite, ctx, delta, "outer gradient")
             state.asked += 1
-            note = (state.taken, state.version, state.samples, step_ns)
-            payload = await ctx.compute(ctx.encoding.posted, "delta", delta)
-            ctx.post(server, "delta", payload, step=state.asked, note=note)
+            message = _Delta(
+                step=state.asked,
+                payload=await ctx.compute(ctx.encoding.posted, "delta", delta),
+                taken=state.taken,
+                version=state.version,
+                samples=state.samples,
+                step_ns=step_ns,
+            )
+            send(ctx, server, message)
             merges.step()
             if await self._receive(ctx, state):
                 merges.merged(ctx.syncers)
@@ -211,8 +241,8 @@ class AsyncDiLoCo(Method):
         parameters = ctx.replica.parameters
         seen = 0
         began_s = ctx.now()
-        answer: Letter | None = None
-        while answer is None or answer.note[0] < state.asked:
+        answer: _Model | None = None
+        while answer is None or answer.asked < state.asked:
             is_there = server in ctx.present_syncers()
             timeout_s = ctx.deadline * (2**state.doublings if is_there else 1)
             left_s = began_s + timeout_s - ctx.now()
@@ -222,13 +252,13 @@ class AsyncDiLoCo(Method):
                     state.doublings = next_doublings(state.doublings, None, ctx.deadline)
                 return False
             seen = await ctx.mail(seen, left_s)
-            answer = await newest_vector(ctx, server, "model", numbers=4, like=parameters)
-            if (lost := newest(ctx, server, "restore", numbers=0)) is not None:
+            answer = await decode(ctx, read(ctx, _Model, server), parameters)
+            if lost := read(ctx, _Restore, server):
                 anchor = await ctx.compute(state.anchor.clone)
-                ctx.post(server, "received", anchor, step=lost.step, note=(state.version,))
+                send(ctx, server, _Restored(step=lost.step, payload=anchor, version=state.version))
         state.doublings = next_doublings(state.doublings, ctx.now() - began_s, ctx.deadline)
-        ctx.encoding.settle("delta", is_merged=0 <= state.taken < answer.note[1])
-        _, state.taken, state.version, state.steps = answer.note
+        ctx.encoding.settle("delta", is_merged=0 <= state.taken < answer.taken)
+        state.taken, state.version, state.steps = answer.taken, answer.version, answer.steps
         state.samples = 0
         await ctx.compute(state.anchor.copy_, answer.payload)
         await ctx.compute(parameters.copy_, answer.payload)
@@ -257,21 +287,19 @@ class AsyncDiLoCo(Method):
         while True:
             seen = await ctx.mail(seen)
             for worker in range(ctx.num_workers):
-                hello = newest(ctx, worker, "hello", numbers=0)
+                hello = read(ctx, _Hello, worker)
                 if hello is not None and await self._has_model(ctx, state, hello, 0):
                     await self._answer(ctx, state, worker, hello.step)
-                letter = await newest_vector(
-                    ctx, worker, "delta", numbers=4, like=state.point, within=_NOTED
-                )
-                if letter is not None and await self._has_model(ctx, state, letter, letter.note[1]):
-                    records = await ctx.compute(self._take, ctx, state, letter)
+                delta = await decode(ctx, read(ctx, _Delta, worker), state.point)
+                if delta is not None and await self._has_model(ctx, state, delta, delta.version):
+                    records = await ctx.compute(self._take, ctx, state, delta)
                     for name, value in records.items():
                         ctx.record(name, float(value))
                     await ctx.checkpoint(state)  # before the answer, so that no merge is undone
-                    await self._answer(ctx, state, worker, letter.step)
+                    await self._answer(ctx, state, worker, delta.step)
 
     async def _has_model(
-        self, ctx: LetterContext, state: AsyncServerState, letter: Letter, version: int
+        self, ctx: LetterContext, state: AsyncServerState, request: Message, version: int
     ) -> bool:
         """Return whether the server has a model to answer a letter with, after restoring it.
 
@@ -281,39 +309,39 @@ class AsyncDiLoCo(Method):
         """
         if state.arrivals != LOST and version <= state.arrivals + 1:
             return True
-        worker = letter.src
+        worker = request.sender
         seen = 0
         until_s = ctx.now() + ctx.deadline
-        take = partial(newest_unencoded, ctx, worker, "received", numbers=1, like=state.point)
+
+        async def take() -> _Restored | None:
+            return await decode(ctx, read(ctx, _Restored, worker), state.point, AS_IS)
+
         # On a slow link the answer to an earlier request may have come since.
         if (received := await take()) is None:
-            ctx.post(worker, "restore", NOTHING, step=letter.step, traffic=CONTROL)
+            send(ctx, worker, _Restore(step=request.step))
         while received is None:
             if ctx.now() >= until_s or worker not in {*ctx.connected(), *ctx.joining()}:
                 return False
             seen = await ctx.mail(seen, until_s - ctx.now())
             received = await take()
-        if received.note[0] > state.arrivals:
+        if received.version > state.arrivals:
             await ctx.compute(state.point.copy_, received.payload)
             await ctx.compute(state.momentum.zero_)
             await ctx.compute(state.pending.zero_)
             state.taken.fill_(UNKNOWN)
-            state.arrivals = received.note[0]
+            state.arrivals = received.version
             warn_of_restoring(ctx, worker)
         return True
 
-    def _take(
-        self, ctx: LetterContext, state: AsyncServerState, letter: Letter
-    ) -> dict[str, float]:
+    def _take(self, ctx: LetterContext, state: AsyncServerState, delta: _Delta) -> dict[str, float]:
         """Apply a worker's outer gradient by one outer step, unless part of it is in the model.
 
         Returns the metrics to record for it.
         """
-        worker = letter.src
-        taken, version, samples, step_ns = letter.note
+        worker, taken, samples, step_ns = delta.sender, delta.taken, delta.samples, delta.step_ns
         state.step_ns[worker] = step_ns
         state.sender = worker
-        state.asked = letter.step
+        state.asked = delta.step
         if int(state.taken[worker]) == UNKNOWN:  # lost with the server's disk
             state.taken[worker] = max(0, taken)
         if taken != int(state.taken[worker]):  # it has not received the model with its last one
@@ -322,7 +350,7 @@ class AsyncDiLoCo(Method):
             return {"refused_samples": samples, "discarded_s": self.inner_steps * step_ns / 1e9}
         records: dict[str, float] = {
             "merged_samples": samples,
-            "staleness": state.arrivals - version,
+            "staleness": state.arrivals - delta.version,
         }
         state.taken[worker] += 1
         state.arrivals += 1
@@ -330,7 +358,7 @@ class AsyncDiLoCo(Method):
             state.point,
             state.momentum,
             state.pending,
-            self._weighted(ctx, worker, letter.payload),
+            self._weighted(ctx, worker, delta.payload),
             learning_rate=self.outer_learning_rate,
             momentum=self.outer_momentum,
             delay=self.delay or ctx.num_workers,
@@ -349,11 +377,16 @@ class AsyncDiLoCo(Method):
     ) -> None:
         """Send the model as it is now to the worker that has asked, in its letter `asked`."""
         state.answers += 1
-        steps = self._steps_of(ctx, state, worker)
-        note = (asked, max(0, int(state.taken[worker])), state.arrivals, steps)
-        model = await ctx.compute(state.point.clone)  # Theta may change meanwhile
-        payload = await ctx.compute(payload_of, ctx, model)
-        ctx.post(worker, "model", payload, step=state.answers, note=note)
+        model = _Model(
+            step=state.answers,
+            asked=asked,
+            taken=max(0, int(state.taken[worker])),
+            version=state.arrivals,
+            steps=self._steps_of(ctx, state, worker),
+        )
+        weights = await ctx.compute(state.point.clone)  # Theta may change meanwhile
+        payload = await ctx.compute(encoded, weights, ctx.encoding.codec_down)
+        send(ctx, worker, replace(model, payload=payload))
 
     def _steps_of(self, ctx: LetterContext, state: AsyncServerState, worker: int) -> int:
         """Return H_i, by the speeds of the workers that are there or have done all their rounds."""

@@ -1,0 +1,127 @@
+"""Pulls and updates reach a learner in any order, while it copies and decodes in the background.
+
+So the learner keeps one record for each fragment, whose state says what may happen to it next.
+The paper's learners use only the record's numbers.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from typing import NamedTuple
+
+from torch import Tensor
+
+from gossamer.comm.syncers.messages import Answer, Pull
+from gossamer.errors import check
+from gossamer.training.turn import Write
+
+
+class State(Enum):
+    """Where a fragment is in its cycle of merges. Training goes on in all states."""
+
+    TRAINING = "training"  # no merge is under way
+    REQUESTED = "requested"  # a pull waits for enough steps, or for the version that it names
+    COPYING = "copying"  # the answer is being copied, checked and encoded
+    SENT = "sent"  # the answer has left, and its update is awaited
+    APPLYING = "applying"  # an update is being decoded, or waits for the next turn
+    NEEDS_WEIGHTS = "needs weights"  # an update was a step from weights that this learner lacks
+
+
+TRANSITIONS = {
+    State.TRAINING: {State.REQUESTED, State.APPLYING},
+    State.REQUESTED: {State.COPYING, State.APPLYING},
+    State.COPYING: {State.COPYING, State.SENT},
+    State.SENT: {State.REQUESTED, State.APPLYING, State.NEEDS_WEIGHTS},
+    State.APPLYING: {State.TRAINING, State.REQUESTED, State.SENT, State.NEEDS_WEIGHTS},
+    State.NEEDS_WEIGHTS: {State.COPYING, State.APPLYING},
+}
+"""The states that may follow each state; ARCHITECTURE.md says when."""
+
+
+class Work(NamedTuple):
+    """A learner's unmerged steps and tokens on a fragment, up to a moment of its training time."""
+
+    steps: int
+    tokens: int
+    until_s: float
+
+
+@dataclass
+class PendingAnswer:
+    """An answer that has yet to be sent; it has `weights` once its turn has copied them."""
+
+    pull: Pull
+    message: Answer
+    weights: Tensor | None = None
+
+
+class PendingUpdate(NamedTuple):
+    """An update that is in the anchor, and has yet to reach the parameters."""
+
+    version: int
+    write: Write
+    merged_tokens: int  # of this learner
+    replaced: Work | None  # None: the update overwrites all work so far
+
+
+@dataclass(eq=False)
+class FragmentRecord:
+    """A learner's knowledge of one fragment's merges.
+
+    Args:
+        answered_at: the own step of the answer whose update has not come yet; else -1.
+        update_step: the global step of the newest update.
+        first_pull_step: the global step of the first pull since the learner joined; -1: none.
+        pull: the newest pull, until its answer begins or its merge is over.
+        sent: the work in the answer whose update is awaited.
+        carried_steps: the steps that were kept over the last update; None before the first.
+        unusable_step: the global step of an unusable update, until its weights are requested.
+        needs_weights: no update was applied since an unusable one.
+        answer, update: the work in the states `COPYING` and `APPLYING`.
+    """
+
+    index: int
+    answered_at: int = -1
+    update_step: int = 0
+    first_pull_step: int = 0
+    pull: Pull | None = None
+    sent: Work | None = None
+    carried_steps: int | None = None
+    unusable_step: int | None = None
+    needs_weights: bool = False
+    answer: PendingAnswer | None = None
+    update: PendingUpdate | None = None
+
+    def __post_init__(self) -> None:
+        self.state = self._waiting_state()
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the learner is working on the fragment, so that pulls and updates must wait."""
+        return self.state in (State.COPYING, State.APPLYING)
+
+    def enter(self, state: State) -> None:
+        """Change the state. Raises `InvariantViolated` unless `TRANSITIONS` allows that."""
+        text = f"fragment {self.index} cannot go from {self.state.value} to {state.value}"
+        check(state in TRANSITIONS[self.state], text)
+        self.state = state
+
+    def release(self) -> None:
+        """Enter the state of what the fragment waits for now."""
+        if (state := self._waiting_state()) is not self.state:
+            self.enter(state)
+
+    def _waiting_state(self) -> State:
+        if self.needs_weights:
+            return State.NEEDS_WEIGHTS
+        if self.pull is not None:
+            return State.REQUESTED
+        return State.TRAINING if self.sent is None else State.SENT
+
+    def end_merge(self, carried_steps: int) -> None:
+        """Forget what an applied update has outdated, such as a pull whose merge is over."""
+        self.carried_steps, self.needs_weights = carried_steps, False
+        self.sent = self.update = None
+        if self.pull is not None and self.pull.step <= self.update_step:
+            self.pull = None

@@ -1,0 +1,433 @@
+"""A merge should have every learner's work, but no slow or dead learner may hold the others up.
+
+`MergePolicy` decides when the default rule pulls a fragment, and when it stops waiting for answers.
+It has no clock and no network: `overlap` gives it events, and carries out its actions. Time is
+counted in global steps, which follow the fastest learner, so a pause of all makes nobody late.
+
+- A fragment is pulled when it is due and its last merge is done, even if others are under way. So
+  neither latency nor a large fragment delays the rest, and overloaded links make merges rarer.
+- A merge waits for every learner that keeps reporting. Once half of them have answered, it waits
+  two more rounds for an answer whose bytes are moving, and half a round for one that has not begun;
+  longer where the measured transfers are longer.
+- A learner that is too slow for that is a straggler. No merge waits for it until it has answered
+  within a round. It gets ever fewer updates, as each would replace the one that is still under way.
+- With data weights the quorum is all learners, so no learner that reports is a straggler.
+- A learner that ends asks for a last merge, which makes a fragment due at once. That merge, and one
+  of far more steps than usual, as after an outage, is a plain average.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+from gossamer.comm.syncers.messages import LastMergeRequest, Report
+from gossamer.comm.syncers.outer_step import MergeKind, Occasion
+from gossamer.comm.syncers.reports import Joined, Left
+from gossamer.comm.syncers.rule import MergeRule
+from gossamer.mixing.schedule import Schedule
+
+OPEN_VALUES_MAX = 2**27
+"""Values in the answers that a syncer awaits at once, beyond those of one fragment: 512 MiB."""
+
+_OPEN_SHARE = 1 / 3  # of a syncer's values, where merges are frequent
+_ROUNDS_MOVING = 2
+_ROUNDS_MOVING_MAX = 4
+_ROUNDS_SILENT = 0.5
+_JITTER_S = 1.0  # a healthy process or connection may stall for so long
+_JITTER_STEPS = 3
+_OVERDUE_RATIO = 2  # to the usual steps in a merge
+_STRAGGLER_MISSES = 2  # one may be a lost message
+_UPDATE_EVERY_MAX = 16  # merges
+
+
+class Tick(NamedTuple):
+    """Event: all reports and requests so far were handled, so the global step may advance."""
+
+    fragments: Container[int]  # that this syncer is in charge of
+
+
+class AnswersSeen(NamedTuple):
+    """Event: the answers of these learners to an open pull have begun to arrive, or arrived."""
+
+    fragment: int
+    begun: Container[int]
+    arrived: Container[int]
+    local: Container[int] = ()  # the learners at this syncer's site
+
+
+class AnswersRead(NamedTuple):
+    """Event: the syncer has carried out a `ClosePull`."""
+
+    fragment: int
+    steps: Mapping[int, int]  # in each valid answer, by learner
+    begun: Container[int]
+
+
+class LateAnswer(NamedTuple):
+    """Event: a learner has answered the pull of `step` after it was closed."""
+
+    fragment: int
+    learner: int
+    step: int
+
+
+class Merged(NamedTuple):
+    """Event: the last merge was at `step`, which is ahead after a restart or a takeover."""
+
+    step: int
+
+
+class Reason(StrEnum):
+    """Why a pull is closed without a learner's answer."""
+
+    SILENT = "has stopped reporting"
+    STRAGGLER = "was too slow for earlier merges"
+    NOT_BEGUN = "has not begun its answer in time"
+    UNFINISHED = "has not finished its answer in time"
+
+
+class OpenPull(NamedTuple):
+    """Action: send these learners a `Pull`."""
+
+    fragment: int
+    step: int
+    learners: tuple[int, ...]
+    delay_max: int
+
+
+class ClosePull(NamedTuple):
+    """Action: wait no longer, and read these learners' answers to the pull of `step`."""
+
+    fragment: int
+    step: int
+    learners: tuple[int, ...]
+    missing: dict[int, Reason]
+
+    @property
+    def reason(self) -> str:
+        """Why the wait has ended, in words for the log."""
+        reasons = (f"worker {learner} {why}" for learner, why in sorted(self.missing.items()))
+        return "; ".join(reasons) or "all workers have answered"
+
+
+Event = (
+    Joined
+    | Left
+    | Report
+    | LastMergeRequest
+    | Tick
+    | AnswersSeen
+    | AnswersRead
+    | LateAnswer
+    | Merged
+)
+Action = OpenPull | ClosePull | Occasion  # the last: merge the answers that were read, in this way
+
+
+class _Pace(NamedTuple):
+    interval: int
+    progress: int
+
+
+@dataclass
+class _Exchange:
+    """The pulls of one fragment; all times are in global steps.
+
+    Args:
+        pulled: when the open pull was sent; None if there is none.
+        asked: the learners that it was sent to.
+        answers: how many of them have answered.
+        half_took, last_took: the time from the pull until half of the answers had come, and the
+            newest.
+        took: `last_took` of the previous merge.
+        usual_delay: the steps for which all learners may hold their answers back after so long a
+            merge.
+        timeouts: pulls in a row that fewer than half have answered.
+        misses: merges in a row that each learner has missed, by its number as JSON has it.
+        is_last: a learner has asked for the next merge as its last.
+        usual_steps: the most steps of a learner in the previous merge, unless that was overdue.
+    """
+
+    pulled: int | None = None
+    asked: tuple[int, ...] = ()
+    answers: int = 0
+    half_took: int | None = None
+    last_took: int = 0
+    took: int = 0
+    usual_delay: int = 0
+    timeouts: int = 0
+    misses: dict[str, int] = field(default_factory=dict)
+    is_last: bool = False
+    usual_steps: int = 0
+
+    def missed(self, learner: int) -> int:
+        return self.misses.get(str(learner), 0)
+
+    def forgive(self, learner: int) -> None:
+        self.misses.pop(str(learner), None)
+
+    def saved(self) -> dict[str, Any]:
+        return vars(self) | {"asked": list(self.asked), "misses": dict(self.misses)}
+
+
+class MergePolicy:
+    """The state machine that opens and closes one syncer's pulls.
+
+    Args:
+        sizes: the number of values in each fragment.
+        saved: the result of `saved`; empty for a syncer that starts.
+    """
+
+    def __init__(self, rule: MergeRule, sizes: Sequence[int], saved: Mapping[str, Any]) -> None:
+        self._rule = rule
+        self._sizes = sizes
+        self._round_steps = rule.schedule.period
+        self._now: int = saved.get("now", 0)
+        self._connected: set[int] = set(saved.get("connected", ()))
+        # By learner: its last report, and the global step which that report stood for.
+        self._steps: dict[int, int] = dict(saved.get("steps", ()))
+        self._step_s: dict[int, float] = dict(saved.get("step_s", ()))
+        self._paces = {learner: _Pace(*pace) for learner, *pace in saved.get("paces", ())}
+        self._reached: dict[int, int] = dict(saved.get("reached", ()))
+        # Until then pulls wait for the learners that have yet to report for the first time.
+        self._early_until: float | None = saved.get("early_until")
+        self._gap_ended: int = saved.get("gap_ended", 0)  # a time without anybody's reports
+        self._due: list[int] = list(saved.get("due", ()))  # fragments, the longest due first
+        self._is_requested = False  # a last merge has fallen due since the last `Tick`
+        self._exchanges = [_Exchange(**e) for e in saved.get("exchanges", [{}] * len(sizes))]
+
+    def saved(self) -> dict[str, Any]:
+        """Return the state as plain values, but for the keys that `Reports.saved` has."""
+        return {
+            "now": self._now,
+            "early_until": self._early_until,
+            "gap_ended": self._gap_ended,
+            "paces": [[learner, *pace] for learner, pace in self._paces.items()],
+            "due": list(self._due),
+            "reached": [list(item) for item in self._reached.items()],
+            "exchanges": [exchange.saved() for exchange in self._exchanges],
+        }
+
+    def handle(self, event: Event) -> Sequence[Action]:
+        """Apply an event, and return what the syncer has to do."""
+        match event:
+            case Joined() | Left():
+                self._on_membership(event)
+            case Report():
+                self._on_report(event)
+            case LastMergeRequest(part=p):
+                self._exchanges[p].is_last = True
+                if self._exchanges[p].pulled is None and p not in self._due:
+                    self._due.append(p)
+                    self._is_requested = True
+            case Tick(fragments):
+                self._advance(fragments)
+                if self._reached and not self._awaits_first_reports():
+                    return self._open_due(fragments)
+            case AnswersSeen():
+                return self._close_if_complete(event)
+            case AnswersRead():
+                self._count_misses(event)
+                return [self._occasion(event)]
+            case LateAnswer(p, learner, step):
+                if self._now - step <= self._round_steps + self._jitter():
+                    self._exchanges[p].forgive(learner)
+            case Merged(step) if step > self._now:
+                self._now = step + 1
+        return []
+
+    def open_fragments(self) -> list[int]:
+        """Return the fragments with an open pull, the oldest first."""
+        pulls = [(e.pulled, p) for p, e in enumerate(self._exchanges) if e.pulled is not None]
+        return [p for _, p in sorted(pulls)]
+
+    def learners(self) -> list[int]:
+        """Return the learners that have reported since they joined."""
+        return sorted(self._reached)
+
+    def reporting(self) -> list[int]:
+        """Return the learners whose reports keep coming."""
+        return [learner for learner in self._reached if self._is_reporting(learner)]
+
+    def skips(self, learner: int, fragment: int) -> bool:
+        """Return whether a straggler is left out of a fragment's next update and pull."""
+        misses = self._exchanges[fragment].missed(learner)
+        return misses.bit_count() > 1 and misses % _UPDATE_EVERY_MAX != 0
+
+    # ------------------------------------------------------------------------------ the global step
+
+    def _on_membership(self, event: Joined | Left) -> None:
+        learner = event.learner
+        self._reached.pop(learner, None)
+        self._connected.discard(learner)
+        for exchange in self._exchanges:
+            exchange.forgive(learner)
+        if isinstance(event, Joined):
+            self._connected.add(learner)
+            for exchange in self._exchanges:  # open pulls went to its previous process
+                exchange.asked = tuple(m for m in exchange.asked if m != learner)
+
+    def _on_report(self, report: Report) -> None:
+        learner = report.sender
+        if learner in self._reached:
+            reached = self._reached[learner] + max(1, report.step - self._steps[learner])
+            # Slower learners are drawn along, to set the pace when the fastest has gone.
+            self._reached[learner] = max(reached, self._now - _JITTER_STEPS)
+        else:
+            self._reached[learner] = max(report.step, self._now)
+        self._steps[learner], self._step_s[learner] = report.step, report.step_ns / 1e9
+        if report.interval is not None and report.progress is not None:
+            self._paces[learner] = _Pace(report.interval, report.progress)
+
+    def _advance(self, fragments: Container[int]) -> None:
+        """Advance the global step by the new reports, and queue the fragments that fall due."""
+        before = self._now
+        least = before + 1 if self._is_requested else before  # each pull needs a step of its own
+        self._now, self._is_requested = max([least, *self._reached.values()]), False
+        if self._now - before > self._jitter():
+            self._gap_ended = self._now  # the syncer was cut off, so the others were not silent
+        schedule = Schedule(len(self._sizes), self._pace_of_all().interval)
+        for step in range(before + 1, self._now + 1)[-self._round_steps :]:
+            self._due += [
+                p for p in schedule.all_due(step) if p not in self._due and p in fragments
+            ]
+
+    def _pace_of_all(self) -> _Pace:
+        """Return the longest interval that a learner asks for, and the furthest progress."""
+        paces = [self._paces[m] for m in self._reached if m in self._paces]
+        interval = max((pace.interval for pace in paces), default=0) or self._round_steps
+        return _Pace(interval, max((pace.progress for pace in paces), default=0))
+
+    def _jitter(self, learner: int | None = None) -> float:
+        """Return the global steps by which a healthy learner may be late without a cause."""
+        fastest_s = max(1e-6, min((self._step_s[m] for m in self._reached), default=_JITTER_S))
+        slowness = 1.0 if learner is None else self._step_s[learner] / fastest_s
+        steps = _JITTER_STEPS * slowness
+        if not self._rule.has_data_weights:
+            steps = min(steps, _ROUNDS_MOVING * self._round_steps)
+        return max(steps, _JITTER_STEPS, _JITTER_S / fastest_s)
+
+    def _is_reporting(self, learner: int) -> bool:
+        if learner not in self._reached:
+            return False
+        silent = self._now - max(self._reached[learner], self._gap_ended) - _JITTER_STEPS
+        return silent <= _ROUNDS_SILENT * self._round_steps or silent <= self._jitter(learner)
+
+    # -------------------------------------------------------------------------------- opening pulls
+
+    def _awaits_first_reports(self) -> bool:
+        """Return whether this syncer has just started, and has heard only the nearest learners."""
+        if self._early_until is None:
+            self._early_until = _ROUNDS_SILENT * self._round_steps
+            if self._now > max(self._early_until, _JITTER_STEPS):
+                # The run is under way: who is not asked loses all work since the last merge.
+                self._early_until = self._now + self._round_steps + self._jitter()
+        return self._now <= self._early_until and len(self._reached) < len(self._connected)
+
+    def _open_due(self, fragments: Container[int]) -> list[OpenPull]:
+        pulls = []
+        for p in [p for p in self._due if self._exchanges[p].pulled is None]:
+            if not self._has_room_for(p, fragments):
+                break
+            self._due.remove(p)
+            exchange = self._exchanges[p]
+            exchange.pulled, exchange.answers, exchange.half_took = self._now, 0, None
+            exchange.asked = tuple(m for m in self.learners() if not self.skips(m, p))
+            # Or a learner whose update alone was late would hold its answer back beyond the merge.
+            delay_max = self._round_steps // 4 + exchange.usual_delay
+            pulls.append(OpenPull(p, self._now, exchange.asked, delay_max))
+        return pulls
+
+    def _has_room_for(self, fragment: int, fragments: Container[int]) -> bool:
+        """Return whether the syncer's memory and link allow one more open pull."""
+        open_sizes = [self._sizes[p] for p in self.open_fragments()]
+        sizes = [*open_sizes, self._sizes[fragment]]
+        if (sum(sizes) - max(sizes)) * len(self._reached) > OPEN_VALUES_MAX:
+            return False
+        if not self._rule.is_frequent:
+            return True
+        # Answers should go up while updates go down. Fragments that are always due would else
+        # travel together, in one direction at a time, and the small would crowd out the large.
+        total = sum(size for p, size in enumerate(self._sizes) if p in fragments)
+        return sum(open_sizes) <= _OPEN_SHARE * total
+
+    # -------------------------------------------------------------------------------- closing pulls
+
+    def _close_if_complete(self, seen: AnswersSeen) -> list[ClosePull]:
+        """Close a pull if it has all answers that are worth waiting for."""
+        exchange = self._exchanges[seen.fragment]
+        assert exchange.pulled is not None
+        age = self._now - exchange.pulled
+        came = [m for m in exchange.asked if m in seen.arrived]
+        if len(came) > exchange.answers:
+            exchange.answers, exchange.last_took = len(came), age
+        has_quorum = len(came) >= max(1, min(self._rule.quorum, len(self._connected)))
+        missing = {m: Reason.STRAGGLER for m in self._reached if self.skips(m, seen.fragment)}
+        awaited = []
+        for learner in (m for m in exchange.asked if m not in came):
+            if not self._is_reporting(learner):
+                missing[learner] = Reason.SILENT
+            elif has_quorum and exchange.missed(learner) >= _STRAGGLER_MISSES:
+                missing[learner] = Reason.STRAGGLER
+            else:
+                awaited.append(learner)
+        if exchange.half_took is None and has_quorum:
+            # An answer from the syncer's own site says nothing about the links.
+            far = sum(m not in seen.local for m in came)
+            exchange.half_took = age if far >= len(awaited) else None
+        to_begin, to_end = self._timeouts(exchange)
+        for learner in awaited:
+            late = age - self._jitter(learner)
+            if late <= to_begin or (late <= to_end and learner in seen.begun):
+                return []
+            missing[learner] = Reason.NOT_BEGUN if late <= to_end else Reason.UNFINISHED
+        return [ClosePull(seen.fragment, exchange.pulled, tuple(exchange.asked), missing)]
+
+    def _timeouts(self, exchange: _Exchange) -> tuple[float, float]:
+        """Return the steps after a pull by which an answer has to begin, and to have arrived."""
+        round_steps = self._round_steps
+        to_begin = _ROUNDS_SILENT * round_steps + 3 * exchange.took
+        if exchange.half_took is None:
+            return (round_steps + to_begin) * 2**exchange.timeouts, math.inf
+        # A slow link that has delivered before now has the update to carry as well.
+        measured = min(3 * max(e.took for e in self._exchanges), _ROUNDS_MOVING_MAX * round_steps)
+        to_end = max(_ROUNDS_MOVING * round_steps, 2 * exchange.half_took, measured)
+        return exchange.half_took + min(to_begin, to_end), exchange.half_took + to_end
+
+    def _count_misses(self, read: AnswersRead) -> None:
+        """End a pull: record how long it took, and which learners have missed it."""
+        exchange, answered = self._exchanges[read.fragment], read.steps
+        assert exchange.pulled is not None
+        exchange.usual_delay = max(exchange.half_took or 0, (self._now - exchange.pulled) // 2)
+        exchange.pulled, exchange.took = None, exchange.last_took
+        has_timed_out = exchange.half_took is None
+        if self._rule.has_data_weights:  # a silent learner must not lengthen later waits
+            has_timed_out = any(m not in answered and self._is_reporting(m) for m in exchange.asked)
+        exchange.timeouts = exchange.timeouts + 1 if has_timed_out else 0
+        for learner in self._reached:
+            missed = exchange.missed(learner)
+            if learner in answered or has_timed_out or not self._is_reporting(learner):
+                exchange.forgive(learner)
+            elif missed or learner in exchange.asked:
+                exchange.misses[str(learner)] = missed + 1
+                if missed < _STRAGGLER_MISSES and learner in read.begun:
+                    self._mark_straggler(learner, read.fragment)
+
+    def _mark_straggler(self, learner: int, fragment: int) -> None:
+        """Wait no more for a learner's fragments of about this size or larger."""
+        for size, exchange in zip(self._sizes, self._exchanges, strict=True):
+            if 2 * size >= self._sizes[fragment]:
+                exchange.misses[str(learner)] = max(exchange.missed(learner), _STRAGGLER_MISSES)
+
+    def _occasion(self, read: AnswersRead) -> Occasion:
+        exchange, steps = self._exchanges[read.fragment], max(read.steps.values(), default=0)
+        most = _OVERDUE_RATIO * max(self._round_steps, exchange.usual_steps, _JITTER_STEPS)
+        # By doubling, so that overloaded links become usual, and a second outage does not.
+        exchange.usual_steps = min(steps, most) or exchange.usual_steps
+        is_last, exchange.is_last = exchange.is_last, False
+        kind = MergeKind.OVERDUE if steps > most else MergeKind.LAST if is_last else MergeKind.USUAL
+        return Occasion(int(kind), steps, self._pace_of_all().progress)
