@@ -62,5 +62,4 @@ class Attendance:
 
 
 def _takes_part(record: MemberRecord) -> bool:
-    is_late = record.entry is not None and record.entry.start == "over"
-    return record.phase in ("running", "finished") and not is_late
+    return record.phase in ("running", "finished") and not record.came_late

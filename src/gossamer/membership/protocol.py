@@ -473,6 +473,7 @@ class View(Message):
     editions: tuple[tuple[Short, Counter], ...] = ()
     early_end: EarlyEnd | None = None
     lost_data: Text = ""  # spoils the result unless a site returns; see `missing_sites`
+    failure: Text = ""  # of the run, as in `Status`
     rollbacks: tuple[Rollback, ...] = ()
     keep_checkpoints: Counter = CHECKPOINTS_KEPT
     milestone_every: Counter = 0

@@ -11,6 +11,7 @@ workers that were lost long before.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -111,6 +112,16 @@ class MemberRecord:
     def alive(self) -> bool:
         """Return whether there is a process, as far as the coordinator knows."""
         return self.phase in ALIVE
+
+    @property
+    def donor(self) -> int | None:
+        """Return the worker whose state this process is receiving, if any."""
+        return self.entry.donor if self.entry and self.phase == "joining" else None
+
+    @property
+    def came_late(self) -> bool:
+        """Return whether the run had ended before this process could take part."""
+        return self.entry is not None and self.entry.start == "over"
 
     @property
     def failure(self) -> str:
@@ -370,14 +381,7 @@ def choose_donor(
         leaving: workers that are being drained; they may not reach that round.
     """
     records = list(records)
-    load = dict.fromkeys((record.worker for record in records), 0)
-    for record in records:
-        if (
-            record.phase == "joining"
-            and record.entry is not None
-            and record.entry.donor is not None
-        ):
-            load[record.entry.donor] += 1
+    load = Counter(record.donor for record in records)
 
     def first_round(donor: MemberRecord) -> int:
         if plan.num_syncers:

@@ -155,6 +155,11 @@ class Membership:
         return self.phase == "gathering" and self.log.newest_started < 0
 
     @property
+    def failure(self) -> str:
+        """Return why the run's result has failed; empty if it has not."""
+        return next((record.failure for record in self.seats if record.failure), "")
+
+    @property
     def lost_data(self) -> str:
         """Return why the result is spoilt unless a site returns; see `missing_sites`."""
         return self.attendance.failure(self.seats, self.plan.num_rounds)
@@ -729,8 +734,7 @@ class Membership:
             exchanges = other.phase == "running" and not other.trains and other.busy is None
             if other.waiting_for_peer or (alone_is_heard and exchanges):
                 other.last_progress_s = now_s
-            entry = other.entry
-            if other.phase == "joining" and entry is not None and entry.donor == record.worker:
+            if other.donor == record.worker:
                 self._requeue(other)
         self.revision += 1
 

@@ -202,6 +202,7 @@ def view_of(membership: Membership) -> View:
         losses=tuple(membership.losses),
         early_end=membership.early_end,
         lost_data=membership.lost_data,
+        failure=membership.failure,
         leaving=tuple(sorted(membership.leaving)),
         has_long_rounds=membership.has_long_rounds and membership.is_stopping,
         overdue=tuple(membership.overdue),
@@ -221,14 +222,7 @@ def status_of(
     """Return the status of the whole run."""
     newest = membership.log.newest_started
     members = membership.log.present(max(newest, 0))
-    donors: dict[int, list[int]] = {}
-    for record in membership.seats:
-        if (
-            record.phase == "joining"
-            and record.entry is not None
-            and record.entry.donor is not None
-        ):
-            donors.setdefault(record.entry.donor, []).append(record.worker)
+    joining = [record for record in membership.seats if record.donor is not None]
     pairs = [pair for record in membership.seats for pair in record.pairs]
     shown = most_telling(pairs, PAIRS_SHOWN)
     unreported = sum(record.pairs_left_out for record in membership.seats)
@@ -247,7 +241,7 @@ def status_of(
         workers=tuple(
             _worker_status(
                 record,
-                tuple(donors.get(record.worker, ())),
+                tuple(joiner.worker for joiner in joining if joiner.donor == record.worker),
                 _waits_for(record, membership.seats, members.workers),
                 membership.plan.num_rounds,
                 now_s,
@@ -259,7 +253,7 @@ def status_of(
         ),
         events=tuple(events),
         troubles=tuple(troubles),
-        failure=next((record.failure for record in membership.seats if record.failure), ""),
+        failure=membership.failure,
         pairs=shown,
         pairs_left_out=unreported + len(pairs) - len(shown),
         goodput=membership.accounts.total().goodput,
@@ -301,9 +295,7 @@ def _worker_status(
     goodput: float | None,
     trouble: Trouble | None,
 ) -> WorkerStatus:
-    joining = record.phase == "joining" and record.entry is not None
-    too_late = record.entry is not None and record.entry.start == "over"
-    did_all = record.phase == "finished" and not too_late
+    did_all = record.phase == "finished" and not record.came_late
     return WorkerStatus(
         worker=record.worker,
         role=record.role,
@@ -318,7 +310,7 @@ def _worker_status(
         rounds_completed=num_rounds if did_all else record.rounds_completed,  # reports lag
         progress_age_s=max(0.0, now_s - record.last_progress_s),
         **(record.figures | {"ages": ages_of(record, now_s)}),
-        donor=record.entry.donor if joining and record.entry is not None else None,
+        donor=record.donor,
         joiners=joiners,
         why="" if record.alive or (did_all and not record.failure) else record.reason,
         waits_for=waits_for,

@@ -204,7 +204,7 @@ class ModelCollector:
             for own in run.seats
             if (own.role, own.phase) == ("worker", "finished")
             or (run.is_stopping and own.cause in LEFT_IN_ORDER and own.worker in self._sites)
-            if own.entry is None or own.entry.start != "over"
+            if not own.came_late
         ]
 
     def collect(self) -> asyncio.Task[bytes]:

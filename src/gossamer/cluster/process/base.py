@@ -352,6 +352,8 @@ class Process(Participant):
                 task.result()  # an error in the background ends the process
             state = main.result()
             if state is None:
+                if failure := self._newest_view().failure:  # its supervisor must not exit with 0
+                    report_outcome("spoilt", failure)
                 raise too_late(self._newest_view(), self.job, self.role, self.root)
             self._rates.emit(always=True)
             summary = await self._write_results(state)
