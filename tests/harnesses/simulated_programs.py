@@ -151,6 +151,11 @@ class _Client:
             running=[own.worker for own in seats if own.phase == "running"],
             present=membership.log.present(claim.round).workers,
             members=lambda index: membership.log.of_round(index).workers,
+            syncers=[
+                (syncer, sum(e["kind"] == "lost" and e["worker"] == syncer for e in run.history))
+                for syncer in run.syncers
+                if syncer not in run.syncer_absences
+            ],
         )
         if not self.connected or sites.incarnations.get(site.peer_id) != site.incarnation:
             return None
@@ -226,6 +231,7 @@ class _Site(SimWorker):
             if not self._method.workers_agree:
                 await self._run_as_member(self._wait_for_others())
             failure = await self.in_data.check_coverage()
+            self.drift = self.drift or failure
             self.programs.is_spoilt |= bool(self.drift or failure)
         except (asyncio.CancelledError, OutOfSync):
             self.programs.done.discard(self.peer_id)

@@ -44,7 +44,7 @@ class Site:
         if self.is_cut:
             return wish and self.account.grant_alone(wish)
         there = self.run.incarnations
-        sites = Sites(there, there, there, lambda _: [*there])
+        sites = Sites(there, there, there, lambda _: [*there], self.run.syncers)
         self.account.take(self.run.ledger.answer(self.worker, self.account.next_claim(wish), sites))
         return self.account.answer.grant
 
@@ -75,11 +75,11 @@ class Site:
         asyncio.run(self.position.pass_boundary(self.replica, self.round, **options))
         self.saved = self.round, self.replica.steps_completed, dict(self.replica.schedule)
 
-    def settle(self, *, are_lost=False):
+    def settle(self, *, are_lost=False, versions=()):
         for places in () if are_lost else self.unmerged:
             self.run.model.update(places)
         self.unmerged = []
-        self.replica.on_settled(len(self.seen), are_lost)
+        self.replica.on_settled(len(self.seen), are_lost, versions)
         if self.has_news.is_set():
             self.has_news.clear()
             self.ask_soon(None)
@@ -96,7 +96,7 @@ class Run:
         )  # fmt: skip
         self.each_once = Counter(range(2 * SIZE * steps))
         self.ledger, self.model, self.trained = DataLedger(), Counter(), Counter()
-        self.sites, self.incarnations = {}, {}
+        self.sites, self.incarnations, self.syncers = {}, {}, [(2, 1)]
         self.start(0)
         self.start(1)
 
@@ -168,6 +168,45 @@ def test_steps_that_are_lost_after_the_last_are_trained_again(is_cut):
     late.settle()
     assert run.model == run.each_once and run.repeated_steps == lost > 0
     assert late.seen == sorted(late.seen) and late.seen[-1] == (299, 0)
+
+
+@pytest.mark.parametrize("is_received", [False, True])
+@pytest.mark.parametrize("losses", ["site syncer", "syncer site", "site hub", "hub site", "site"])
+def test_a_merge_is_trained_again_only_if_nobody_has_it(losses, is_received):
+    run = Run()
+    stays, leaves = run.sites.values()
+    leaves.settle(versions=[0, 0])
+    for _ in range(5):
+        leaves.step()
+    leaves.settle(versions=[4, 5])
+    stays.settle(versions=[4, 5 * is_received])
+    for lost in losses.split():
+        for site in 2 * [*run.sites.values()]:
+            site.ask_soon(None)
+        if lost == "site":
+            run.kill(1)
+        else:
+            run.syncers, run.ledger = [(2, 2)], DataLedger() if lost == "hub" else run.ledger
+    run.train()
+    assert run.trained.keys() == run.each_once.keys()
+    assert run.repeated_steps == (0 if is_received or losses == "site" else 5)
+
+
+def test_a_site_that_has_ended_alone_goes_back_to_the_runs_step():
+    run = Run()
+    run.train(20)
+    fast, slow = run.sites.values()
+    slow.ask_soon(None)  # confirms its newest grant, which the fast site then hears of
+    fast.ask_soon(None)
+    fast.is_cut = True
+    while not fast.is_over:
+        fast.step()
+    fast.is_cut, trained_steps = False, run.trained.total() // (2 * SIZE)
+    fast.settle()
+    fast.step()
+    assert abs(fast.seen[-1][0] - trained_steps) <= 1 and trained_steps < 200
+    run.train()
+    assert run.model == run.each_once
 
 
 def test_a_resume_with_fewer_sites_trains_what_was_not_merged():

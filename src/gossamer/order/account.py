@@ -47,12 +47,14 @@ class Account:
         claim: what the coordinator is told; see `next_claim`.
         answer: the coordinator's newest.
         num_steps: that an asynchronous site has trained.
+        has_run_out: the site has finished its share without the coordinator, which may have more.
     """
 
     def __init__(self, worker: int, claim: Claim) -> None:
         self._worker = worker
         self.claim = claim
         self.answer = Answer()
+        self.has_run_out = False
         self.num_steps = self._num_settled = self._num_claimed = 0
         self._new: deque[Ranges] = deque()  # the places of each step that is not in `claim` yet
         self._unmerged: deque[Ranges] = deque()  # and of each in `claim.unmerged`
@@ -96,6 +98,7 @@ class Account:
             self._count, self._lane = (answer.step, self._num_claimed), None
         if answer.grant.places:
             self._due, self._lost = max(self._due, answer.grant.due), NONE
+            self.has_run_out = False
 
     def add_step(self, places: Ranges) -> None:
         """Count an asynchronous site's step, whose places stay held until they are settled."""
@@ -173,7 +176,7 @@ class Account:
                 break
         else:
             grant = next(self._lane, Grant())
-        self.claim = claim.holding(grant)
+        self.claim, self.has_run_out = claim.holding(grant), not grant.places
         return grant
 
     def end_shards(self, beyond_ends: Ranges) -> None:

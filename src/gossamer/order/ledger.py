@@ -1,10 +1,19 @@
-"""The coordinator's side of the data order: it grants the places that no site has."""
+"""The coordinator's side of the data order: it grants the places that no site has.
+
+A syncer that restarts keeps only the merges that a remaining site has received. So a site is told
+that places are done only once its own weights have their merge. After such a restart the ledger
+believes the remaining sites alone, and the places of lost merges are free again.
+"""
 
 from __future__ import annotations
 
+import math
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
+from itertools import zip_longest
+from operator import le
 
 from gossamer.order.cursor import cursors_in
 from gossamer.order.division import Division
@@ -25,12 +34,36 @@ class Sites:
         running: those of them that have one.
         present: those that take part in the claim's round.
         members: returns the workers that a round was planned with, lost ones included.
+        syncers: peer id and incarnation of those that are up.
     """
 
     incarnations: Mapping[int, int]
     running: Collection[int]
     present: Collection[int]
     members: Callable[[int], Sequence[int]]
+    syncers: Sequence[tuple[int, int]] = ()
+
+
+@dataclass(frozen=True)
+class _Done:
+    """The places that are done, by round, and the `Claim.versions` that have all of them."""
+
+    by_round: Mapping[int, Ranges]
+    versions: tuple[int, ...] = ()
+
+    def with_claim(self, claim: Claim) -> _Done:
+        by_round = dict(self.by_round)
+        for index, spans in (claim.round, claim.done), (claim.round + 1, claim.merged), claim.ahead:
+            by_round[index] = by_round.get(index, NONE) | Ranges.of(spans)
+        newest = map(max, zip_longest(self.versions, claim.versions, fillvalue=0))
+        return _Done(by_round, tuple(newest))
+
+    def is_received_by(self, claim: Claim) -> bool:
+        pairs = zip_longest(self.versions, claim.versions, fillvalue=0)
+        return claim.stops or all(needed <= received for needed, received in pairs)
+
+    def until(self, last: float = math.inf) -> Ranges:
+        return Ranges.union(places for index, places in self.by_round.items() if index <= last)
 
 
 class DataLedger:
@@ -42,7 +75,10 @@ class DataLedger:
         self._incarnations: dict[int, int] = {}
         self._served: dict[int, int] = {}  # by worker: the step up to which it has had its share
         self._sent: dict[int, Ranges] = {}  # by worker: a grant that no claim has confirmed yet
-        self._done: dict[int, Ranges] = {}  # by round
+        self._done = _Done({})
+        self._untold: dict[int, _Done] = {}  # by worker: held back until it has those merges
+        self._syncers: Sequence[tuple[int, int]] = ()
+        self._first_versions: dict[int, tuple[int, ...]] = {}  # by worker, under these syncers
         self._step = 0  # the run's; it stands still while lost places are trained again
 
     def answer(self, worker: int, claim: Claim, sites: Sites) -> Answer:
@@ -62,7 +98,7 @@ class DataLedger:
         if division is None:
             return Answer()
         claims = self._claims.values()
-        taken = Ranges.union(self._done.values()) | division.due_by(division.first_step)
+        taken = self._done.until() | division.due_by(division.first_step)
         if claim.is_asynchronous:
             trained = Ranges.union([taken, *(Ranges(other.unmerged) for other in claims)])
             self._step = max(self._step, division.step_after(len(trained - cursors_in(trained))))
@@ -86,15 +122,16 @@ class DataLedger:
         # A grant may never arrive, so a site that goes on alone must not count on the others'.
         self._sent[worker] = Ranges(grant.places) if claim.is_asynchronous else NONE
         unsure = Ranges.union(self._sent.get(site, NONE) for site in self._claims if site != worker)
-        done = Ranges.union(places for index, places in self._done.items() if index <= claim.round)
-        merged = self._done[claim.round + 1] - done if claim.is_asynchronous else NONE
-        ahead = Ranges.union(self._done.values() if claim.is_asynchronous else ()) - done - merged
+        told = self._tell(worker, claim)
+        done = told.until(claim.round)
+        merged = told.by_round[claim.round + 1] - done if claim.is_asynchronous else NONE
+        ahead = told.until() - done - merged if claim.is_asynchronous else NONE
         will_be_asked_for = claim.is_asynchronous and self._other_askers(worker, sites)
         return Answer(
             division=division,
             done=done.spans,
             merged=merged.spans,
-            ahead=(max(self._done), ahead.spans),
+            ahead=(max(told.by_round), ahead.spans),
             taken=(taken - unsure).spans,
             grant=grant,
             stream_grant=stream_grant,
@@ -111,24 +148,44 @@ class DataLedger:
         each = self._claims.items()
         return {site: claim for site, claim in each if site in others and not claim.has_ended}
 
+    def _tell(self, worker: int, claim: Claim) -> _Done:
+        """Return the places that are done, as far as a site's weights are known to have them."""
+        for done in self._done, self._untold.setdefault(worker, self._done):
+            if done.is_received_by(claim):
+                self._untold[worker] = self._done
+                return done.with_claim(claim)
+        return _Done({}).with_claim(claim)
+
     def _forget_lost(self, sites: Sites) -> None:
+        """Forget the claims of lost sites, and the merges that may be lost with a syncer."""
+        if may_lack_merges := sites.syncers != self._syncers:
+            self._syncers = sites.syncers
+            self._first_versions = {site: claim.versions for site, claim in self._claims.items()}
         for other, incarnation in list(self._incarnations.items()):
             if sites.incarnations.get(other) != incarnation:
-                del self._claims[other], self._incarnations[other]
+                # Only a new version shows that the present syncer has that site's earlier merges.
+                last, first = self._claims.pop(other).versions, self._first_versions.pop(other)
+                may_lack_merges |= any(map(le, last, first))
+                del self._incarnations[other]
                 self._served.pop(other, None)
+        claims = self._claims.values()
+        is_safe = not self._done.versions or any(map(self._done.is_received_by, claims))
+        if may_lack_merges and not is_safe:
+            self._done, self._untold = reduce(_Done.with_claim, claims, _Done({})), {}
 
     def _enter(self, worker: int, claim: Claim, sites: Sites) -> None:
         if not self._claims:  # the run begins again, without what was trained after this state
             last = claim.round if claim.division == self._division else -1
-            self._done = {index: places for index, places in self._done.items() if index <= last}
-            self._division, self._step = None, 0
+            kept = {index: done for index, done in self._done.by_round.items() if index <= last}
+            self._done = _Done(kept, self._done.versions if last >= 0 else ())
+            self._untold, self._division, self._step = {}, None, 0
         self._claims[worker] = claim
         self._incarnations[worker] = sites.incarnations[worker]
-        for index, spans in (claim.round, claim.done), (claim.round + 1, claim.merged), claim.ahead:
-            self._done[index] = self._done.get(index, NONE) | Ranges.of(spans)
+        self._first_versions[worker] = self._first_versions.get(worker) or claim.versions
+        done = self._done.with_claim(claim)
         oldest = min(other.round for other in self._claims.values()) - _ROUNDS_KEPT
-        old = [self._done.pop(index) for index in list(self._done) if index <= oldest]
-        self._done[oldest] = Ranges.union(old)
+        recent = {index: places for index, places in done.by_round.items() if index > oldest}
+        self._done = replace(done, by_round=recent | {oldest: done.until(oldest)})
 
     def _divided(self, claim: Claim, *, has_all: bool) -> Division | None:
         """Return the run's division; None if it changes, and some sites' accounts are missing."""
@@ -139,7 +196,7 @@ class DataLedger:
         if not has_all:
             return None
         step = min(other.step for other in self._claims.values())
-        done = Ranges.union(self._done.values())
+        done = self._done.until()
         if skipped > 0:
             done |= old.due_by(step + skipped)
         new = old.again(claim.batching, done, step, rescales=claim.rescales and not skipped)

@@ -47,6 +47,8 @@ class Claim:
         merged: those that it knows to be merged in the round after, which a rollback undoes.
         ahead: a later round, and the places that faster sites have merged up to it. It only keeps
             them for the next coordinator, as those sites may be gone by then.
+        versions: of the fragments of a learner's weights. It is only told of the merges in them.
+        stops: the whole run stops, and the syncers save all merges, so it is told of all.
         held: the places that it was granted, and that are neither.
         unmerged: those of them that it has trained.
         epoch: the newest of which it was granted places.
@@ -66,6 +68,8 @@ class Claim:
     done: Spans
     merged: Spans = ()
     ahead: tuple[int, Spans] = (0, ())
+    versions: tuple[int, ...] = ()
+    stops: bool = False
     held: Spans = ()
     unmerged: Spans = ()
     epoch: int = -1

@@ -252,9 +252,12 @@ class AsynchronousQueue(StepQueue):
 
     def prepare(self) -> None:
         if not self.is_over:
+            had_ended = not (self._queued or self._has_more)
             self._fill(self.num_drawn)
             if not self._queued:
                 self.step = self.settings.last_step
+            elif had_ended and self.step > self.run_step + self._slack:  # as after an outage
+                self.step = self.run_step
 
     def top_up(self, index: int) -> None:
         if self._has_more and index + 1 == len(self._queued):

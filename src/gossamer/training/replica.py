@@ -56,7 +56,7 @@ class Replica:
         rounds_passed: the rounds whose data all sites together have trained, if an asynchronous
             method's rounds go by a program's data order (`gossamer.order`); else None.
         on_settled: called between steps with a count of a learner's steps since its method began,
-            and whether those not named before are lost. Otherwise the syncers have merged them.
+            whether those not named before are lost instead of merged, and its fragments' versions.
         model: the description that processes compare (`gossamer.runtime.identity`); empty in a
             simulation, whose workers share one module.
         schedule: state of the user's own schedulers, as JSON; empty where the recipe has one.
@@ -106,7 +106,7 @@ class Replica:
     always_scales: bool = False
     update_scale: float = 1.0
     rounds_passed: int | None = None
-    on_settled: Callable[[int, bool], None] = lambda steps, are_lost: None
+    on_settled: Callable[[int, bool, list[int]], None] = lambda steps, are_lost, versions: None
 
     @property
     def used_rate(self) -> float:

@@ -799,7 +799,7 @@ class Coordinator:
             raise EventRefused("identity", "only a site.json can ask for a place", permanent=True)
         if request.held is None and not request.leaves and not self._restart.peers:
             if self.ended.is_set() and self.membership.phase == "ended":
-                return Place(ending="finished", note=self.status().failure)
+                return Place(ending="finished", note=self.membership.failure)
             if self.membership.is_stopping:
                 return Place(ending="stopped")
         return self._places.answer(request, self.membership, self._clock.now())
@@ -1032,12 +1032,14 @@ class Coordinator:
         )
         # One that has finished keeps its claim, or its last round would seem to be lost.
         phases = ("joining", "running", "finished")
-        workers = [own for own in membership.seats if own.role == "worker" and own.phase in phases]
+        seats = [seat for seat in membership.seats if seat.phase in phases]
+        workers = [seat for seat in seats if seat.role == "worker"]
         sites = Sites(
             incarnations={own.worker: own.incarnation for own in workers},
             running=[own.worker for own in workers if own.phase == "running"],
             present=membership.log.present(request.claim.round).workers,
             members=lambda index: membership.log.of_round(index).workers,
+            syncers=[(seat.worker, seat.incarnation) for seat in seats if seat.role == "syncer"],
         )
         return DataAnswer(answer=self._data.answer(request.worker, request.claim, sites))
 

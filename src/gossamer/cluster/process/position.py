@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import asdict, dataclass, replace
 from functools import partial
@@ -221,13 +221,17 @@ class Position:
             )
         return cursor.position(self._done_at_entry) + skipped_steps * self.data_plan.size
 
-    def _settle(self, replica: Replica, num_steps: int, are_lost: bool) -> None:
-        """See `Replica.on_settled`. A site that loses its last steps trains again."""
-        are_lost &= self.data_plan.shares_data  # a cursor cannot go back
-        if not self.claims.account.settle(num_steps, are_lost=are_lost):
+    def _settle(
+        self, replica: Replica, num_steps: int, are_lost: bool, versions: Sequence[int] = ()
+    ) -> None:
+        """See `Replica.on_settled`. A site that has ended asks again if examples may be left."""
+        account, shares_data = self.claims.account, self.data_plan.shares_data
+        are_lost &= shares_data  # a cursor cannot go back
+        account.claim = replace(account.claim, versions=tuple(versions) if shares_data else ())
+        if not account.settle(num_steps, are_lost=are_lost):
             return
         self.claims.has_news.set()
-        if are_lost and self.queue is not None and self.queue.is_over:
+        if (are_lost or account.has_run_out) and self.queue is not None and self.queue.is_over:
             last_step = self.queue.settings.last_step
             replica.steps_completed = last_step - 1
             replica.rounds_passed = self._rounds_passed(last_step - 1, last_step)
@@ -268,7 +272,10 @@ class Position:
             places = (NONE, NONE) if self.data_plan.is_asynchronous else self._take_places(queue)
             is_kept = is_last and (all_leave or queue.is_over)  # by a resume or the final average
             is_spread = is_kept or not self._num_members or reaches_all(self._num_members)
-            claims.account.complete_round(round_index, queue.step, *places, is_spread=is_spread)
+            # Before its last boundary a learner has not ended, as it may yet merge and train.
+            step = queue.step - (self.data_plan.is_asynchronous and queue.is_over and not is_last)
+            claims.account.complete_round(round_index, step, *places, is_spread=is_spread)
+            claims.account.claim = replace(claims.account.claim, stops=is_last and all_leave)
             claims.has_news.set()
             has_data = self.data_plan.shares_data or self.data_plan.cursor is not None
             if is_last and has_data:  # the run may resume without the other sites

@@ -42,6 +42,7 @@ from gossamer.comm.syncers.messages import (
     read_all,
     send,
 )
+from gossamer.comm.syncers.outage import OutageWatch
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.mixing.final_model import ROUNDS_KEPT_MAX
@@ -77,6 +78,9 @@ class DefaultLearner(Learner):
         self._merge_s = merge_cost_s(
             state.anchor.numel(), len(fragments), is_on_cpu=ctx.rules.trains_on_cpu
         )
+        # Only a program's data order can give a learner more work after an outage.
+        self._outage = None if ctx.replica.rounds_passed is None else OutageWatch(ctx)
+        ctx.replica.on_settled(0, False, state.versions.tolist())
         self._turn = Turn()
         self._turn_began = 0  # `state.step` at its start
 
@@ -84,7 +88,7 @@ class DefaultLearner(Learner):
         await self._buffers.send()
         await self._train_round()
         await self._merge_rest(round_index + 1)
-        while self.length.steps_left():  # its data order has examples again, of overwritten steps
+        while self.length.steps_left():  # its data order has examples again, as after an outage
             await self._train_round()
             await self._merge_rest(round_index + 1)
 
@@ -148,11 +152,17 @@ class DefaultLearner(Learner):
             await self._finish_work()
             now_s = ctx.now()
             since_s = now_s if state.tokens.sum() < tokens else since_s
-            if not (unmerged := self._awaited_versions()) or now_s > since_s + patience_s:
+            unmerged, others_train = self._awaited_versions(), False
+            is_leaving = boundary < ctx.num_rounds or ctx.ends_at(boundary - 1)  # as at a signal
+            if self._outage and state.tokens.any() and not is_leaving:
+                is_stalled = not unmerged or now_s > since_s + ctx.deadline / 2
+                others_train = is_stalled and self._outage.ask()
+                since_s = max(since_s, self._outage.shared_s)
+            if not (unmerged or others_train) or now_s > since_s + patience_s:
                 break
             if now_s > since_s + ctx.deadline:
                 text = f"worker {ctx.worker} waits up to {patience_s:.0f} s for its last merge"
-                ctx.warn_once("last merge", f"{text}: a syncer, or the link to it, is slow")
+                ctx.warn_once("last merge", f"{text}: a syncer, or the link to it, is slow or down")
             if now_s >= report_at_s:  # a syncer's timeouts go by the steps in reports
                 state.step += idle_steps
                 self._report()
@@ -292,6 +302,8 @@ class DefaultLearner(Learner):
                 self._limit_turn()
 
     async def _read_messages(self, *, is_training: bool) -> None:
+        if self._outage is not None:
+            self._outage.read(None if self._is_idle else int(self.state.versions.min()))
         if not self._has_suspect:  # the guard needs the anchor as it is
             await self._receive_updates(
                 partial(self._decode, is_training=is_training), waits=self._is_idle
@@ -421,5 +433,6 @@ class DefaultLearner(Learner):
         if updates:
             unmerged = int((state.steps * (state.tokens > 0)).max())
             is_lost = any(update.replaced is None for _, update in updates)
-            self.ctx.replica.on_settled(self._steps_here - (0 if is_lost else unmerged), is_lost)
+            num_settled = self._steps_here - (0 if is_lost else unmerged)
+            self.ctx.replica.on_settled(num_settled, is_lost, state.versions.tolist())
         return [update.write for _, update in updates]

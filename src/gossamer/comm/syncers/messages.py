@@ -211,6 +211,14 @@ class LastMergeRequest(Message):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Activity(Message):
+    """A learner tells another whether it still trains; `step` is the time in nanoseconds."""
+
+    kind = "activity"
+    version: int | None = None  # the oldest of its fragments'; None: it waits for its last merge
+
+
+@dataclass(frozen=True, kw_only=True)
 class Buffers(Message):
     """A learner sends chunk `part` of its model's buffers, after its own `step`."""
 

@@ -1,0 +1,53 @@
+"""A learner that ends its data while a syncer is away would lose its steps when the syncer returns.
+
+So the learner waits for its last merge as long as another learner trains without merges too. It
+asks the others directly, as the coordinator is often away together with the syncer.
+"""
+
+from __future__ import annotations
+
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.messages import Activity, read_all, send
+
+_ASK_S = 1.0  # at most, between two questions
+
+
+class OutageWatch:
+    """One learner's knowledge of the others during an outage.
+
+    Attributes:
+        shared_s: when another learner was last known to train without merges.
+    """
+
+    def __init__(self, ctx: LetterContext) -> None:
+        self._ctx = ctx
+        self._trains: dict[int, bool] = {}  # by learner
+        self._first_versions: dict[int, int] = {}  # by learner, in this wait
+        self.shared_s = self._ask_at_s = 0.0
+
+    def ask(self) -> bool:
+        """Tell the other learners that this one waits; return whether any may still train."""
+        others = [learner for learner in self._ctx.connected() if learner != self._ctx.worker]
+        if self._ctx.now() >= self._ask_at_s:
+            self._ask_at_s = self._ctx.now() + min(_ASK_S, self._ctx.deadline / 8)
+            for learner in others:
+                self._send(learner, None)
+        return any(self._trains.get(learner, True) for learner in others)
+
+    def read(self, version: int | None) -> None:
+        """Read the others' messages, and answer with this learner's `Activity.version`."""
+        for message in read_all(self._ctx, Activity):
+            sender, theirs = message.sender, message.version
+            self._trains[sender] = theirs is not None
+            if theirs is None:
+                if version is not None:
+                    self._send(sender, version)
+            elif theirs == self._first_versions.setdefault(sender, theirs):
+                self.shared_s = self._ctx.now()
+                text = "has no data left, and waits for a syncer while other sites train"
+                self._ctx.warn_once("outage", f"worker {self._ctx.worker} {text}")
+        if version is not None:
+            self._first_versions.clear()
+
+    def _send(self, learner: int, version: int | None) -> None:
+        send(self._ctx, learner, Activity(step=round(self._ctx.now() * 1e9), version=version))
