@@ -55,6 +55,7 @@ jobs:
           - model_plans.py marks --seeds 0-199 --method gasloc
           - model_plans.py marks --seeds 0-199 --method local_mixvr
           - model_plans.py losses --seeds 0-29
+          - model_plans.py ends
           - decoupled_soak.py plans --seeds 300
           - kill_everything.py --method diloco --kills 50
           - kill_everything.py --method decoupled_diloco --kills 50

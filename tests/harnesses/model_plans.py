@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pydoc_data.topics import topics
 from typing import Any
@@ -96,6 +96,7 @@ class Plan:
     speeds: tuple[float, ...]
     faults: Faults
     latency_s: float = 0.01
+    deadline_s: float = 8
 
     def data_plan(self, size: int) -> DataPlan:
         """Return the programs' data, whose last step of an epoch is not full."""
@@ -163,7 +164,7 @@ class Findings:
         self.ratios[name].append(ratio)
 
 
-class _Trial(NullListener):
+class Trial(NullListener):
     """A plan's run on a task."""
 
     def __init__(self, plan: Plan, task: Marks | Letters) -> None:
@@ -192,13 +193,24 @@ class _Trial(NullListener):
                 rounds=plan.rounds,
                 seed=plan.seed,
                 training=training,
-                network=Network(latency=plan.latency_s, deadline=8),
+                network=Network(latency=plan.latency_s, deadline=plan.deadline_s),
                 timing=Timing(step_time=STEP_S, speeds=plan.speeds),
                 faults=plan.faults,
                 measure=Measure(every=0),
                 checkpoint_every=1 if plan.faults.has_crashes else None,
                 listener=self,
             )
+
+    @property
+    def failure(self) -> str:
+        """The coordinator's verdict on the ended run, with which it exits with 3; empty: with 0."""
+        return self.programs.run.membership.failure
+
+    def best_loss(self, workers: Iterable[int]) -> float:
+        """Return the lowest held-out loss of these workers, each after its newest step."""
+        run, trained = self.programs.run, self.programs.trained
+        rest = run.replicas[0].buffers, run.replicas[0].counters
+        return min(run.engine.evaluate(trained[m], *rest).loss for m in {*workers} & {*trained})
 
     def resumes_s(self) -> list[float]:
         return [own["time_s"] for own in self.programs.run.history if own["kind"] == "resumed"]
@@ -231,24 +243,30 @@ class _Trial(NullListener):
         return repeated / max(1, *intervals)
 
 
+def marking(method: Method) -> Training:
+    """Return the training under which each step leaves equal marks."""
+    plain = {"optimizer": "sgd", "weight_decay": 0, "clip_norm": 0}
+    given = {} if method.makes_own_steps else plain
+    return Training(learning_rate=_MARK, schedule="constant", **given)
+
+
+def missing_marks(weights: Tensor) -> list[int]:
+    """Return the places that have not moved all of their weights [tensors, places]."""
+    return ((weights - 1).abs().amin(0) < _FAINTEST).nonzero().flatten().tolist()
+
+
 def check_marks(plan: Plan) -> Findings:
     """Raise `InvariantViolated` if marks are lost without a word, or a kill repeats too much."""
     places, found = 2 * plan.data_plan(Marks.batch_size).batching.examples, Findings()
-    trial = _Trial(plan, Marks(places))
-    plain = (
-        {}
-        if plan.method.makes_own_steps
-        else {"optimizer": "sgd", "weight_decay": 0, "clip_norm": 0}
-    )
+    trial = Trial(plan, Marks(places))
     with noticed() as notices:
         try:
-            result = trial.run(Training(learning_rate=_MARK, schedule="constant", **plain))
+            result = trial.run(marking(plan.method))
         except RunFailed as error:
             if "has a checkpoint of it" not in str(error):
                 raise
             return Findings(Counter(["fails, as no site has a state left"]))
-    marks = (torch.stack([*result.averaged.values()]) - 1).abs().amin(0)
-    missing = (marks < _FAINTEST).nonzero().flatten().tolist()
+    missing = missing_marks(torch.stack([*result.averaged.values()]))
     says_so = "examples_skipped" in notices.codes
     check(says_so or not missing, f"{len(missing)} marks are lost without a word: {missing[:6]}")
     found.counts["says that examples are missing"] += says_so
@@ -263,27 +281,22 @@ def check_marks(plan: Plan) -> Findings:
 
 def check_losses(plan: Plan) -> Findings:
     """Raise `InvariantViolated` if the end, or a syncer's return, spoils a language model."""
-    trial, found = _Trial(plan, Letters()), Findings()
+    trial, found = Trial(plan, Letters()), Findings()
     programs, round_s = trial.programs, plan.method.inner_steps * STEP_S
     crashes = [own for own in plan.faults.crashes if own.worker == len(plan.speeds)]
     returns_s = [own.start + own.return_after for own in crashes]
     curve: list[tuple[float, float]] = []  # time and loss, around those returns
-
-    def best_loss(workers: Any) -> float:
-        engine, other = programs.run.engine, programs.run.replicas[0]
-        replicas = [programs.trained[worker] for worker in {*workers} & {*programs.trained}]
-        return min(engine.evaluate(own, other.buffers, other.counters).loss for own in replicas)
 
     def watch() -> None:
         now_s = programs.run.loop.time()
         is_near = any(-1 < (now_s - at_s) / round_s < _ROUNDS_WATCHED for at_s in returns_s)
         if is_near and programs.steps and (not curve or now_s > curve[-1][0] + round_s / 6):
             # Only of sites that train: a paused one would hide what the merges do to the others.
-            curve.append((now_s, best_loss(step.worker for step in programs.steps[-5:])))
+            curve.append((now_s, trial.best_loss(step.worker for step in programs.steps[-5:])))
 
     trial.after_step = watch
     result = trial.run(Training(learning_rate=3e-3))
-    ratio = result.summary["eval_loss"] / best_loss(result.workers)
+    ratio = result.summary["eval_loss"] / trial.best_loss(result.workers)
     found.hold("final loss to the best replica's", ratio, FINAL_RATIO_MAX)
     for back_s in returns_s:
         before = [loss for at_s, loss in curve if at_s <= back_s]

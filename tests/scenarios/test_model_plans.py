@@ -6,13 +6,25 @@ from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
+import torch
 
 from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
 from gossamer.errors import InvariantViolated
 from gossamer.methods import RECOMMENDED
 from gossamer.order.account import Account
 from gossamer.sim.faults.settings import Faults
-from harnesses.model_plans import SYSTEMS, Plan, check_losses, check_marks, random_plan
+from harnesses.last_rounds import FAULTS, check_end, faults_of
+from harnesses.model_plans import (
+    SYSTEMS,
+    Marks,
+    Plan,
+    Trial,
+    check_losses,
+    check_marks,
+    marking,
+    missing_marks,
+    random_plan,
+)
 
 SAYS_SO = "says that examples are missing"
 
@@ -34,9 +46,33 @@ def test_each_example_reaches_the_final_model_or_the_run_says_so(system: str) ->
         check_marks(random_plan(system, seed))
 
 
-def test_the_others_make_up_for_a_site_that_has_ended_during_an_outage() -> None:
-    plan = written_plan(RECOMMENDED, (1, 1 / 3), **hub_outage(2, 7))
-    assert not check_marks(plan).counts[SAYS_SO]
+@pytest.mark.parametrize("kind", ["killed", "paused"])  # a paused syncer still seems to be there
+def test_a_site_that_has_ended_during_an_outage_merges_and_trains_on(kind: str) -> None:
+    faults = hub_outage(2, 18)  # more than a deadline after the fast site's last step
+    if kind == "paused":
+        faults |= {"crashes": [], "hangs": [{"worker": 2, "start": 2, "duration": 18}]}
+    plan = replace(written_plan(RECOMMENDED, (1, 1 / 8), **faults), deadline_s=6)
+    places = 2 * plan.data_plan(Marks.batch_size).batching.examples
+    trial = Trial(plan, Marks(places))
+    result = trial.run(marking(plan.method))
+    assert not trial.failure and not missing_marks(torch.stack([*result.averaged.values()]))
+    fast = [step for step in trial.programs.steps if step.worker == 0]
+    assert any(step.at_s > 20 for step in fast)
+    early = {place for step in fast if 4 < step.at_s < 20 for place in step.places}
+    assert all(early.isdisjoint(step.places) for step in trial.programs.steps if step.at_s > 20)
+
+
+def test_a_merge_that_is_lost_with_a_syncers_disk_is_trained_again() -> None:
+    assert not check_marks(random_plan(RECOMMENDED, 928)).counts[SAYS_SO]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(("kind", "target"), FAULTS)
+def test_a_fault_in_the_last_rounds_leaves_a_good_model_and_a_true_exit_code(
+    kind: str, target: str
+) -> None:
+    for fault in list(faults_of(kind, target))[20::61]:
+        check_end(fault)
 
 
 def test_a_site_that_dies_after_ending_without_a_merge_is_not_lost_silently() -> None:

@@ -4,6 +4,11 @@ python tests/stress/model_plans.py marks --seeds 0-999
 python tests/stress/model_plans.py marks --seeds 0-199 --method gasloc
 python tests/stress/model_plans.py losses --seeds 0-29
 python tests/stress/model_plans.py marks --seeds 17    # with its plan and its traceback
+
+The plans of `ends` are numbered, not random; see `tests/harnesses/last_rounds.py`.
+
+python tests/stress/model_plans.py ends
+python tests/stress/model_plans.py ends --every 20     # a sample
 """
 
 from __future__ import annotations
@@ -13,6 +18,7 @@ import json
 import logging
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -21,34 +27,43 @@ import torch
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from gossamer.errors import GossamerError
+from harnesses.last_rounds import FAULTS, check_end, faults_of
 from harnesses.model_plans import SYSTEMS, Findings, check_losses, check_marks, random_plan
 
-RULES = {"marks": (check_marks, ()), "losses": (check_losses, (14, 30))}  # rounds, inner steps
+RULES = {"marks": (check_marks, {}), "losses": (check_losses, {"rounds": 14, "inner_steps": 30})}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=str(__doc__).splitlines()[0])
-    parser.add_argument("rule", choices=RULES)
-    parser.add_argument("--seeds", default="0-29", help="first and last seed, A-B, or one seed")
+    parser.add_argument("rule", choices=[*RULES, "ends"])
+    parser.add_argument("--seeds", help="A-B or one seed; default: 0-29, or all plans of ends")
+    parser.add_argument("--every", type=int, default=1, help="run only each Nth of them")
     parser.add_argument("--method", choices=SYSTEMS, default=SYSTEMS[0])
     given = parser.parse_args()
-    if given.rule == "losses" and given.method != SYSTEMS[0]:
-        parser.error(f"losses is a rule for {SYSTEMS[0]}: leave out --method")
+    if given.rule != "marks" and given.method != SYSTEMS[0]:
+        parser.error(f"{given.rule} is a rule for {SYSTEMS[0]}: leave out --method")
     torch.set_num_threads(1)
-    (rule, length), (first, _, last) = RULES[given.rule], given.seeds.partition("-")
+    if given.rule == "ends":
+        faults = [fault for kind, target in FAULTS for fault in faults_of(kind, target)]
+        rule, plan_of, count = check_end, faults.__getitem__, len(faults)
+    else:
+        (rule, length), count = RULES[given.rule], 30
+        plan_of = partial(random_plan, given.method, **length)
+    first, _, last = (given.seeds or f"0-{count - 1}").partition("-")
     if not last:
-        plan = random_plan(given.method, int(first), *length)
+        plan = plan_of(int(first))
         print(plan, flush=True)
         print(rule(plan))
         return
     logging.getLogger("gossamer").addHandler(logging.NullHandler())
     total, failed, began_s = Findings(), [], time.process_time()
-    for seed in range(int(first), int(last) + 1):
+    for seed in range(int(first), int(last) + 1, given.every):
         try:
-            found = rule(random_plan(given.method, seed, *length))
+            found = rule(plan_of(seed))
         except (GossamerError, AssertionError) as error:
             failed.append(seed)
-            print(f"seed {seed}: {error!r:.300}", flush=True)
+            about = f", {plan_of(seed)}" if given.rule == "ends" else ""
+            print(f"seed {seed}{about}: {error!r:.300}", flush=True)
             continue
         total.counts.update(found.counts, passed=1)
         for name, ratios in found.ratios.items():
