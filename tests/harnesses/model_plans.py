@@ -199,6 +199,7 @@ class Trial(NullListener):
                 measure=Measure(every=0),
                 checkpoint_every=1 if plan.faults.has_crashes else None,
                 listener=self,
+                as_programs=True,
             )
 
     @property
@@ -296,7 +297,9 @@ def check_losses(plan: Plan) -> Findings:
 
     trial.after_step = watch
     result = trial.run(Training(learning_rate=3e-3))
-    ratio = result.summary["eval_loss"] / trial.best_loss(result.workers)
+    final = programs.run.replicas[result.workers[0]]
+    loss = programs.run.engine.evaluate(final.parameters, final.buffers, final.counters).loss
+    ratio = loss / trial.best_loss(result.workers)
     found.hold("final loss to the best replica's", ratio, FINAL_RATIO_MAX)
     for back_s in returns_s:
         before = [loss for at_s, loss in curve if at_s <= back_s]

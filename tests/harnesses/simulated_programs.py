@@ -22,8 +22,7 @@ from torch import Tensor
 from gossamer.cluster.process.position import DataPlan, Position
 from gossamer.cluster.process.user_worker import UserWorkerProcess
 from gossamer.comm.context import MethodState
-from gossamer.errors import OutOfSync, check
-from gossamer.mixing.final_model import FinalWeights
+from gossamer.errors import check
 from gossamer.order.ledger import DataLedger, Sites
 from gossamer.order.messages import Answer, Claim
 from gossamer.runtime.context import WorkerContext
@@ -34,7 +33,6 @@ from gossamer.sim.trainer import SimTrainer, _joined
 from gossamer.sim.worker import SimWorker
 from gossamer.training.replica import TrainReport
 
-_POLL_S = 0.5
 _TIME_MAX_S = 3000  # regular claims hide a deadlock from the clock
 
 
@@ -53,7 +51,6 @@ class Programs:
     Args:
         drawn: by worker, the places of its step under way, of which the task makes a batch.
         trained: by worker, its parameters after its newest step.
-        done: the workers that wait for the final average, or have it.
         is_spoilt: a site has called its result so.
     """
 
@@ -61,7 +58,6 @@ class Programs:
     drawn: dict[int, list[int]]
     steps: list[Step] = field(default_factory=list)
     trained: dict[int, Tensor] = field(default_factory=dict)
-    done: set[int] = field(default_factory=set)
     ledgers: dict[object, DataLedger] = field(default_factory=dict)  # one a coordinator's process
     is_spoilt: bool = False
     run: RunState = field(init=False)
@@ -228,34 +224,19 @@ class _Site(SimWorker):
         repeating = asyncio.create_task(self.in_data.claims.repeat())
         try:
             await super()._run_method(state)
-            if not self._method.workers_agree:
-                await self._run_as_member(self._wait_for_others())
             failure = await self.in_data.check_coverage()
             self.drift = self.drift or failure
             self.programs.is_spoilt |= bool(self.drift or failure)
-        except (asyncio.CancelledError, OutOfSync):
-            self.programs.done.discard(self.peer_id)
-            raise
         finally:
             self.in_data.claims.is_closed = True
             repeating.cancel()
             self.thread.pool.shutdown(wait=False)
 
-    async def _wait_for_others(self) -> None:
-        """Wait as for the final average, which the simulator takes of those that have finished."""
-        self.programs.done.add(self.peer_id)
-        self._run.in_method.discard(self.peer_id)
-        self._run.notify_syncers()
-        while {*self._newest_view().running_workers()} - self.programs.done:
-            self.progress.count()
-            await asyncio.sleep(_POLL_S)
-        await self._run.thaw(self.peer_id)
-        if self._method.num_syncers:
-            run, done = self._run, sorted(self.programs.done)
-            records = [run.anchored[worker].record for worker in done]
-            weights = FinalWeights(records, None, lambda m: run.replicas[done[m]].parameters)
-            if weights.lacks_work_of(done.index(self.peer_id)):
-                self.in_data.lose_unmerged()
+    async def _agree_on_model(self, ctx: WorkerContext, state: MethodState) -> tuple[int, ...]:
+        workers = await super()._agree_on_model(ctx, state)
+        if self.peer_id not in workers:
+            self.in_data.lose_unmerged()
+        return workers
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         await UserWorkerProcess._pass_boundary(self, self.in_data, ctx, state)

@@ -8,6 +8,7 @@
 - `outer_step`: the outer gradient before an average, and the step after it.
 - `coding`, `shown`, `checks`: encoding of payloads, and checks of what is received.
 - `state`, `manifest`, `rounding`: a method's state, for checkpoints and joiners.
+- `fetch`: the transfer of weights at a start, a join and the end (`final_weights`).
 - `syncers`: letters and quorums, for methods with servers.
 
 May import `measure`, `codec`, `mixing`, `outer`, `training` and the layers below; never a method

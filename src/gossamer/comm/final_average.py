@@ -11,18 +11,21 @@ from torch import Tensor
 
 from gossamer.comm import buffer_marks
 from gossamer.comm.buffers import synchronise_buffers
+from gossamer.comm.checks import checksum
 from gossamer.comm.collectives import all_reduce_until_complete
 from gossamer.comm.context import Context, Round
-from gossamer.comm.segments import TALLY
+from gossamer.comm.segments import TABLE, TALLY
 from gossamer.errors import RunFailed
 from gossamer.mixing.data_weights import shares_among
 from gossamer.mixing.final_model import Anchored, FinalWeights, sample_slices
+from gossamer.mixing.merge import APART_STEPS
 from gossamer.sharding import gathered
 from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import Replica
 from gossamer.utils.run_files import EMA_STEPS
 
-KIND = "final"
+KIND, BUFFERS = "final", "final_buffers"
+_CHECKSUMS = 2**31 - 1  # a prime, below which a mean in float64 keeps integers exact
 _EMA_STEPS_SHARE = 0.9  # of the most updates; an EMA with fewer remembers older, worse weights
 _MASKED = 1e30  # larger values are of constant attention masks, and would overflow in a sum
 _EMA_GROUP_VALUES = 1 << 24  # that a site's rank 0 gathers at once
@@ -62,7 +65,7 @@ async def average_replicas(
         await _average_buffers(ctx, round_, replica.buffers, replica.counters, steps)
         return workers
     marks = await ctx.compute(buffer_marks.marks_of, replica)
-    round_ = await all_reduce_until_complete(ctx, round_, tally_kind(ctx), marks, step=next(steps))
+    round_ = await all_reduce_until_complete(ctx, round_, TABLE, marks, step=next(steps))
     of_floats, of_counters = buffer_marks.differing(replica, marks, len(round_.members.workers))
     floats, counters = gather(replica.buffers, of_floats), gather(replica.counters, of_counters)
     await _average_buffers(ctx, round_, floats, counters, steps)
@@ -86,11 +89,11 @@ async def _average_buffers(
     ctx: Context, round_: Round, floats: Tensor, counters: Tensor, steps: Iterator[int]
 ) -> None:
     if floats.numel():
-        round_ = await all_reduce_until_complete(ctx, round_, KIND, floats, step=next(steps))
-    if counters.numel():
+        round_ = await all_reduce_until_complete(ctx, round_, BUFFERS, floats, step=next(steps))
+    if counters.numel() and not counters.is_meta:
         own = counters.double()
         mean = own.clone()
-        await all_reduce_until_complete(ctx, round_, KIND, mean, step=next(steps))
+        await all_reduce_until_complete(ctx, round_, BUFFERS, mean, step=next(steps))
         counters.copy_(torch.where(mean == own, counters, mean.round().long()))
 
 
@@ -148,9 +151,9 @@ async def _average_parameters(
 ) -> tuple[Round, tuple[int, ...]]:
     """Return the round with the members that are left, and the workers that are in the mean."""
     parameters = ctx.replica.parameters
-    flags = parameters.new_zeros(num_peers)
+    flags = _new_table(ctx, num_peers)
     flags[ctx.worker] = not has_drifted
-    round_ = await all_reduce_until_complete(ctx, round_, tally_kind(ctx), flags)
+    round_ = await all_reduce_until_complete(ctx, round_, TABLE, flags)
     sound = tuple(w for w in round_.members.workers if flags[w] > 0)
     if not _weight_of(ctx, sound, round_.members.workers):
         sound = round_.members.workers
@@ -167,70 +170,104 @@ async def _average_parameters(
 
 
 async def _agree_on_final_model(
-    ctx: Context, round_: Round, own: Anchored, steps: Iterator[int]
+    ctx: Context, round_: Round, anchored: Anchored, steps: Iterator[int]
 ) -> tuple[Round, tuple[int, ...]]:
-    """Sum the learners' terms of the final model; return as `_average_parameters` does."""
+    """Give all learners the final weights; return as `_average_parameters` does.
+
+    After the last merges they have the same anchors, and send only a table that shows so.
+    """
     replica = ctx.replica
+    fragments = [[slice(*span) for span in ranges] for ranges in anchored.record.ranges]
+    checksums = await ctx.compute(
+        lambda: [checksum(gather(anchored.anchor, slices)) % _CHECKSUMS for slices in fragments]
+    )
     # A table has a row for each member, so all must first have the same members.
-    roll_call = torch.zeros(1, device=replica.parameters.device)
-    round_ = await all_reduce_until_complete(ctx, round_, tally_kind(ctx), roll_call)
+    round_ = await all_reduce_until_complete(ctx, round_, TABLE, _new_table(ctx, 1))
     while True:  # the weights change if a member is lost
-        round_, weights = await _final_weights(ctx, round_, own, next(steps))
         members = round_.members.workers
-        index = members.index(ctx.worker)
-        terms = [
-            (replica.parameters, await ctx.compute(_term, weights, index, replica.parameters, own))
-        ]
-        if replica.buffers.numel() and not all(weights.buffers):  # else their mean follows
-            factor = len(members) * weights.buffers[index] / sum(weights.buffers)
-            terms.append((replica.buffers, replica.buffers.double() * factor))  # keeps constants
-        for _, term in terms:
+        round_, weights, unsettled = await _compare(ctx, round_, anchored, checksums, steps)
+        if round_.members.workers != members:
+            continue
+        index, means, buffers = members.index(ctx.worker), dict[int, Tensor](), replica.buffers
+        for p in unsettled:
+            vectors = replica.parameters, anchored.anchor
+            means[p] = await ctx.compute(_term, weights, index, p, fragments[p], vectors)
             round_ = await all_reduce_until_complete(
-                ctx, round_, tally_kind(ctx), term, step=next(steps)
+                ctx, round_, tally_kind(ctx), means[p], step=next(steps)
             )
+        if buffers.numel() and not all(weights.buffers):  # else their mean follows
+            factor = len(members) * weights.buffers[index] / sum(weights.buffers)
+            buffers = buffers.double() * factor  # keeps constants
+            round_ = await all_reduce_until_complete(ctx, round_, TABLE, buffers, step=next(steps))
         if round_.members.workers == members:
-            for vector, mean in terms:
-                await ctx.compute(vector.copy_, mean)
-            return round_, tuple(w for m, w in enumerate(members) if not weights.lacks_work_of(m))
+            break
+    await ctx.compute(replica.buffers.copy_, buffers)
+    await ctx.compute(replica.parameters.copy_, anchored.anchor)
+    for p, mean in means.items():
+        await ctx.compute(scatter, replica.parameters, fragments[p], mean)
+    return round_, tuple(w for m, w in enumerate(members) if not weights.lacks_work_of(m))
 
 
-async def _final_weights(
-    ctx: Context, round_: Round, own: Anchored, step: int
-) -> tuple[Round, FinalWeights]:
-    """Exchange the members' records and samples, as the rows of a table."""
-    record, parameters = own.record, ctx.replica.parameters
-    counts = [record.stale_steps, *record.versions, *record.steps, *record.tokens]
-    sample = await ctx.compute(
-        lambda: gathered(gather(parameters, sample_slices(len(parameters)))).tolist()
-    )
-    row = torch.tensor(counts + sample, dtype=torch.float64, device=parameters.device)
-    listed = round_.members.workers
-    table = row.new_zeros(len(listed), len(row))
-    table[listed.index(ctx.worker)] = row
-    round_ = await all_reduce_until_complete(
-        ctx, round_, tally_kind(ctx), table.view(-1), step=step
-    )
-    members = round_.members.workers
-    rows, records = table.cpu()[[listed.index(m) for m in members]] * len(members), []
-    for theirs in rows[:, : len(counts)].round().long():
-        versions, steps, tokens = theirs[1:].view(3, -1).tolist()
+async def _compare(
+    ctx: Context, round_: Round, anchored: Anchored, checksums: list[int], steps: Iterator[int]
+) -> tuple[Round, FinalWeights, list[int]]:
+    """Return each member's part in the model, and the fragments that need an average.
+
+    The result is valid only if the returned round has lost no member.
+    """
+    record, parameters, members = anchored.record, ctx.replica.parameters, round_.members.workers
+
+    async def all_gather(row: Sequence[float]) -> Tensor:
+        nonlocal round_
+        table = _new_table(ctx, len(members), len(row))
+        table[members.index(ctx.worker)] = table.new_tensor(row)
+        round_ = await all_reduce_until_complete(
+            ctx, round_, TABLE, table.view(-1), step=next(steps)
+        )
+        return table.cpu() * len(round_.members.workers)
+
+    counts = [record.stale_steps, *record.versions, *record.steps, *record.tokens, *checksums]
+    rows, records = (await all_gather(counts)).round().long(), []
+    for row in rows:
+        versions, unmerged, tokens, _ = row[1:].view(4, -1).tolist()
         records.append(
             record._replace(
-                versions=versions, steps=steps, tokens=tokens, stale_steps=int(theirs[0])
+                versions=versions, steps=unmerged, tokens=tokens, stale_steps=int(row[0])
             )
         )
-    shares = shares_among(ctx.data_weights, members)
-    return round_, FinalWeights(records, shares, lambda m: rows[m, len(counts) :])
+    samples = torch.ones(len(members), 1, device="cpu")
+    if max(max(theirs.steps) for theirs in records) > APART_STEPS and not parameters.is_meta:
+        slices = sample_slices(len(parameters))
+        samples = await all_gather(
+            await ctx.compute(lambda: gathered(gather(parameters, slices)).tolist())
+        )
+    weights = FinalWeights(records, shares_among(ctx.data_weights, members), samples.__getitem__)
+    # After a syncer has lost its disk, one version can stand for different weights.
+    differs = (rows != rows[0]).any(0)[-len(checksums) :]
+    return (
+        round_,
+        weights,
+        [
+            p
+            for p, progress in enumerate(weights.progress)
+            if any(progress) or differs[p] or len(weights.newest[p]) < len(members)
+        ],
+    )
 
 
-def _term(weights: FinalWeights, index: int, parameters: Tensor, own: Anchored) -> Tensor:
-    """Return a learner's vector, of which the plain mean over all learners is the final model."""
-    term, size = parameters - own.anchor, len(weights.buffers)
-    for ranges, newest, factors in zip(
-        own.record.ranges, weights.newest, weights.progress, strict=True
-    ):
-        for start, stop in ranges:
-            values = term[start:stop].mul_(size * factors[index])
-            if index in newest:
-                values.add_(own.anchor[start:stop], alpha=size / len(newest))
-    return term
+def _new_table(ctx: Context, *shape: int) -> Tensor:
+    """Return zeros that can be averaged, and read even in a simulation without numerics."""
+    like = ctx.replica.parameters
+    return torch.zeros(shape, dtype=torch.float64, device="cpu" if like.is_meta else like.device)
+
+
+def _term(
+    weights: FinalWeights, index: int, p: int, slices: list[slice], vectors: tuple[Tensor, Tensor]
+) -> Tensor:
+    """Return a learner's vector, of which the plain mean is fragment p of the final model."""
+    term, anchor = (gather(vector, slices) for vector in vectors)  # of parameters and anchor
+    size = len(weights.buffers)
+    if term.is_meta:
+        return term
+    term.sub_(anchor).mul_(size * weights.progress[p][index])
+    return term.add_(anchor, alpha=size * (index in weights.newest[p]) / len(weights.newest[p]))

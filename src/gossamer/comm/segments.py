@@ -34,6 +34,7 @@ PAIR_VALUES_MIN = 1 << 20  # of a segment in one phase: shorter ones only add me
 EQUAL_WORK = "equal_outer_gradients"  # recorded where two workers have trained on the same batches
 _OUTER_GRADIENTS = ("outer", "mix2")  # kinds of what a round's training has changed
 TALLY = "tally"  # the kind of an average that counts workers, and so has no data weights
+TABLE = "final_table"  # likewise, of the small tables by which workers agree on the final model
 _AHEAD = 2  # segments whose contributions leave before the present one's are there, at least
 
 
@@ -61,7 +62,7 @@ def _weights_in(
     Payloads and buffers count by the shares of the workers' own data. Without such shares, payloads
     count by the size of the batches, as small ones leave more noise.
     """
-    is_payload = traffic is PAYLOAD and tag.kind != TALLY
+    is_payload = traffic is PAYLOAD and tag.kind not in (TALLY, TABLE)
     if (is_payload or tag.kind == "buffers") and (own := shares_among(ctx.data_weights, workers)):
         return own
     return [ctx.weight(worker) if is_payload else 1 for worker in workers]

@@ -7,8 +7,8 @@ first error itself and cancels in the order of starting, so that a run is the sa
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -24,6 +24,17 @@ async def uninterrupted(future: asyncio.Future[T]) -> T:
             with suppress(asyncio.CancelledError):
                 await asyncio.wait([future])
         raise
+
+
+@contextmanager
+def in_background(work: Coroutine[Any, Any, None]) -> Iterator[None]:
+    """Run endless work until the block ends; an error of the work is raised then."""
+    task = asyncio.create_task(work)
+    try:
+        yield
+    finally:
+        if not task.cancel():
+            task.result()
 
 
 class TaskGroup:

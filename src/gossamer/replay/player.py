@@ -10,7 +10,6 @@ from torch import Tensor
 
 from gossamer.cluster.export import Vectors
 from gossamer.cluster.job import Job, spec_of
-from gossamer.cluster.process.lending import Loan, as_joiner, put_weights, remainder_of
 from gossamer.cluster.storage.tape import FINISHED
 from gossamer.comm.context import MethodState
 from gossamer.comm.ledger import Ledger
@@ -30,10 +29,11 @@ from gossamer.replay.version_1 import Version1Replayer
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.donor import join_tag
 from gossamer.runtime.progress import Progress
+from gossamer.runtime.remainder import Loan, as_joiner, remainder_of
 from gossamer.runtime.state_transfer import Donation, accept, donate, pack
 from gossamer.sim.disks import MemoryCheckpoint
 from gossamer.training.engine import Engine
-from gossamer.training.layout import gather
+from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import Replica, TrainReport
 
 R = TypeVar("R")
@@ -343,7 +343,7 @@ class Player:
         method, replica = self._job.method, self.replica
         remainder, *weights = (self._kept.lent[key] for key in _borrowed_by(self.part))
         for part, values in zip(method.lent_fragments(replica.layout), weights, strict=False):
-            put_weights(replica, part.slices, values.to(replica.parameters.device))
+            scatter(replica.parameters, part.slices, values.to(replica.parameters.device))
         return as_joiner(remainder, replica, method.init(replica), Loan(*self.part.about["loan"]))
 
     def _checkpoint(self, number: int) -> MemoryCheckpoint:

@@ -26,7 +26,7 @@ from gossamer.runtime.interfaces import Key
 WITH_TAGS = ("recv", "sent")  # keys that end in a `Tag`
 
 _NUMBER_MAX = 1 << 53  # of rounds and times; floats hold these exactly
-_Origin = Annotated[list[Counter], Field(min_length=4, max_length=4)]  # see `lending.Loan`
+_Origin = Annotated[list[Counter], Field(min_length=4, max_length=4)]  # see `remainder.Loan`
 
 
 class _Process(BaseModel, strict=True):

@@ -233,6 +233,12 @@ class WorkerContext(Outlet, Mail):
         other.recorder = None
         return other
 
+    def outside_method(self) -> WorkerContext:
+        """Return a context for a task beside the method, whose waits are not the method's."""
+        other = self._untaped()
+        other.progress = Progress()
+        return other
+
     def guard_updates(self, state: MethodState, judge: Judge | None) -> None:
         """Check all training from now on, before the method sees it; see `UpdateGuard`."""
         self._guard = UpdateGuard(self, self._parts, state, judge)

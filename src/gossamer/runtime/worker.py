@@ -23,7 +23,9 @@ from gossamer.runtime.donor import Donor, join_tag
 from gossamer.runtime.guard.judge import Judge, is_guarded
 from gossamer.runtime.guard.peers import NormBoard
 from gossamer.runtime.participant import Participant, Stopped
+from gossamer.runtime.remainder import Loan
 from gossamer.runtime.state_transfer import accept
+from gossamer.runtime.syncer_link import SyncerLink
 from gossamer.training.replica import Replica
 
 _RETRY_S = 0.1  # a donation that fails at once, again and again, must not flood the coordinator
@@ -43,9 +45,11 @@ class Worker(Participant):
     _moments: Moments  # with which a joiner continues
     _replica: Replica
     _donor: Donor
+    _syncers: SyncerLink
+    _loan: Loan | None = None  # the origin of its state, if it has joined from the syncers
     _judge: Judge  # of the method's present run
     _ctx: WorkerContext | None = None
-    _running: asyncio.Task[None] | None = None  # the method
+    _running: asyncio.Task[object] | None = None  # the method
     _took_donation = False
 
     # --------------------------------------------------------------------------------- what differs
@@ -108,6 +112,7 @@ class Worker(Participant):
             entry = await self._entry()
             if entry.start == "over":
                 return None
+            self._loan = None
             self._replica.update_history = {}  # unless a checkpoint has one
             if entry.start == "seed":
                 return await self._begin()
@@ -164,7 +169,7 @@ class Worker(Participant):
         finally:
             ctx.end_guard()
 
-    async def _run_as_member(self, work: Coroutine[Any, Any, None]) -> None:
+    async def _run_as_member(self, work: Coroutine[Any, Any, object]) -> None:
         """Run work that involves the other workers. Raises `OutOfSync` on an eviction."""
         self._running = asyncio.create_task(work, name="method")
         try:
@@ -245,6 +250,12 @@ class Worker(Participant):
     async def _accept(self, ctx: WorkerContext, entry: Entry) -> MethodState | None:
         """Receive the state of an entry's donor; None if it does not come."""
         assert entry.donor is not None
+        if entry.donor in ctx.syncers:
+            fetched = await self._syncers.fetch_current(ctx, entry, entry.donor)
+            state, self._loan = fetched or (None, None)
+            if fetched and self._moments == "reset" and self._replica.optimizer is not None:
+                await ctx.compute(self._replica.optimizer.load_state_tensors, {})
+            return state
         blank = await ctx.compute(self._method.init, self._replica)
         # No time limit: the donor may be in a long round, and if it fails, a newer view says so.
         tag = join_tag(entry)

@@ -117,7 +117,11 @@ class Boundaries:
                 self._ending.complete(boundary.round_index, written=False)
 
     def _complete_if_all_passed(self, boundary: Boundary) -> bool:
-        if self._expected(boundary.round_index) - boundary.passed_ns.keys():
+        run, index = self._run, boundary.round_index
+        missing = self._expected(index) - boundary.passed_ns.keys()
+        if run.syncers:  # a joiner from the syncers may begin later than the coordinator planned
+            missing = {w for w in missing if run.stats[w].rounds_completed <= index}
+        if missing:
             return False
         if not boundary.passed_ns or self._open.pop(boundary.round_index, None) is None:
             return False

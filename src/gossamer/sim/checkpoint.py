@@ -133,11 +133,15 @@ class CheckpointWriter:
             "lost": list(run.lost),
             "flying": flying,
         }
-        here = run.in_method | {p for p in run.syncers if p not in run.syncer_absences}
+        here = {*run.in_method, *run.waiting} | {
+            p for p in run.syncers if p not in run.syncer_absences
+        }
         writer = cls(round_index, folder, run.loop.time_ns(), begun, here)
         for peer_id in range(len(run.replicas)):
             if peer_id not in here:
                 writer._save(run, peer_id, run.syncer_states.get(peer_id))
+        for worker, state in run.waiting.items():  # they pass no further boundary
+            writer.add(run, worker, state)
         return writer
 
     @property

@@ -40,7 +40,7 @@ def new_context(
         recorded=boundaries.record if is_worker else _ignore,
         connected=run.connected,
         present_syncers=lambda: tuple(s for s in run.syncers if s not in run.syncer_absences),
-        joining=lambda: tuple(s.worker for s in run.membership.seats if s.phase == "joining"),
+        joining=run.listeners,
         norm_ratio_max=run.method.norm_ratio_max,
         cuts_averages=run.settings.cuts_averages,
         training=run.engine.training,

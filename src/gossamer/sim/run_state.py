@@ -13,8 +13,11 @@ from typing import Any
 import torch
 
 from gossamer.comm.context import MethodState, Outgoing
+from gossamer.comm.final_average import BUFFERS
 from gossamer.comm.ledger import Ledger
+from gossamer.comm.segments import TABLE
 from gossamer.comm.state import progress_of, put_back, tensors_by_name
+from gossamer.comm.syncers.messages import Metadata, Remainder
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.measure.site_shares import SiteWork
@@ -107,6 +110,8 @@ class SimulationSettings:
 
     Args:
         cuts_averages: see `gossamer.comm.context.Context`.
+        as_programs: start and end as programs with `gossamer.join` do: syncers fetch their first
+            weights, and under every method the workers agree on one model.
     """
 
     method: Method
@@ -120,6 +125,7 @@ class SimulationSettings:
     checkpoint_every: int | None = None
     checkpoint_dir: Path | None = None
     cuts_averages: bool = True
+    as_programs: bool = False
     founding: FoundingSettings = field(default_factory=FoundingSettings)
 
 
@@ -187,12 +193,7 @@ class RunState:
         self.disks = [Disk(every) for _ in range(num_peers)]
         self.history: list[dict[str, Any]] = list(history)
         self.lost: list[dict[str, Any]] = []
-        self.processes: set[int] = set()  # workers that have a process
-        self.in_method: set[int] = set()  # workers that take part
-        self.finished: set[int] = set()  # workers that have done the last round
-        self.finishing: set[int] = set()  # those of them whose result has no verdict yet
-        self.absences: dict[int, Absence] = {}  # of workers without a process
-        self.anchored: dict[int, Anchored | None] = {}  # by worker, at its last boundary
+        self._begin_tracking_workers()
         self.syncer_states: dict[int, MethodState] = {}  # as at the last merge of each
         self.syncer_absences: dict[int, Absence] = {}
         self.num_joins = 0
@@ -204,6 +205,16 @@ class RunState:
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
         self._begin_watching(num_peers)
+
+    def _begin_tracking_workers(self) -> None:
+        self.processes: set[int] = set()  # workers that have a process
+        self.in_method: set[int] = set()  # workers that take part
+        self.waiting: dict[int, MethodState] = {}  # of workers that wait for the final model
+        self.agreed_ns: dict[int, int] = {}  # when each worker had it
+        self.finished: set[int] = set()  # workers that have done the last round
+        self.finishing: set[int] = set()  # those of them whose result has no verdict yet
+        self.absences: dict[int, Absence] = {}  # of workers without a process
+        self.anchored: dict[int, Anchored | None] = {}  # by worker, at its last boundary
 
     def _begin_watching(self, num_peers: int) -> None:
         self._bottlenecks = BottleneckWatch(self.method, self.num_workers)
@@ -249,6 +260,7 @@ class RunState:
             deadline_s=self.deadline_s,
             keepalive_s=given.network.keepalive,
             rejoin_moments=given.faults.rejoin_moments or "donor",
+            needs_donor=given.faults.rejoin_moments == "donor",
             # A simulation ignores `cluster.first_step`: nothing is loaded or compiled.
             founding=given.founding.model_copy(update={"first_step": FIRST_STEP_S}),
         )
@@ -273,7 +285,10 @@ class RunState:
 
     def _weigh(self, message: Outgoing) -> int:
         """Return the bytes that a message is charged with: its own, or of what it stands for."""
-        if not message.traffic.is_scaled:
+        if message.tag.kind in (Remainder.kind, Metadata.kind):
+            # Without its text, whose length would let the numerics change the timing.
+            return self.replicas[0].buffers.nbytes + self.replicas[0].counters.nbytes
+        if not message.traffic.is_scaled or message.tag.kind in (TABLE, BUFFERS):
             return message.num_bytes
         payload = message.payload
         is_encoded = payload.dtype is torch.uint8  # bytes of a codec are bytes
@@ -307,6 +322,7 @@ class RunState:
             stats.alive_since_ns = self.loop.time_ns()
         if stats.first_ns is None:
             stats.first_ns = self.loop.time_ns()
+        stats.finished_ns = None
         self.in_method.add(worker)
         self.notify_syncers()
 
@@ -320,9 +336,17 @@ class RunState:
             r.worker for r in records if r.worker in self.in_method and r.phase == "running"
         )
 
+    def listeners(self) -> tuple[int, ...]:
+        """Return the workers that get updates although they do not train."""
+        joiners = [seat.worker for seat in self.membership.seats if seat.phase == "joining"]
+        return (
+            *joiners,
+            *(self.waiting if self.method.starts_from_syncers(self.num_workers) else ()),
+        )
+
     def notify_syncers(self) -> None:
-        """Wake the syncers, as a worker has joined or left."""
-        for peer_id in self.syncers:
+        """Wake the syncers and the learners that wait, as a worker has joined or left."""
+        for peer_id in (*self.syncers, *self.waiting):
             self.letters.boxes[peer_id].notify()
 
     def _derived_deadline(self) -> float:

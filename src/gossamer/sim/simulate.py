@@ -64,7 +64,8 @@ class SimulationResult:
 
     Args:
         parameters: [M, P], every worker's parameters after its last outer step (of a worker that
-            was lost, as they were then), in host memory; on the meta device without numerics. Where
+            was lost, as they were then), in host memory; on the meta device without numerics. Under
+            the default method, those that finish have the final model. Where
             workers have joined, a row for each peer id: theirs follow those of the syncers.
         workers: indices of the workers that did the last round.
         summary: the run in numbers; the keys that every run folder's `summary.json` has.
@@ -108,6 +109,7 @@ def simulate(
     resume: Path | str | None = None,
     stop: StopFlag | None = None,
     cuts_averages: bool = True,
+    as_programs: bool = False,
     founding: FoundingSettings | None = None,
     best_file: Path | None = None,
 ) -> SimulationResult:
@@ -118,6 +120,7 @@ def simulate(
     `JointPass` for `batched` it shares its passes with other runs, as `simulate_together` does it.
     Without `cuts_averages` each average goes in one piece, which takes a third less time to
     simulate, and lacks the headers of the other pieces. `founding` is a recipe's `[cluster]`.
+    For `as_programs` see `SimulationSettings`.
     """
     check_kinds(method, task, (training, network, timing, faults, measure))
     _check_sizes(task, training or Training())
@@ -134,6 +137,7 @@ def simulate(
         checkpoint_every=checkpoint_every,
         checkpoint_dir=Path(checkpoint_dir) if checkpoint_dir is not None else None,
         cuts_averages=cuts_averages,
+        as_programs=as_programs,
         founding=founding or FoundingSettings(),
     )
     real = numerics == "real"
@@ -401,7 +405,9 @@ def _result(run: RunState) -> SimulationResult:
             (r.parameters, r.buffers, r.counters) for r in (run.replicas[w] for w in finished)
         ]
         weights = shares_among(run.engine.data_weights, finished)
-        model = final_model(vectors, [run.anchored.get(w) for w in finished], weights)
+        agreed = [own for w, own in zip(finished, vectors, strict=True) if w in run.agreed_ns]
+        anchored = [run.anchored.get(w) for w in finished]
+        model = agreed[0] if agreed else final_model(vectors, anchored, weights)
         averaged = averaged_state(run.engine, vectors, weights, model)
         measured = {event["round"] for event in run.history if event["kind"] == "measure"}
         if run.num_rounds not in measured:  # a run that was resumed only to end where it was
@@ -418,7 +424,7 @@ def _result(run: RunState) -> SimulationResult:
 
 
 def _ended_s(run: RunState) -> float:
-    return max(s.finished_ns for s in run.stats if s.finished_ns is not None) / 1e9
+    return max([*run.agreed_ns.values(), *(s.finished_ns or 0 for s in run.stats)]) / 1e9
 
 
 def _summary(run: RunState) -> dict[str, Any]:

@@ -13,8 +13,12 @@ from typing import Any, TypeVar
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle
+from gossamer.comm.tasks import in_background
 from gossamer.errors import RunFailed
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.remainder import NewestRemainder
+from gossamer.runtime.syncer_link import serve_learners
+from gossamer.runtime.syncer_start import SyncerStart
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.checkpoint import SavedProcess
 from gossamer.sim.clock import end_of_instant, sleep_until_ns
@@ -53,7 +57,7 @@ class Syncers:
     async def _run_processes(self, peer_id: int) -> None:
         run = self._run
         disk, replica = run.disks[peer_id], run.replicas[peer_id]
-        if peer_id not in run.syncer_states:
+        if is_new := peer_id not in run.syncer_states:
             self._start_anew(peer_id, is_lost=False)
         while True:
             absence = run.syncer_absences.get(peer_id)
@@ -67,7 +71,8 @@ class Syncers:
                 for box in run.letters.boxes:
                     box.count_anew(peer_id)
                     box.notify()
-            crash = await self._run_process(peer_id)
+            crash = await self._run_process(peer_id, is_new=is_new)
+            is_new = crash.loses_disk
             self._boundaries.abandon_checkpoints()
             run.syncer_absences[peer_id] = Absence(crash.return_ns, "crashed")
             if crash.loses_disk:
@@ -92,7 +97,7 @@ class Syncers:
         self._run.disks[ctx.worker].save_merge(ctx.replica, state, completed)
         await self._boundaries.keep(ctx, state)
 
-    async def _run_process(self, peer_id: int) -> Crash:
+    async def _run_process(self, peer_id: int, *, is_new: bool) -> Crash:
         """Run a syncer's process until it crashes, and return that crash."""
         run = self._run
         ctx = new_context(
@@ -108,13 +113,22 @@ class Syncers:
             await end_of_instant(run.loop)
             self._boundaries.resume(peer_id)
             ctx.continues = True
-        settle(run.syncer_states[peer_id], run.replicas[peer_id])
-        ctx.encoding = run.method.encoding(run.syncer_states[peer_id])
-        work = run.method.run_syncer(ctx, run.syncer_states[peer_id])
+        work = self._merge(ctx, run.syncer_states[peer_id], is_new=is_new)
         crash = await until_crash(run, peer_id, f"method-{peer_id}", work)
         if crash is None:
             raise RunFailed(f"the syncer of {run.method.name} has ended by itself")
         return crash
+
+    async def _merge(self, ctx: WorkerContext, state: MethodState, *, is_new: bool) -> None:
+        run, method = self._run, self._run.method
+        settle(state, ctx.replica)
+        if is_new and run.settings.as_programs:
+            start = SyncerStart(ctx, lambda: sorted({*run.connected(), *run.waiting}))
+            await start.fetch_layout()
+            await start.fetch_weights(method, getattr(state, "point", ctx.replica.parameters))
+        ctx.encoding = method.encoding(state)
+        with in_background(serve_learners(ctx, method, state, NewestRemainder(ctx))):
+            await method.run_syncer(ctx, state)
 
 
 async def until_crash(

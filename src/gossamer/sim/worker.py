@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 from gossamer.comm.context import MethodState
-from gossamer.comm.state import check_state
+from gossamer.comm.state import check_state, settle
 from gossamer.errors import OutOfSync
 from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import (
@@ -24,9 +24,12 @@ from gossamer.membership.views import view_of
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.data_balance import DatasetSize, activity_with_work
 from gossamer.runtime.donor import Donor
+from gossamer.runtime.final_model import agree_on_model
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 from gossamer.runtime.peers import Peers
 from gossamer.runtime.state_transfer import Donation, pack
+from gossamer.runtime.syncer_link import SyncerLink
+from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.runtime.worker import Worker
 from gossamer.sim.boundaries import Boundaries
 from gossamer.sim.clock import sleep_until_ns
@@ -36,6 +39,11 @@ from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.norm_board import SimNormBoard
 from gossamer.sim.run_state import RunState
 from gossamer.utils.seeding import derive_seed
+
+
+async def _at_once(what: str, work: Callable[..., Any], *args: Any) -> Any:
+    """Do work for which a real process uses a thread."""
+    return work(*args)
 
 
 class SimWorker(Worker):
@@ -70,6 +78,9 @@ class SimWorker(Worker):
         self._peers = Peers(peer_id, self._transport, lambda lost: None)
         self._donor = Donor(peer_id, self._pack, self._reassign)
         self._disk = run.disks[peer_id]
+        self._syncers = SyncerLink(run.method, self._transport, self._newest_view, _at_once)
+        self._uses_syncers_weights = run.method.starts_from_syncers(run.num_workers)
+        self._saving = self._disk.saving.model_copy(update={"borrows": self._uses_syncers_weights})
         self._state = state
         self._skips_boundary = state is not None
         self.progress = run.stats[peer_id]
@@ -124,7 +135,7 @@ class SimWorker(Worker):
             **progress.of_waiting(),
             unreached=unreached,
             kept=self._disk.kept(),
-            saving=self._disk.saving,
+            saving=self._saving,
         )
 
     @property
@@ -155,7 +166,7 @@ class SimWorker(Worker):
             generation=offer.generation,
             left_out=offer.left_out,
             kept=self._disk.kept(),
-            saving=self._disk.saving,
+            saving=self._saving,
             configuration="{}",
             fingerprint="0" * 32,
         )
@@ -243,8 +254,56 @@ class SimWorker(Worker):
         return await super()._enter()
 
     async def _run_method(self, state: MethodState) -> None:
-        self._run.entered(self.peer_id)
-        await super()._run_method(state)
+        run, ctx, stats = self._run, self._ctx, self._run.stats[self.peer_id]
+        assert ctx is not None
+        as_program = run.settings.as_programs
+        with serving_syncers(ctx, self._method, state) if as_program else nullcontext():
+            if ctx.continues and stats.finished_ns and state.rounds_completed >= run.num_rounds:
+                self._resume_waiting(ctx, state)
+            else:
+                run.entered(self.peer_id)
+                await super()._run_method(state)
+                stats.finished_ns = run.loop.time_ns()
+            agrees = self._uses_syncers_weights or (as_program and not self._method.workers_agree)
+            # In a checkpoint of an earlier release, learners have finished one by one.
+            if agrees and all(peer.phase != "finished" for peer in self._newest_view().peers):
+                await self._run_as_member(self._agree_on_model(ctx, state))
+
+    def _resume_waiting(self, ctx: WorkerContext, state: MethodState) -> None:
+        """Continue a learner that was saved after its rounds, while it waited for the others."""
+        settle(state, self._replica)
+        ctx.encoding = self._method.encoding(state)
+        ctx.round_index = self.progress.rounds_completed = state.rounds_completed
+        self._transport.begin_round(ctx.round_index)
+        self._skips_boundary = False
+        self._boundaries.resume(self.peer_id)
+
+    async def _agree_on_model(self, ctx: WorkerContext, state: MethodState) -> tuple[int, ...]:
+        run, worker = self._run, self.peer_id
+
+        def still_training() -> list[int]:
+            view = self._newest_view()
+            learners = (*view.running_workers(), *view.joining_workers())
+            return [w for w in learners if w not in run.waiting and w not in run.agreed_ns]
+
+        self._boundaries.before_write(worker)
+        run.anchored[worker] = self._method.anchored(state, run.engine.layout, run.num_workers)
+        run.in_method.discard(worker)
+        run.waiting[worker] = state
+        run.notify_syncers()
+        try:
+            workers = await agree_on_model(
+                ctx,
+                self._method,
+                state,
+                view=self._newest_view,
+                still_training=still_training,
+                has_drifted=bool(self.drift),
+            )
+        finally:
+            del run.waiting[worker]
+        run.agreed_ns[worker] = run.loop.time_ns()
+        return workers
 
     async def _begin(self) -> MethodState:
         self._run.go_back(0)
@@ -258,9 +317,12 @@ class SimWorker(Worker):
         return self._disk.load(round_index, self._replica, type(blank))
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
-        if self._moments == "keep":
+        if self._moments == "keep" or (self._loan and self._moments != "reset"):
             self._disk.load_moments(self._replica)
-        self._disk.drop_after(entry.round)
+        self._disk.drop_after(state.rounds_completed)
+        if self._loan:
+            self.progress.rounds_completed = state.rounds_completed
+            self._boundaries.members_changed()
 
     async def _pack(self, state: MethodState) -> Donation:
         return pack(self._replica, state, self._moments, rounded=self._method.rounded_for_joiners)
@@ -289,6 +351,8 @@ class SimWorker(Worker):
             about = {"worker": self.peer_id, "round": state.rounds_completed}
             self._run.emit("activity", {**about, "time_s": ctx.now(), **activity})
         entry = self._newest_view().entry(self.peer_id)
+        if entry is not None and self._uses_syncers_weights:
+            await self._syncers.send_remainder(ctx, state, entry, is_saved=False)
         self._disk.save(
             self._replica, state, 0 if entry is None else entry.generation, ctx.left_out
         )

@@ -68,7 +68,8 @@ class Simulation:
 
     def _can_be_saved(self) -> bool:
         """Return whether no worker is joining or leaving, so that a checkpoint may begin."""
-        return self.state.in_method == self.state.processes and self._coordinator.is_settled
+        run = self.state
+        return {*run.in_method, *run.waiting} == run.processes and self._coordinator.is_settled
 
     def run(self) -> None:
         """Run to the last round. Raises the error that ends the run before."""
@@ -217,7 +218,6 @@ class Simulation:
                 run.disks[worker].drop_after(0)
             return self._ends(process, Absence(state.return_ns, "crashed"))
         if state is not None:
-            run.stats[worker].finished_ns = run.loop.time_ns()
             self._coordinator.finish(process, process.leaves("finished", "did the last round"))
         self._left(process)
         return None

@@ -22,9 +22,10 @@ import gossamer as gm
 from gossamer.cluster.net.certs import issue
 from gossamer.cluster.process import user_learners
 from gossamer.cluster.process.syncer_model import check_room
-from gossamer.cluster.process.user_learners import decode_layout, encode_layout
 from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.methods import Method
+from gossamer.runtime import syncer_start
+from gossamer.runtime.syncer_start import decode_layout, encode_layout
 from gossamer.training.layout import ParameterLayout, Slot
 from harnesses.joining import PATIENCE_S, with_syncers
 from harnesses.polling import wait_until
@@ -102,7 +103,7 @@ def test_merges_start_from_the_first_learner_and_go_by_the_given_samples(
 def test_a_syncer_gets_and_saves_only_its_own_fragments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(user_learners, "PIECE_VALUES", 5)
+    monkeypatch.setattr(syncer_start, "PIECE_VALUES", 5)
     method = gm.DecoupledDiLoCo(inner_steps=4, fragments=4, syncers=2, due_steps=0, waits=True)
     model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2))
     start = nn.utils.parameters_to_vector(model.parameters()).detach().clone()

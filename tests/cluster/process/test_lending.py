@@ -7,11 +7,12 @@ from pathlib import Path
 import torch
 
 from gossamer.cluster.environment import WorkerEnvironment
-from gossamer.cluster.process.lending import load_from_bucket, remainder_of, with_remainder
+from gossamer.cluster.process.state_source import load_from_bucket
 from gossamer.cluster.process.syncer_model import replica_of
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.methods import DecoupledDiLoCo
+from gossamer.runtime.remainder import remainder_of, with_remainder
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
 

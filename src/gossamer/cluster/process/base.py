@@ -818,6 +818,9 @@ class Process(Participant):
     def _present_syncers(self) -> tuple[int, ...]:
         return self._newest_view().running_syncers()
 
+    def _listeners(self) -> tuple[int, ...]:
+        return self._newest_view().joining_workers()
+
     def _learners(self) -> Callable[[], tuple[int, ...]]:
         """Return the function that tells a method which workers take part."""
         return lambda: self._newest_view().running_workers()
@@ -849,7 +852,7 @@ class Process(Participant):
             report=self.progress.report_now.set,
             notify=notify,
             connected=self._learners(),
-            joining=lambda: self._newest_view().joining_workers(),
+            joining=self._listeners,
             present_syncers=self._present_syncers,
             norm_ratio_max=job.method.norm_ratio_max,
             training=job.training,

@@ -1,6 +1,6 @@
 """The final model for a program that comes too late to train.
 
-One that waits when the others end gets it from the first of them, in letters outside the method.
+One that waits when the others end fetches it from the first of them.
 A later one reads a finished worker's files, beside its own folder or in the bucket.
 """
 
@@ -14,45 +14,44 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from torch import Tensor
-
-from gossamer.cluster.process import lending
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.run_end import finished_workers
-from gossamer.cluster.process.user_learners import REPEAT_S
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.mirror import BucketMirror
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_final, read_summary
 from gossamer.cluster.storage.selection import read_label
-from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.comm.context import MethodState
+from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights, serve
 from gossamer.comm.state import kept_from, set_progress
-from gossamer.comm.syncers.letters import NOTHING
-from gossamer.comm.traffic import CONTROL
-from gossamer.errors import CheckpointError
+from gossamer.comm.syncers.messages import HasFinalModel, Remainder, Weights, read_all, send
+from gossamer.comm.tasks import in_background
+from gossamer.errors import CheckpointError, PeerLost, TimedOut
 from gossamer.membership.protocol import View
 from gossamer.notices import notify
+from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import check_model
-from gossamer.sharding import gathered
+from gossamer.runtime.remainder import remainder_of, with_remainder
+from gossamer.runtime.syncer_start import pieces_of
 from gossamer.training.replica import Replica
 from gossamer.utils.checkpoint_folders import STATE
 from gossamer.utils.run_files import FINAL, SUMMARY, round_name, worker_name
 from gossamer.utils.stored_tensors import StoredTensors
 
-_WEIGHTS, _REST, _RECEIPT = "final_weights", "final_rest", "final_receipt"
-
 
 class LateArrival:
     """The ways of one worker to the final model, should it come too late."""
 
-    _handed: tuple[Tensor, Tensor] | None = None  # while it waited
+    _handed: tuple[Remainder, list[Weights]] | None = None  # while it waited
 
     async def receive_during(
-        self, entering: Awaitable[MethodState | None], member: Member
+        self,
+        entering: Awaitable[MethodState | None],
+        member: Member,
+        context: Callable[[], WorkerContext | None],
     ) -> MethodState | None:
         """Return the result of `entering`, and keep a model that is handed out meanwhile."""
-        receiving = asyncio.create_task(receive(member.transport))
+        receiving = asyncio.create_task(_receive(member, context))
         try:
             state = await entering
         finally:
@@ -66,8 +65,13 @@ class LateArrival:
     ) -> bool:
         """Give the replica the others' result, and return whether that was to be had."""
         if self._handed is not None:
-            load_received(replica, *self._handed)
-            self._handed = None
+            (remainder, fetched), schedule = self._handed, replica.schedule
+            with_remainder(remainder.payload, replica, MethodState())
+            for piece, weights in zip(
+                pieces_of(member.job.method, replica.layout), fetched, strict=True
+            ):
+                put_weights(replica.parameters, piece, weights)
+            replica.schedule, self._handed = schedule, None
             return True
         workers = [peer.worker for peer in finished_workers(member.view())]
         rounds = 0 if member.view().early_end else member.last_round
@@ -83,45 +87,46 @@ def waiting_in(view: View) -> set[int]:
     }
 
 
-async def hand_out(
-    transport: GrpcTransport,
-    weights: Tensor,
-    rest: Tensor,
-    waiting: Callable[[], set[int]],
-    deadline_s: float,
-) -> None:
-    """Send the model to the `waiting` workers, until they have it or the transfers stand still."""
-    lacking, step = waiting(), time.monotonic_ns()
+async def hand_out(member: Member, ctx: WorkerContext) -> None:
+    """Let the sites that wait fetch the model, if this is the first worker that has it.
+
+    Returns when they have it, or when the transfers have stood still for a deadline.
+    """
+    view, transport, replica = member.view(), member.transport, ctx.replica
+    ending = [*view.running_workers(), *(peer.worker for peer in finished_workers(view))]
+    if min(ending, default=None) != member.worker or not (lacking := waiting_in(view)):
+        return
+    content = await member.in_thread("copying buffers", remainder_of, replica, MethodState())
     for worker in sorted(lacking):
-        transport.post(worker, _REST, rest, step=step, traffic=CONTROL)
-        transport.post(worker, _WEIGHTS, weights, step=step)
+        send(transport, worker, Remainder(step=time.monotonic_ns(), payload=content))
+    pieces = pieces_of(member.job.method, replica.layout)
     seen, sent, moved_s = 0, 0, time.monotonic()
-    while lacking and time.monotonic() < moved_s + deadline_s:
-        seen = await transport.mail(seen, REPEAT_S)
-        lacking = {w for w in lacking & waiting() if transport.poll(w, _RECEIPT) is None}
-        if transport.counters.bytes_sent > sent:
-            sent, moved_s = transport.counters.bytes_sent, time.monotonic()
+    with in_background(serve(ctx.outside_method(), lambda: replica.parameters, pieces)):
+        while lacking and time.monotonic() < moved_s + ctx.deadline:
+            member.progress.count()  # it is not this worker that holds the run up
+            seen = await transport.mail(seen, REPEAT_S)
+            lacking -= {receipt.sender for receipt in read_all(transport, HasFinalModel)}
+            lacking &= waiting_in(member.view())
+            if transport.counters.bytes_sent > sent:
+                sent, moved_s = transport.counters.bytes_sent, time.monotonic()
 
 
-async def receive(transport: GrpcTransport) -> tuple[Tensor, Tensor]:
-    """Wait for the weights and the rest that a worker hands out."""
-    seen, found = 0, dict[str, Tensor]()
+async def _receive(
+    member: Member, context: Callable[[], WorkerContext | None]
+) -> tuple[Remainder, list[Weights]]:
+    """Wait for the remainder with which a worker begins to `hand_out`, and fetch its weights."""
+    transport, seen = member.transport, 0
     while True:
         seen = await transport.mail(seen)
-        for worker, kind, _ in transport.arrived():
-            if kind in (_WEIGHTS, _REST) and (letter := transport.poll(worker, kind)):
-                found[kind] = letter.payload
-                if found.keys() == {_WEIGHTS, _REST}:
-                    transport.post(worker, _RECEIPT, NOTHING, step=letter.step, traffic=CONTROL)
-                    return found[_WEIGHTS], found[_REST]
-
-
-def load_received(replica: Replica, weights: Tensor, rest: Tensor) -> None:
-    """Write the result of `receive` to a replica. Raises `ConfigError` for another model."""
-    schedule = replica.schedule
-    lending.with_remainder(gathered(rest).cpu(), replica, MethodState())
-    lending.put_weights(replica, [slice(0, replica.layout.numel)], weights)
-    replica.schedule = schedule
+        for offer in read_all(transport, Remainder):
+            ctx = context()
+            assert ctx is not None
+            fetcher = Fetcher(ctx, lambda: member.view().running_workers(), ctx.deadline)
+            count = len(pieces_of(member.job.method, ctx.replica.layout))
+            with suppress(PeerLost, TimedOut):  # the worker's files are tried next
+                fetched = [await fetcher.fetch(offer.sender, index) for index in range(count)]
+                send(transport, offer.sender, HasFinalModel(step=offer.step))
+                return offer, fetched
 
 
 def load_saved(

@@ -14,9 +14,10 @@ from collections.abc import Callable
 from enum import Enum, auto
 from pathlib import Path
 
+from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.saving import Saver
-from gossamer.cluster.process.syncer_link import SyncerLink
 from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.comm.syncers.messages import Stopping, send
 from gossamer.notices import Channel
 from gossamer.utils.signals import GRACE_VARIABLE, grace_period_s
 
@@ -50,13 +51,13 @@ class Shutdown:
         notices: Channel,
         *,
         is_training: Callable[[], bool],
-        syncers: Callable[[], SyncerLink],
+        member: Callable[[], Member],
         second_signal_note: str,
     ) -> None:
         self._progress = progress
         self._notices = notices
         self._is_training = is_training
-        self._syncers = syncers
+        self._member = member
         self._second_signal_note = second_signal_note
         self._grace_s = math.inf  # since SIGTERM
         self._merges_until_s = math.inf  # then it has to save, with or without its last merge
@@ -106,7 +107,7 @@ class Shutdown:
             completed = self._progress.rounds_completed
             is_writing = self.saver.writing_round == completed
             self.leaving = Leaving.AFTER_SAVING if is_writing else Leaving.AFTER_ROUND
-            self._syncers().tell_ending(needs_merge=True)
+            self._tell_syncers(needs_merge=True)
             self._progress.report_now.set()  # a launcher waits for a worker that reports this
             again = self._second_signal_note
             if is_writing:
@@ -121,6 +122,12 @@ class Shutdown:
                     f"round {completed} is not saved: ending after this round{again}",
                 )
         return self.saves_and_ends
+
+    def _tell_syncers(self, *, needs_merge: bool) -> None:
+        member, step = self._member(), time.monotonic_ns()
+        message = Stopping(step=step, incarnation=member.incarnation if needs_merge else None)
+        for syncer in member.view().running_syncers():
+            send(member.transport, syncer, message)
 
     def end_within(self, grace_s: float, stop: Callable[[], None], *, is_learner: bool) -> None:
         """See `Process.end_within`."""
@@ -151,7 +158,7 @@ class Shutdown:
             stop()
         elif math.isfinite(allowed_s):
             self._merges_until_s = time.monotonic() + MERGE_SHARE * grace_s
-            loop.call_later(MERGE_SHARE * grace_s + _POLL_S, self._syncers().wake_learner)
+            loop.call_later(MERGE_SHARE * grace_s + _POLL_S, self._member().transport.notify)
             loop.call_later(allowed_s, cut_short)
 
     def start_training(self) -> None:
@@ -164,7 +171,7 @@ class Shutdown:
         self.round_s, self._boundary_s = max(0.0, now_s - self._boundary_s), now_s
         if self.saves_and_ends:
             self.leaving = Leaving.AFTER_ROUND  # there is a newer round to save
-            self._syncers().tell_ending(needs_merge=False)
+            self._tell_syncers(needs_merge=False)
 
     def stop_note(self, note: str, root: Path | None) -> str:
         """Return `note`, completed with what is saved in `root` and what is lost."""

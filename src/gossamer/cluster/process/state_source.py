@@ -2,32 +2,34 @@
 
 from __future__ import annotations
 
+import math
 import tempfile
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from torch import Tensor
-
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.job import StatefulEngine, StepEngine, Work
-from gossamer.cluster.process import lending
 from gossamer.cluster.process.continuing import changes_since
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.retention import Keeper
-from gossamer.cluster.process.syncer_link import BORROWING, SyncerLink
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
 from gossamer.comm.context import MethodState
+from gossamer.comm.fetch import Fetcher
 from gossamer.comm.state import settle
-from gossamer.errors import ConfigError, OutOfSync
+from gossamer.errors import ConfigError, OutOfSync, PeerLost
 from gossamer.membership.protocol import Entry
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.remainder import Loan
 from gossamer.runtime.state_transfer import Donation, Keep, in_memory, pack
+from gossamer.runtime.syncer_link import SyncerLink
+from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.training.replica import Replica
+from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.run_files import round_name, worker_name
 
 _LOADING, _READING = "loading a checkpoint", "reading its own checkpoints"
@@ -53,7 +55,7 @@ class StateFetcher:
         self._saved = saved
         self._program = engine if isinstance(engine, StatefulEngine) else None
         self.rollbacks = member.view().rollbacks_until(entry.generation)
-        self.loan: lending.Loan | None = None
+        self.loan: Loan | None = None
         self.moments_of: int | None = None  # round of its optimizer state's checkpoint
 
     def describe(self, syncers: Sequence[int]) -> str:
@@ -93,14 +95,14 @@ class StateFetcher:
     async def borrow(self, ctx: WorkerContext, syncers: SyncerLink, lender: int) -> MethodState:
         """Return the saved state of the syncers, or that of another worker in the bucket."""
         member, saved, round_index = self._member, self._saved, self._entry.round
-        if lender in syncers.peers:
-            state = await syncers.borrow_saved(ctx, self._entry, lender)
+        if lender in ctx.syncers:
+            state = await self._fetch_saved(ctx, syncers, lender)
             if state.rounds_completed != round_index:
                 raise OutOfSync(f"the syncers' state is no longer that of round {round_index}")
         else:
             assert saved is not None
             url = saved.home.below(worker_name(lender), run_id=member.run_id).url
-            load = partial(lending.load_from_bucket, Home(saved.checkpoints.root / ".lent", url))
+            load = partial(load_from_bucket, Home(saved.checkpoints.root / ".lent", url))
             blank = await ctx.compute(member.job.method.init, ctx.replica)
             state = await member.in_thread(_LOADING, load, round_index, ctx.replica, blank)
         await self._restore_user_state(round_index)
@@ -109,17 +111,18 @@ class StateFetcher:
             await member.in_thread(_READING, set_aside)
         return state
 
-    async def take_loan(
-        self, ctx: WorkerContext, loan: lending.Loan, remainder: Tensor
-    ) -> MethodState:
-        """Return a joiner's state from the result of `SyncerLink.borrow_current`."""
-        member, replica = self._member, ctx.replica
-        self.loan = loan
-        blank = await ctx.compute(member.job.method.init, replica)
-        if member.job.moments == "reset" and replica.optimizer is not None:
-            await ctx.compute(replica.optimizer.load_state_tensors, {})
-        content = remainder.cpu()
-        return await member.in_thread(BORROWING, lending.as_joiner, content, replica, blank, loan)
+    async def _fetch_saved(self, ctx: WorkerContext, link: SyncerLink, syncer: int) -> MethodState:
+        member = self._member
+
+        def present() -> tuple[int, ...]:
+            return () if member.eviction() else member.view().running_syncers()
+
+        try:
+            # A restarted syncer needs the layout to load its merge. No donor could step in.
+            with serving_syncers(ctx, member.job.method, None):
+                return await link.fetch_saved(ctx, Fetcher(ctx, present, math.inf), syncer)
+        except PeerLost as error:
+            raise member.eviction() or OutOfSync(str(error)) from None
 
     async def complete_donation(self, replica: Replica, round_index: int) -> None:
         """Add what this site has kept to another's state, and set later checkpoints aside."""
@@ -157,6 +160,25 @@ class StateFetcher:
         saved = self._saved
         assert saved is not None
         return saved.keeper.skipped_to(self.rollbacks) or saved.checkpoints.folder_of(round_index)
+
+
+def load_from_bucket(
+    theirs: Home, round_index: int, replica: Replica, blank: MethodState
+) -> MethodState:
+    """Load another worker's checkpoint, by way of a temporary folder. Raises `OutOfSync`."""
+    copy, checkpoints = (
+        UrlCopy(theirs, stem=WorkerCheckpoints.stem),
+        WorkerCheckpoints(theirs.folder),
+    )
+    try:
+        copy.fetch(round_name(round_index))
+        if not checkpoints.verify(round_index):
+            raise OutOfSync(f"{copy.url} has no whole checkpoint of round {round_index}")
+        state = checkpoints.load(round_index, replica, blank)
+    finally:
+        remove(theirs.folder)
+    state.residuals.clear()  # as in a donor's state
+    return state
 
 
 def pack_for_joiner(job: Work, replica: Replica, state: MethodState, root: Path | None) -> Donation:

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import itertools
 import math
 import time
 from collections.abc import Callable
@@ -23,40 +22,28 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.job import StepEngine, SyncerWork
 from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
-from gossamer.cluster.process.lending import REMAINDER, lend
 from gossamer.cluster.process.shutdown import MERGE_SHARE
 from gossamer.cluster.process.syncer_model import NoModel, blank_replica, check_room, copy_share
 from gossamer.cluster.process.syncer_saving import MergeSaver
-from gossamer.cluster.process.user_learners import (
-    ASK,
-    ENDING,
-    LAYOUT,
-    REPEAT_S,
-    VALUES,
-    decode_layout,
-    pieces_of,
-)
 from gossamer.cluster.progress_lines import ProgressPoint, position_of
 from gossamer.cluster.storage.checkpoint import REMAINDER_STEM, Remainder, SyncerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
 from gossamer.cluster.storage.syncer_copies import SyncerCopies
-from gossamer.cluster.storage.syncer_rounds import PASSED, SyncerRounds
+from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import settle, state_tensors
-from gossamer.comm.syncers.letters import NOTHING, Letter
+from gossamer.comm.syncers.messages import Metadata, RoundPassed, Stopping, read, read_all
 from gossamer.comm.syncers.share import SyncerShare
-from gossamer.comm.syncers.syncer import SyncerState
-from gossamer.comm.tasks import uninterrupted
-from gossamer.comm.traffic import CONTROL
-from gossamer.errors import ConfigError, OutOfSync, PayloadCorrupt, RunFailed
+from gossamer.comm.tasks import in_background, uninterrupted
+from gossamer.errors import ConfigError, OutOfSync, RunFailed, TooLate
 from gossamer.events import Back, Merged, ProcessTotals
 from gossamer.membership.protocol import ProgressReport, Saving, Status
 from gossamer.membership.records import Offer
@@ -69,7 +56,10 @@ from gossamer.runtime.identity.description import (
     start_digest,
 )
 from gossamer.runtime.memory import free_host_bytes
+from gossamer.runtime.remainder import NewestRemainder
 from gossamer.runtime.state_transfer import digest
+from gossamer.runtime.syncer_link import serve_learners
+from gossamer.runtime.syncer_start import SyncerStart
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 from gossamer.utils.cores import granted_cores, use_share_of_cores
@@ -97,12 +87,10 @@ class SyncerProcess(Process):
     finished = "the workers have ended"
 
     _checkpoints: SyncerCheckpoints
+    _remainder: NewestRemainder
     _at_url: SyncerCopies | None = None
     _has_entered = False
     _merges = 0  # the number of its last merge
-    _rounds_to_recover = 0  # until a syncer that has lost its files has the learners' weights
-    _furthest: tuple[int, int]  # generation and round of the remainders that have come
-    _origin: tuple[int, ...]  # of its remainder, unless that is from a checkpoint; see `Loan`
     _is_unsaved = False  # its last merge was sent without being saved
     _is_ending = False  # its method is to end after the merge under way
     _share: SyncerShare | None = None  # what its state holds of the model; None: it has a replica
@@ -134,8 +122,6 @@ class SyncerProcess(Process):
         self._home = Home.of(folder)
         self.peer_id = job.training.workers + index
         self._last_event_s = -math.inf
-        self._requests = itertools.count()
-        self._turn = index  # whom it asks; not all syncers begin with the same learner
 
     def _build(self) -> tuple[StepEngine, Replica]:
         free = free_host_bytes()
@@ -176,16 +162,14 @@ class SyncerProcess(Process):
 
     async def _outlive_learners(self, grace_s: float, stop: Callable[[], None]) -> None:
         """Call `stop` when the learners that end at the same signal have had their last merge."""
-        began_s, notes = time.monotonic(), dict[int, tuple[int, ...]]()
+        began_s, stopping = time.monotonic(), dict[int, int | None]()
         while (waited_s := time.monotonic() - began_s) < MERGE_SHARE * grace_s:
             learners = [
                 p for p in self._newest_view().peers if (p.role, p.phase) == ("worker", "running")
             ]
-            for peer in learners:
-                if (letter := self._transport.poll(peer.worker, ENDING)) is not None:
-                    notes[peer.worker] = letter.note
-            is_needed = any(notes.get(p.worker) == (p.incarnation,) for p in learners)
-            may_be = waited_s < _NOTICE_S and any(p.worker not in notes for p in learners)
+            stopping |= {m.sender: m.incarnation for m in read_all(self._transport, Stopping)}
+            is_needed = any(stopping.get(p.worker) == p.incarnation for p in learners)
+            may_be = waited_s < _NOTICE_S and any(p.worker not in stopping for p in learners)
             is_blind = not self._client.connected and waited_s > grace_period_s()
             if is_blind or not (is_needed or may_be):
                 break
@@ -218,28 +202,22 @@ class SyncerProcess(Process):
 
     def _load_remainder(self) -> None:
         self._checkpoints.load_remainder()
-        self._furthest, self._origin = (-1, -1), ()
         remainder = self._checkpoints.remainder
         self._client.saving = Saving(learner_round=0 if remainder is None else remainder.round)
 
-    def _newest_remainder(self) -> tuple[Remainder | None, tuple[int, ...]]:
-        """Return the rest of the furthest learner's state and its origin, after reading letters."""
-        for learner, kind, _ in self._transport.arrived():
-            letter = self._transport.poll(learner, kind) if kind == REMAINDER else None
-            if letter is None or len(letter.note) != 3 or min(letter.note) < 0:
-                continue
-            generation, _, index = letter.note
-            if (generation, index) <= self._furthest:
-                continue
-            self._furthest = generation, index
-            if self._rounds_to_recover:
-                self._rounds_to_recover -= 1
-                continue
-            file = f"{REMAINDER_STEM}{letter.step}.safetensors"
-            self._checkpoints.remainder = Remainder(index, file, letter.payload)
-            self._origin = learner, *letter.note
-            self._client.saving = Saving(learner_round=index)
-        return self._checkpoints.remainder, self._origin
+    def _note_remainder(self) -> None:
+        """Put a newer remainder into the next checkpoint, and tell the coordinator its round."""
+        if (newest := self._remainder()) is not None and newest.origin:
+            file = f"{REMAINDER_STEM}{newest.step}.safetensors"
+            if self._checkpoints.remainder is None or self._checkpoints.remainder.file != file:
+                self._checkpoints.remainder = Remainder(newest.version, file, newest.payload)
+                self._client.saving = Saving(learner_round=newest.version)
+
+    async def _watch_remainders(self) -> None:
+        seen = 0
+        while True:
+            seen = await self._transport.mail(seen)
+            self._note_remainder()
 
     async def _leave_folder(self) -> None:
         if self._at_url is not None and self._has_entered:  # a refused one leaves the URL alone
@@ -295,8 +273,8 @@ class SyncerProcess(Process):
         init = partial(self.job.method.init_syncer, self._replica, self.job.training.workers)
         return await self._in_thread("making its first state", init)
 
-    async def _first_state(self, *, needs_values: bool) -> MethodState | None:
-        """Return the state before the first merge; None if the run ends first.
+    async def _first_state(self, *, needs_values: bool) -> MethodState:
+        """Return the state before the first merge. Raises `TooLate` if the run ends first.
 
         Args:
             needs_values: False if a checkpoint is going to overwrite them.
@@ -310,86 +288,35 @@ class SyncerProcess(Process):
             await self._in_thread("taking its first values", self._take_first_values, state)
         return state
 
-    async def _state_of_learners(self) -> MethodState | None:
+    async def _state_of_learners(self) -> MethodState:
         """Return a first state with a learner's values. Raises `ConfigError` for another model."""
         await self._in_thread("freeing the model", self._free_model)
-        if (letter := await self._request(LAYOUT)) is None:
-            return None
-        theirs, mine = map(describe_layout, (decode_layout(letter.payload), self._replica.layout))
-        check_model(theirs, mine, f"worker {letter.src}")
-        return await self._received_state()
+        layout, learner = await self._from_learners().fetch_layout()
+        theirs, mine = map(describe_layout, (layout, self._replica.layout))
+        check_model(theirs, mine, f"worker {learner}")
+        return await self._fetched_state()
 
-    async def _received_state(self) -> MethodState | None:
-        """Return a first state, filled by the learners; None if the run ends first."""
+    async def _fetched_state(self) -> MethodState:
+        fetch_into = partial(self._from_learners().fetch_weights, self.job.method)
         if self._share is None:
-            has_values = await self._receive_values(self._replica.parameters)
-            return await self._new_state() if has_values else None
+            await fetch_into(self._replica.parameters)
+            return await self._new_state()
         state = await self._new_state()
-        return state if await self._receive_values(state_tensors(state)["point"]) else None
+        await fetch_into(state_tensors(state)["point"])
+        return state
 
-    async def _receive_values(self, vector: Tensor) -> bool:
-        """Fill a vector with this syncer's first values; return False if the run ends first."""
-        start = 0
-        for index, piece in enumerate(pieces_of(self.job.method, self._replica.layout, self.index)):
-            if (letter := await self._request(VALUES, index)) is None:
-                return False
-            target = vector[start:][: sum(s.stop - s.start for s in piece)]
-            if (letter.payload.shape, letter.payload.dtype) != (target.shape, target.dtype):
-                raise PayloadCorrupt("a learner has sent first values that do not fit its layout")
-            await self._in_thread("taking its first values", target.copy_, letter.payload)
-            start += len(target)
-        return True
+    def _from_learners(self) -> SyncerStart:
+        def learners() -> tuple[int, ...]:
+            if self._out_of_sync is not None:
+                raise self._out_of_sync
+            if self._newest_view().phase == "ended":
+                raise TooLate("the run has ended before this syncer had its model")
+            return self._newest_view().running_workers()
 
-    async def _request(self, kind: str, *note: int) -> Letter | None:
-        """Ask the learners in turn, each for twice as long; None if the run ends first."""
-        timeout_s = self.job.settings.deadline_s
-        seen = 0
-        with self.progress.during("waits"):
-            while not self._has_ended():
-                if not (learners := self._newest_view().running_workers()):
-                    seen = await self._transport.mail(seen, REPEAT_S)
-                    continue
-                learner = learners[self._turn % len(learners)]
-                if (letter := await self._ask(learner, kind, note, timeout_s)) is not None:
-                    return letter
-                self._turn += 1
-                if learner in self._newest_view().running_workers():
-                    notify(
-                        "model_not_sent",
-                        f"worker {learner} has not sent its model in {timeout_s:g} s",
-                    )
-                    timeout_s *= 2
-        return None
+        return SyncerStart(self._new_context(), learners)
 
-    async def _ask(
-        self, learner: int, kind: str, note: tuple[int, ...], timeout_s: float
-    ) -> Letter | None:
-        """Return a learner's answer to a request; None if it is gone, or too slow."""
-        transport = self._transport
-        request = next(self._requests)
-        peer = self._newest_view().peer(learner)
-        assert peer is not None
-        repeat_at_s = time.monotonic()
-        until_s = repeat_at_s + timeout_s
-        seen = 0
-        while True:
-            now = self._newest_view().peer(learner)
-            is_there = now and (now.incarnation, now.phase) == (peer.incarnation, "running")
-            if self._has_ended() or not is_there or time.monotonic() >= until_s:
-                return None
-            if time.monotonic() >= repeat_at_s:
-                repeat_at_s = time.monotonic() + REPEAT_S
-                transport.post(learner, ASK, NOTHING, step=request, note=note, traffic=CONTROL)
-            seen = await transport.mail(seen, REPEAT_S)
-            letter = transport.poll(learner, kind)
-            if letter is not None and letter.note == note:  # else it answers an earlier request
-                return letter
-
-    def _has_ended(self) -> bool:
-        """Return whether the run is over. Raises `OutOfSync` if this syncer was evicted."""
-        if self._out_of_sync is not None:
-            raise self._out_of_sync
-        return self._newest_view().phase == "ended"
+    def _end_method(self) -> None:
+        self._transport.notify()  # a wait for learners has to see the eviction
 
     def _take_first_values(self, state: MethodState) -> None:
         assert self._share is not None
@@ -414,8 +341,9 @@ class SyncerProcess(Process):
         if entry.start == "checkpoint" and not self._checkpoints.labels():
             raise OutOfSync("it has no merge of the round that the run went back to")
         self.progress.start_clock()
-        state = await self._first_state(needs_values=entry.start != "checkpoint")
-        if state is None:
+        try:
+            state = await self._first_state(needs_values=entry.start != "checkpoint")
+        except TooLate:
             return None
         if entry.start == "checkpoint":
             load = partial(self._checkpoints.load, state, self._share)
@@ -433,7 +361,9 @@ class SyncerProcess(Process):
             self._checkpoints.remainder = None
             await self._saver.save(state, 0)  # so that there is one to come back with
         await self._in_thread("loading a merge", self._load_remainder)  # it may have gone back
-        self._rounds_to_recover = 2 * (entry.start == "learners")
+        kept = self._checkpoints.remainder
+        saved = Metadata(step=0, payload=kept.content, version=kept.round) if kept else None
+        self._remainder = NewestRemainder(self._transport, saved, is_lost=entry.start == "learners")
         self._merges = max(self._checkpoints.labels())
         self._is_unsaved = self._is_ending = False
         self._last_event_round = -1
@@ -450,20 +380,13 @@ class SyncerProcess(Process):
         ctx = self._new_context()
         ctx.encoding = self.job.method.encoding(state)
         work = self.job.method.run_syncer(ctx, state)
-        lending = asyncio.create_task(self._lend(state), name="lending")
-        try:
-            with self._taped(ctx, merge=self._merges):
-                await self._follow(asyncio.create_task(work, name="method"), state)
-        finally:
-            if not lending.cancel():
-                lending.result()
-
-    async def _lend(self, state: MethodState) -> None:
-        if self._share is not None and isinstance(state, SyncerState):
-            whole = self.job.method.lent_fragments(self._replica.layout)
-            fragments = [self._share.placed(part) for part in whole]
-            compute = self._compute_in_thread if self._is_large else None
-            await lend(self._transport, state, fragments, self._newest_remainder, compute)
+        serving = serve_learners(ctx, self.job.method, state, self._remainder, self._share)
+        with (
+            in_background(serving),
+            in_background(self._watch_remainders()),
+            self._taped(ctx, merge=self._merges),
+        ):
+            await self._follow(asyncio.create_task(work, name="method"), state)
 
     async def _follow(self, method: asyncio.Task[None], state: MethodState) -> None:
         try:
@@ -533,14 +456,10 @@ class SyncerProcess(Process):
 
     def _note_rounds(self) -> None:
         """Note the rounds that learners have completed since the last call."""
-        self._newest_remainder()
+        self._note_remainder()
         view, last = self._newest_view(), self.job.training.rounds
-        letters = (self._transport.poll(m, PASSED) for m in view.running_workers())
-        passed = {
-            letter.src: (letter.step, letter.note[0])
-            for letter in letters
-            if letter is not None and letter.note and letter.step <= last
-        }
+        told = (read(self._transport, RoundPassed, m) for m in view.running_workers())
+        passed = {m.sender: (m.step, m.checkpoint_every) for m in told if m and m.step <= last}
         self._intervals |= {learner: every for learner, (_, every) in passed.items()}
         if passed or self._is_ending:
             # The last letter of a learner that has finished is not read above.

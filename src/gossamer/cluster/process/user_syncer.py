@@ -16,11 +16,7 @@ from gossamer.cluster.job import StepEngine, user_configuration
 from gossamer.cluster.process.base import LONG_VECTOR
 from gossamer.cluster.process.syncer import SyncerProcess
 from gossamer.cluster.process.syncer_model import NoModel, replica_of
-from gossamer.cluster.process.user_learners import (
-    LAYOUT,
-    DoneLearners,
-    decode_layout,
-)
+from gossamer.cluster.process.user_learners import DoneLearners
 from gossamer.cluster.transport.limits import Limits
 from gossamer.comm.context import MethodState
 from gossamer.membership.spec import Moments, SharedSettings
@@ -101,10 +97,13 @@ class UserSyncerProcess(SyncerProcess):
         running = super()._learners()
         return lambda: self._done.still_training(self._newest_view(), running())
 
-    async def _first_state(self, *, needs_values: bool) -> MethodState | None:
-        if (letter := await self._request(LAYOUT)) is None:
-            return None
-        layout = decode_layout(letter.payload)
+    def _listeners(self) -> tuple[int, ...]:
+        """Include the learners that are done, if they end with this syncer's weights."""
+        ends_here = self.job.method.starts_from_syncers(self.job.training.workers)
+        return super()._listeners() + (self._newest_view().running_workers() if ends_here else ())
+
+    async def _first_state(self, *, needs_values: bool) -> MethodState:
+        layout, _ = await self._from_learners().fetch_layout()
         self._is_large = layout.numel >= LONG_VECTOR
         # After an eviction the memory of its earlier state may not be free yet.
         blank = self._take_share(layout, free_host_bytes() if self._share is None else None)
@@ -112,4 +111,4 @@ class UserSyncerProcess(SyncerProcess):
             values = torch.zeros(layout.numel, dtype=layout.dtype, device="cpu")
             blank = replica_of(layout, values)
         self._replica = blank
-        return await (self._received_state() if needs_values else self._new_state())
+        return await (self._fetched_state() if needs_values else self._new_state())

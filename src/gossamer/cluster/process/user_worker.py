@@ -1,8 +1,8 @@
 """The worker of a user's own loop: it ends with the final average.
 
 Programs with `gossamer.join` have no launcher to average their models, so unless
-`Method.workers_agree` they end with an all-reduce. It comes after the last checkpoint, and is on no
-tape. A worker that comes too late for it gets the model as `late_sites` says, and writes no files.
+`Method.workers_agree` they end by agreeing on one (`gossamer.runtime.final_model`). A worker that
+comes too late for that gets the model as `late_sites` says, and writes no files.
 """
 
 from __future__ import annotations
@@ -65,7 +65,9 @@ class UserWorkerProcess(WorkerProcess):
         return self._out_of_sync is not None or (is_overdue and has_saved)
 
     async def _enter(self) -> MethodState | None:
-        return await self._late_arrival.receive_during(super()._enter(), self._member)
+        return await self._late_arrival.receive_during(
+            super()._enter(), self._member, lambda: self._ctx
+        )
 
     async def _take_part_in_one_run(self) -> dict[str, Any]:
         try:
@@ -94,7 +96,8 @@ class UserWorkerProcess(WorkerProcess):
 
     async def _serve_late_sites(self) -> None:
         if not (self.drift or self._lost_data()):
-            await self._final_model().serve_late_sites()
+            assert self._ctx is not None
+            await late_sites.hand_out(self._member, self._ctx)
 
     async def _train(self, state: MethodState) -> None:
         tasks = []
@@ -177,8 +180,9 @@ class UserWorkerProcess(WorkerProcess):
         if average is not None:
             await self._in_thread("loading the final average", read_final, average, self._replica)
         elif self._ends_with_average:
-            final, anchored = self._final_model(), partial(self._anchored, state)
-            averaging = final.average(anchored, self.position, has_drifted=bool(self.drift))
+            averaging = self._final_model().average(
+                state, self.position, has_drifted=bool(self.drift)
+            )
             await self._run_as_member(averaging)
             await self._settle()
             await self._run_as_member(self._evaluator.evaluate(self._last_round, is_own=False))

@@ -1,7 +1,7 @@
 """A worker process: it joins a run, gets a state, runs the method, and rejoins if necessary.
 
 A worker with a large model writes its checkpoints while it trains (`cluster.process.saving`).
-Its parts are in `state_source`, `syncer_link`, `shutdown` and `run_end`.
+Its parts are in `state_source`, `shutdown` and `run_end`.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ from gossamer.cluster.process.shutdown import (
     Shutdown,
 )
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher, pack_for_joiner
-from gossamer.cluster.process.syncer_link import SyncerLink
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import write_summary
 from gossamer.comm.context import MethodState
 from gossamer.comm.segments import EQUAL_WORK
-from gossamer.comm.state import shared_tensors, state_tensors
+from gossamer.comm.state import shared_tensors
+from gossamer.comm.syncers.messages import RoundPassed
 from gossamer.errors import Interrupted, OutOfSync
 from gossamer.events import Boundary, Joined, SettingsChanged
 from gossamer.membership.lineage import ALL_SITES, whole_round
@@ -73,9 +73,10 @@ from gossamer.runtime.donor import Donor
 from gossamer.runtime.guard.judge import is_guarded
 from gossamer.runtime.patience import Patience
 from gossamer.runtime.state_transfer import Donation, digest, share_start
+from gossamer.runtime.syncer_link import SyncerLink
+from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.runtime.worker import Worker
 from gossamer.training.engine import Engine
-from gossamer.training.layout import gather
 from gossamer.training.trial_export import check_export
 from gossamer.utils.fingerprint import changes_line
 from gossamer.utils.run_files import FINAL, worker_name
@@ -111,7 +112,6 @@ class WorkerProcess(Process, Worker):
     _held_out: float | None = None  # the newest loss
     _held_out_round = 0
     _member: Member  # since its last join
-    _syncers: SyncerLink  # of that member
     _source: StateFetcher  # of its newest entry
 
     def __init__(
@@ -139,7 +139,7 @@ class WorkerProcess(Process, Worker):
             self.progress,
             self.notices,
             is_training=lambda: self._in_method,
-            syncers=lambda: self._syncers,
+            member=lambda: self._member,
             second_signal_note=self._second_signal_note,
         )
         self._results = Results()
@@ -229,7 +229,9 @@ class WorkerProcess(Process, Worker):
             eviction=lambda: self._out_of_sync,
         )
         sent_bytes = self._syncers.remainder_bytes if hasattr(self, "_syncers") else 0
-        self._syncers = SyncerLink(self._member, sent_bytes)
+        self._syncers = SyncerLink(
+            self.job.method, self._transport, self._newest_view, self._in_thread, sent_bytes
+        )
         if self._link.credentials and is_supervised():
             differ = self.has_own_replica and not self._ends_with_average
             models = self.job.training.workers if differ else 1
@@ -507,22 +509,9 @@ class WorkerProcess(Process, Worker):
 
     async def _run_method(self, state: MethodState) -> None:
         """Train, and meanwhile answer the syncers that ask for the model."""
-        if not self._method.num_syncers:
+        assert self._ctx is not None
+        with serving_syncers(self._ctx, self._method, state):
             await self._train(state)
-            return
-
-        async def first_values(slices: Sequence[slice]) -> Tensor:
-            # The anchor is what it has last had from the syncers.
-            anchor = state_tensors(state).get("anchor", self._replica.parameters)
-            copy = partial(gather, anchor, slices)
-            return await self._compute_in_thread(copy) if self._is_large else copy()
-
-        answering = self._syncers.start_answering(self._replica, first_values)
-        try:
-            await self._train(state)
-        finally:
-            if not answering.cancel():
-                answering.result()
 
     async def _train(self, state: MethodState) -> None:
         self.progress.start_clock()
@@ -556,7 +545,7 @@ class WorkerProcess(Process, Worker):
         if self._saver is not None and self._schedule.every(self._checkpoint_plan):
             self._expect_checkpoints()
         if state.rounds_completed:
-            source = self._source.describe(self._syncers.peers)
+            source = self._source.describe(self._ctx.syncers if self._ctx else ())
             where = f"round {state.rounds_completed}, step {self._replica.steps_completed}"
             text = f"worker {self.worker} resumes after {where}, from {source}"
             notify("resumed", text, severity="info")
@@ -630,15 +619,6 @@ class WorkerProcess(Process, Worker):
         self._replica.worker = self.worker
         self._ctx = self._new_context()
 
-    async def _accept(self, ctx: WorkerContext, entry: Entry) -> MethodState | None:
-        if entry.donor is None or entry.donor not in ctx.syncers:
-            return await super()._accept(ctx, entry)
-        if (lent := await self._syncers.borrow_current(ctx, entry, entry.donor)) is None:
-            return None
-        loan, remainder = lent
-        self._entered = entry.model_copy(update={"round": loan.remainder[-1]})
-        return await self._source.take_loan(ctx, loan, remainder)
-
     async def _resume(self, round_index: int) -> MethodState:
         assert self._ctx is not None
         if self._entered.donor is not None:
@@ -649,7 +629,9 @@ class WorkerProcess(Process, Worker):
         return state
 
     async def _joined(self, entry: Entry, state: MethodState, seconds: float) -> None:
-        entry = self._entered  # a loan may be of a later round
+        # The syncers' state may be of a later round.
+        entry = self._entered = entry.model_copy(update={"round": state.rounds_completed})
+        self._source.loan = self._loan
         await self._source.complete_donation(self._replica, entry.round)
         about = Joined(donor=entry.donor, round=entry.round, seconds=seconds)
         self._events("joined", {**about, "digest": await self._event_digest(state)})
@@ -688,10 +670,11 @@ class WorkerProcess(Process, Worker):
                 await self._save(state, may_overlap=False)
             raise
         is_saved = bool(index) and self._is_due(index)
-        await self._syncers.send_remainder(ctx, state, self._entered.generation, is_saved=is_saved)
+        await self._syncers.send_remainder(ctx, state, self._entered, is_saved=is_saved)
         is_last = self._is_last(state)
         if self._saver is not None:
-            self._syncers.tell_passed(index, self._schedule.own_rounds or 0)
+            every = self._schedule.own_rounds or 0
+            self._syncers.tell(ctx, RoundPassed(step=index, checkpoint_every=every))
         if index and (is_last or self._is_due(index)):
             may_overlap = self._is_large and not is_last and index < ctx.num_rounds
             await self._save(state, may_overlap=may_overlap, is_last=is_last)

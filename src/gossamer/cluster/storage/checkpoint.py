@@ -150,7 +150,7 @@ class Snapshot(NamedTuple):
 
 
 class Remainder(NamedTuple):
-    """The bytes of a learner's state that a syncer keeps beside the weights; see `lending`."""
+    """The bytes of a learner's state that a syncer keeps beside the weights."""
 
     round: int
     file: str  # its name in a checkpoint, which no other content has

@@ -16,8 +16,6 @@ from gossamer.membership.protocol import Rollback
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.utils.run_files import ROUND_PREFIX
 
-PASSED = "passed"  # a learner's letter; its step: completed rounds; its note: `checkpoint_every`
-
 
 class SyncerRounds(Checkpoints):
     """The kept merges of one syncer, by rounds, in the folder of its `merges`.

@@ -329,3 +329,83 @@ class Copy(Message):
     kind, traffic = "whole", PAYLOAD
     merged_in: tuple[int, ...] = ()  # by learner, as in `Update`
     merged_tokens: tuple[int, ...] = ()
+
+
+# ------------------------------------------------------------- outside the method, and on no tape
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fetch(Message):
+    """A process asks a peer for a fragment's weights; `step` is the time in nanoseconds."""
+
+    kind = "fetch"
+    min_version: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Weights(Message):
+    """A peer answers the `Fetch` of `step`, without a codec."""
+
+    kind, traffic, minimum = "weights", PAYLOAD, LOST
+    version: int
+
+
+class NoWeights(Weights):
+    """A peer answers with the version alone, as that is below the request's `min_version`."""
+
+    kind, traffic = "no_weights", CONTROL
+
+
+class FetchMetadata(Fetch):
+    """A process asks a peer for its `Metadata`."""
+
+    kind = "fetch_metadata"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Metadata(Message):
+    """A peer answers with what goes with its weights: a layout, or a `Remainder`."""
+
+    kind, minimum = "metadata", LOST
+    version: int = 0  # of a remainder: the rounds that its learner had completed
+    origin: tuple[int, ...] = ()  # that learner, its generation and its incarnation
+
+
+class Remainder(Metadata):
+    """A worker sends its state without weights and inner optimizer; `step` is the time."""
+
+    kind = "remainder"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundPassed(Message):
+    """A learner tells the syncers that it has completed `step` rounds."""
+
+    kind = "passed"
+    checkpoint_every: int  # 0: as the run plans
+
+
+@dataclass(frozen=True, kw_only=True)
+class Stopping(Message):
+    """A learner has got a signal, and keeps the syncers from ending before its last merge."""
+
+    kind = "ending"
+    incarnation: int | None = None  # None: it needs no merge any more
+
+
+class Done(Message):
+    """A learner, in its incarnation `step`, has done its rounds and waits for the final model."""
+
+    kind = "done"
+
+
+class HasFinalModel(Message):
+    """A late site has fetched the model that goes with the `Remainder` of `step`."""
+
+    kind = "final_receipt"
+
+
+class HasConcluded(Message):
+    """A site's Trainer has done its last evaluation, and offers its best checkpoint."""
+
+    kind = "has_concluded"

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Outgoing
 from gossamer.comm.syncers.letters import Letter, Mail
+from gossamer.comm.syncers.messages import Remainder
 from gossamer.comm.tags import RENEWAL, Tag
 from gossamer.errors import CommError
 from gossamer.runtime.mailbox import Average, Mailbox
@@ -105,7 +106,7 @@ class SimEndpoint(Transport, Mail):
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
         letter = self._letters.boxes[self._peer_id].poll(src, kind, part)
-        if letter is not None:
+        if letter is not None and kind != Remainder.kind:  # a resumed syncer reads those anew
             tag = Tag(kind, self._round_index, step=letter.step, part=part)
             self._note(self._peer_id, "poll", src, tag, letter.note)
         return letter

@@ -1,0 +1,130 @@
+"""A process that lacks weights has to get them from a peer: this is the transfer that does so.
+
+A new syncer fetches from a learner; a joiner, and a learner that is stale at the run's end, from
+the syncers; a late site from a finished worker. Each fragment comes whole and with its version, so
+merges may go on meanwhile. These messages are outside the method, and on no tape.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass, replace
+
+from torch import Tensor
+
+from gossamer.comm.syncers.letters import LOST, LetterContext
+from gossamer.comm.syncers.messages import (
+    Fetch,
+    FetchMetadata,
+    M,
+    Metadata,
+    NoWeights,
+    Weights,
+    read,
+    send,
+)
+from gossamer.errors import PayloadCorrupt, PeerLost, TimedOut
+from gossamer.training.layout import gather, scatter
+
+REPEAT_S = 0.25  # between two copies of a message, of which the receiver takes only one
+_BEYOND_ALL_VERSIONS = 2**62
+
+
+@dataclass(frozen=True)
+class Fetcher:
+    """The side that asks. Its calls raise `PeerLost` or `TimedOut` if no answer comes.
+
+    Args:
+        present: returns the peers that can answer now.
+        timeout_s: the longest silence of a peer; a transfer may take longer.
+    """
+
+    ctx: LetterContext
+    present: Callable[[], Container[int]]
+    timeout_s: float
+
+    async def fetch(self, peer: int, fragment: int, min_version: int = 0) -> Weights:
+        """Return a peer's weights of a fragment; `NoWeights` if they are before `min_version`."""
+        request = Fetch(step=0, part=fragment, min_version=min_version)
+        return await self._ask(peer, request, (Weights, NoWeights))
+
+    async def version(self, peer: int, fragment: int) -> int:
+        """Return the version that a peer has of a fragment."""
+        return (await self.fetch(peer, fragment, _BEYOND_ALL_VERSIONS)).version
+
+    async def metadata(self, peer: int, min_version: int = 0) -> Metadata:
+        """Return a peer's metadata; an empty one of version `LOST` if it has none that new."""
+        return await self._ask(peer, FetchMetadata(step=0, min_version=min_version), (Metadata,))
+
+    async def _ask(self, peer: int, request: Fetch, answers: Sequence[type[M]]) -> M:
+        ctx, seen = self.ctx, 0
+        keys = {(peer, expected.kind, request.part) for expected in answers}
+        heard_s = asked_s = repeat_at_s = ctx.now()
+        first_step = step_at(asked_s)
+        while True:
+            for expected in answers:
+                answer = read(ctx, expected, peer, request.part)
+                if answer is not None and answer.step >= first_step:
+                    return answer
+            now_s = ctx.now()
+            if peer not in self.present():
+                raise PeerLost("the process that has the weights is gone")
+            if keys.intersection(ctx.arriving()):
+                heard_s = now_s
+            elif now_s > heard_s + self.timeout_s:
+                raise TimedOut(f"no answer has come in {self.timeout_s:g} s")
+            elif now_s >= repeat_at_s:
+                if heard_s > asked_s or now_s > asked_s + ctx.deadline:
+                    asked_s = now_s  # the answer is lost, and only a new request gets another
+                send(ctx, peer, replace(request, step=step_at(asked_s)))
+                repeat_at_s = now_s + REPEAT_S
+            seen = await ctx.mail(seen, REPEAT_S)
+
+
+def step_at(time_s: float) -> int:
+    """Return the `step` of a message that is ordered by its sender's clock."""
+    return round(time_s * 1e9)
+
+
+def put_weights(vector: Tensor, slices: Sequence[slice], weights: Weights) -> None:
+    """Write a fetched fragment to its slices of a vector. Raises `PayloadCorrupt`."""
+    size = sum(span.stop - span.start for span in slices)
+    if (weights.payload.shape, weights.payload.dtype) != ((size,), vector.dtype):
+        raise PayloadCorrupt(f"peer {weights.sender} has sent no weights that fit this model")
+    scatter(vector, slices, weights.payload)
+
+
+async def serve(
+    ctx: LetterContext,
+    weights: Callable[[], Tensor] | None,
+    fragments: Sequence[Sequence[slice]],
+    *,
+    version: Callable[[int], int] = lambda fragment: 0,
+    metadata: Callable[[], Metadata | None] = lambda: None,
+    to_syncers: bool = False,
+) -> None:
+    """Answer the workers' `Fetcher`s, or else the syncers'; never returns.
+
+    Args:
+        weights: returns the vector that has the `fragments`; None leaves requests for them waiting.
+    """
+
+    def weights_for(request: Fetch) -> Weights:  # one `compute`, so that no merge comes between
+        step, p = request.step, request.part
+        held = version(p) if p < len(fragments) else LOST
+        if weights is None or held < request.min_version:
+            return NoWeights(step=step, part=p, version=held)
+        return Weights(step=step, part=p, version=held, payload=gather(weights(), fragments[p]))
+
+    seen = 0
+    while True:
+        seen = await ctx.mail(seen)
+        for peer, kind, part in ctx.arrived():
+            if (peer in ctx.syncers) != to_syncers:
+                continue
+            if kind == Fetch.kind and weights and (request := read(ctx, Fetch, peer, part)):
+                send(ctx, peer, await ctx.compute(weights_for, request))
+            elif kind == FetchMetadata.kind and (request := read(ctx, FetchMetadata, peer)):
+                if (answer := metadata()) is None or answer.version < request.min_version:
+                    answer = Metadata(step=0, version=LOST)
+                send(ctx, peer, replace(answer, step=request.step))

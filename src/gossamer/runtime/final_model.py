@@ -1,0 +1,56 @@
+"""Workers end their rounds at different times and with different weights; users need one model.
+
+This is the end of a run in both runtimes. It follows the last checkpoint, which keeps each worker's
+own weights for a longer run, and it is on no tape.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from gossamer.comm.context import MethodState
+from gossamer.comm.final_average import average_replicas
+from gossamer.comm.final_weights import FinalUpdates
+from gossamer.comm.syncers.learner import LearnerState
+from gossamer.errors import Interrupted
+from gossamer.membership.protocol import View
+from gossamer.methods.base import Method, state_of
+from gossamer.runtime.context import WorkerContext
+from gossamer.runtime.syncer_link import syncers_of
+
+
+async def agree_on_model(
+    ctx: WorkerContext,
+    method: Method,
+    state: MethodState,
+    *,
+    view: Callable[[], View],
+    still_training: Callable[[], Sequence[int]],
+    has_drifted: bool,
+) -> tuple[int, ...]:
+    """Give this worker the run's model, and return the workers whose work is all in it.
+
+    Args:
+        still_training: returns the learners to wait for; a change has to wake `ctx.mail`.
+        has_drifted: see `average_replicas`.
+
+    Raises `Interrupted` if the worker is stopped or drained while it waits.
+    """
+    ctx.recorder = None
+    layout, updates, seen = ctx.replica.layout, None, 0
+    if method.starts_from_syncers(ctx.num_workers):
+        fragments = method.lent_fragments(layout)
+        updates = FinalUpdates(ctx, state_of(LearnerState, state), fragments, method.inner_steps)
+    while ctx.syncers and still_training():
+        if ctx.worker in view().leaving:
+            raise Interrupted("shut down gracefully after its last round, before the final average")
+        if updates is not None:
+            await updates.apply_updates()
+        with ctx.progress.waiting_for_letter():  # which holds nobody up, however long it takes
+            seen = await ctx.mail(seen)
+    if updates is not None:
+        await updates.fetch_stale(syncers_of(ctx, method))
+    ctx.end_method()
+    last = ctx.planned_round(ctx.num_rounds)
+    anchored = method.anchored(state, layout, ctx.num_workers)
+    return await average_replicas(ctx, last, has_drifted, ctx.spec.num_peers, anchored)
