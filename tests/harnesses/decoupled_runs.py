@@ -34,8 +34,10 @@ def mean(result: SimulationResult, name: str) -> float:
 
 
 def while_training(result: SimulationResult, name: str = "utilization") -> float:
-    """Return the utilization or goodput without the waits for last merges."""
+    """Return the utilization or goodput without the waits for last merges and the final model."""
     summary = result.summary
     time_s = summary["train_time_s"] + summary["blocked_time_s"]
     waited_s = mean(result, "last_merge_s") if "last_merge_s" in summary["records"] else 0.0
-    return float(summary[name] * time_s / (time_s - waited_s))
+    has_end = name == "goodput" and "final_model_s" in summary["records"]
+    end_s = mean(result, "final_model_s") if has_end else 0.0
+    return float(summary[name] * (time_s + end_s) / (time_s - waited_s))

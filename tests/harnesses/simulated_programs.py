@@ -226,7 +226,7 @@ class _Site(SimWorker):
             await super()._run_method(state)
             failure = await self.in_data.check_coverage()
             self.drift = self.drift or failure
-            self.programs.is_spoilt |= bool(self.drift or failure)
+            self.programs.is_spoilt |= bool(self.drift)
         finally:
             self.in_data.claims.is_closed = True
             repeating.cancel()

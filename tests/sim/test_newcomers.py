@@ -63,18 +63,20 @@ def test_five_join_and_three_leave_and_no_merge_waits_for_them() -> None:
     quiet, alone = run(Faults())
     method, result = run(Faults(joins=FIVE_JOIN, leaves=leaves))
     assert result.workers == (0, 2, 3, 7, 8, 9)
-    assert result.summary["time_s"] == pytest.approx(alone.summary["time_s"], abs=0.01)
+    # The last newcomers begin a round 3.5 s after the others.
+    assert result.summary["time_s"] == pytest.approx(alone.summary["time_s"] + 3.5, abs=0.01)
+    assert {e["donor"] for e in result.history if e["kind"] == "joined"} == {M}  # the syncer
     assert while_training(result) == pytest.approx(1.0, abs=0.01)
     # A last merge takes all fragments, so the next that is due has to wait for a new step.
     assert longest_pause_s(method) <= longest_pause_s(quiet) + 1 + 1e-3
-    # A newcomer begins with its donor's next round, and who leaves ends with a round of its own.
-    rounds = {0: 12, 1: 6, 2: 12, 3: 12, 5: 7 - 2, 6: 8 - 3, 7: 12 - 3, 8: 12 - 4, 9: 12 - 4}
+    # A newcomer begins with the round under way, and who leaves ends with a round of its own.
+    rounds = {0: 12, 1: 6, 2: 12, 3: 12, 5: 6 - 1, 6: 7 - 2, 7: 12 - 2, 8: 12 - 3, 9: 12 - 3}
     assert result.summary["samples"] == sum(rounds.values()) * H * BATCH
     assert {share.learner for share in method.accounts.shares} == set(rounds)
     assert result.summary["lost"] == []
     ended = {e["worker"]: e["reason"] for e in result.history if e["kind"] == "lost"}
     assert set(ended) == {1, 5, 6}
-    for worker, count in {1: 6, 5: 7, 6: 8}.items():
+    for worker, count in {1: 6, 5: 6, 6: 7}.items():
         assert "shut down" in ended[worker] and f"after {count} rounds" in ended[worker]
 
 
@@ -129,7 +131,7 @@ def test_a_run_with_newcomers_can_be_saved(tmp_path: Path) -> None:
         measure=Measure(every=0), checkpoint_every=4, checkpoint_dir=tmp_path,
     )  # fmt: skip
     assert result.workers == (0, 2, 3, FIRST, FIRST + 1)
-    assert result.summary["samples"] == (3 * 12 + 8 + (12 - 2) + (12 - 7)) * H * BATCH
+    assert result.summary["samples"] == (3 * 12 + 8 + (12 - 1) + (12 - 6)) * H * BATCH
 
 
 @settings(max_examples=3)

@@ -17,6 +17,7 @@ from gossamer.comm.syncers.messages import (
     Fetch,
     FetchMetadata,
     M,
+    Message,
     Metadata,
     NoWeights,
     Weights,
@@ -86,7 +87,7 @@ def step_at(time_s: float) -> int:
     return round(time_s * 1e9)
 
 
-def put_weights(vector: Tensor, slices: Sequence[slice], weights: Weights) -> None:
+def put_weights(vector: Tensor, slices: Sequence[slice], weights: Message) -> None:
     """Write a fetched fragment to its slices of a vector. Raises `PayloadCorrupt`."""
     size = sum(span.stop - span.start for span in slices)
     if (weights.payload.shape, weights.payload.dtype) != ((size,), vector.dtype):

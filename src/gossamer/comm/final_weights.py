@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from gossamer.comm.fetch import REPEAT_S, Fetcher, put_weights
-from gossamer.comm.syncers.downlink import KINDS, StepReceiver, sends_steps
+from gossamer.comm.syncers.downlink import UPDATES, StepReceiver
 from gossamer.comm.syncers.learner import LearnerState
-from gossamer.comm.syncers.letters import LetterContext, newest_vector
-from gossamer.comm.syncers.messages import Weights
+from gossamer.comm.syncers.letters import LetterContext
+from gossamer.comm.syncers.messages import Update, Weights
 from gossamer.errors import PeerLost, TimedOut
 from gossamer.mixing.final_model import ROUNDS_KEPT_MAX
 from gossamer.mixing.fragments import Fragment
@@ -35,29 +35,23 @@ class FinalUpdates:
         self._ctx = ctx
         self._state = state
         self._round_steps = round_steps
+        self._receiver = StepReceiver(ctx, state, list(state.records()))
+        self._fetcher = Fetcher(ctx, ctx.present_syncers, _TIMEOUT_SHARE * ctx.deadline)
         self._merged = {part.index: part for part in fragments if not state.tokens[part.index]}
 
     async def apply_updates(self) -> None:
         """Apply the updates that have come."""
-        ctx, state = self._ctx, self._state
+        ctx = self._ctx
         for syncer, kind, p in sorted(ctx.arrived()):
-            if kind in KINDS and (part := self._merged.get(p)):
-                if sends_steps(ctx):
-                    update = await StepReceiver(ctx, state).take(syncer, kind, part)
-                else:
-                    like = state.anchor[: part.numel]
-                    update = await newest_vector(ctx, syncer, kind, numbers=3, like=like, part=p)
-                if update is not None:
-                    await self._adopt(
-                        Weights(step=0, part=p, version=update.note[0], payload=update.payload)
-                    )
+            if kind in UPDATES and (part := self._merged.get(p)):
+                await self._adopt(await self._receiver.take(syncer, kind, part))
 
     async def fetch_stale(self, syncers: Sequence[int]) -> None:
         """Fetch what the syncers have newer; `syncers` has the one to ask for each fragment."""
         async with self._ctx.task_group() as tasks:
             versions = {p: tasks.start(self._version_at(syncers[p], p)) for p in self._merged}
         seen = 0
-        while any(kind in KINDS for _, kind, _ in self._ctx.arriving()):  # cheaper than a fetch
+        while any(kind in UPDATES for _, kind, _ in self._ctx.arriving()):  # cheaper than a fetch
             await self.apply_updates()
             seen = await self._ctx.mail(seen, REPEAT_S)
         await self.apply_updates()
@@ -66,18 +60,14 @@ class FinalUpdates:
                 if version.result() > (held := int(self._state.versions[p])):
                     await self._adopt(await self._fetcher.fetch(syncers[p], p, held + 1))
 
-    @property
-    def _fetcher(self) -> Fetcher:
-        return Fetcher(self._ctx, self._ctx.present_syncers, _TIMEOUT_SHARE * self._ctx.deadline)
-
     async def _version_at(self, syncer: int, p: int) -> int:
         with suppress(PeerLost, TimedOut):
             return await self._fetcher.version(syncer, p)
         return 0
 
-    async def _adopt(self, weights: Weights) -> None:
-        state, p = self._state, weights.part
-        if weights.version <= state.versions[p]:
+    async def _adopt(self, weights: Update | Weights | None) -> None:
+        state = self._state
+        if weights is None or weights.version <= state.versions[p := weights.part]:
             return
         for vector in (state.anchor, self._ctx.replica.parameters):
             await self._ctx.compute(put_weights, vector, self._merged[p].slices, weights)

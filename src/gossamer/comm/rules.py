@@ -35,6 +35,7 @@ class Rules:
         keeps_missed_steps: without `due_steps`, a learner keeps the steps that a merge has missed.
         trains_in_turns: without `due_steps`, the learner is a `DefaultLearner`.
         ends_with_merge: its syncer knows the kinds of `MergeKind`.
+        drops_stale_steps: a learner drops steps on old weights even if its last answer was merged.
         trains_on_cpu: merges compete with the steps for cores, and so are rarer.
     """
 
@@ -56,4 +57,5 @@ class Rules:
     keeps_missed_steps: bool = True
     trains_in_turns: bool = True
     ends_with_merge: bool = True
+    drops_stale_steps: bool = True
     trains_on_cpu: bool = False

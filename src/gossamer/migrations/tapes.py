@@ -42,11 +42,14 @@ _UNTIL_0_5_0: dict[str, Any] = {
     "ends_with_merge": False,
     "trains_on_cpu": False,
 }
+_UNTIL_0_6_0: dict[str, Any] = {
+    "drops_stale_steps": False,
+}
 
 
 def rules_of(part: Mapping[str, Any]) -> dict[str, Any]:
     """Return all fields of `gossamer.comm.rules.Rules`, from a tape's line about a part."""
-    before = _UNTIL_0_2_0 | _UNTIL_0_3_0 | _UNTIL_0_4_0 | _UNTIL_0_5_0
+    before = _UNTIL_0_2_0 | _UNTIL_0_3_0 | _UNTIL_0_4_0 | _UNTIL_0_5_0 | _UNTIL_0_6_0
     return {name: part.get(name, former) for name, former in before.items()}
 
 

@@ -48,9 +48,12 @@ async def agree_on_model(
             await updates.apply_updates()
         with ctx.progress.waiting_for_letter():  # which holds nobody up, however long it takes
             seen = await ctx.mail(seen)
+    began_s = ctx.now()
     if updates is not None:
         await updates.fetch_stale(syncers_of(ctx, method))
     ctx.end_method()
     last = ctx.planned_round(ctx.num_rounds)
     anchored = method.anchored(state, layout, ctx.num_workers)
-    return await average_replicas(ctx, last, has_drifted, ctx.spec.num_peers, anchored)
+    workers = await average_replicas(ctx, last, has_drifted, ctx.spec.num_peers, anchored)
+    ctx.record("final_model_s", ctx.now() - began_s)
+    return workers

@@ -390,12 +390,14 @@ class DefaultLearner(Learner):
             return
         merged, steps = self._merged_tokens(update), int(state.steps[p])
         sent, work = state.residuals.pop(f"{SENT}{p}", None), record.sent
-        if sent is None or work is None or not 0 < merged == work.tokens:
+        age_max = ROUNDS_KEPT_MAX * self.rule.schedule.period
+        # A learner that was paused right after its answer finds that answer merged long ago.
+        is_stale = self.ctx.rules.drops_stale_steps and update.version - update.merged_in > age_max
+        if is_stale or sent is None or work is None or not 0 < merged == work.tokens:
             # The steps are kept for the next merge. After a restart the update may have some of
             # them already, which then count twice.
             age = max(steps, update.version - int(state.versions[p]))  # as after a pause
-            is_kept = age <= ROUNDS_KEPT_MAX * self.rule.schedule.period
-            sent, work = None, Work(0, 0, state.settled_s[p]) if is_kept else None
+            sent, work = None, Work(0, 0, state.settled_s[p]) if age <= age_max else None
         replaces = work is None or not (is_training or self.rule.blend or steps > work.steps)
         write = await self.ctx.compute(self._move_anchor, part, update.payload, sent, replaces)
         record.update = PendingUpdate(update.version, write, merged, work)

@@ -210,6 +210,8 @@ class StepReceiver:
         """
         ctx, state, p = self._ctx, self._state, part.index
         like, record = state.anchor[: part.numel], self._records[p]
+        if not sends_steps(ctx):
+            return await decode(ctx, read(ctx, Update, syncer, p), like)
         if kind == ExactUpdate.kind:
             ctx.record("exact_updates", 1.0)
             return await decode(ctx, read(ctx, ExactUpdate, syncer, p), like, AS_IS)

@@ -25,7 +25,6 @@ from gossamer.comm.syncers.messages import (
     RestoredWeights,
     RestoreRequest,
     Update,
-    decode,
     read,
     reject,
     send,
@@ -331,12 +330,7 @@ class Learner(ABC):
         return sorted(self.ctx.arrived())
 
     async def _read_update(self, syncer: int, kind: str, part: Fragment, take: Take) -> None:
-        ctx, p = self.ctx, part.index
-        if sends_steps(ctx):
-            update = await self._step_receiver.take(syncer, kind, part)
-        else:
-            update = await decode(ctx, read(ctx, Update, syncer, p), self.likes[p])
-        if update is not None:
+        if (update := await self._step_receiver.take(syncer, kind, part)) is not None:
             await take(part, update)
 
     def _merged_tokens(self, update: Update) -> int:
