@@ -12,7 +12,7 @@ from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from gossamer.cluster.join.loaders.streams import nodes_of
 from gossamer.cluster.join.run import Run
@@ -96,7 +96,11 @@ class LightningCallback:
             loader = make()
             if part.has_started:
                 return loader
-            obstacle = _obstacle(trainer, loader)
+            obstacle = _obstacle(trainer, loader, is_former=run._began_before_0_7())
+            run._compares_ranks = not (
+                isinstance(loader, DataLoader)
+                and trainer._data_connector._requires_distributed_sampler(loader)
+            )
             return part.data.prepare(loader, trainer.accumulate_grad_batches, obstacle) or loader
 
         source = trainer.fit_loop._data_source
@@ -273,7 +277,7 @@ class LightningCallback:
             )
 
 
-def _obstacle(trainer: Any, loader: object) -> str | None:
+def _obstacle(trainer: Any, loader: object, *, is_former: bool) -> str | None:
     """Return the setting by which a Trainer's steps are no fixed parts of one loader's epochs."""
     dataset, limit = getattr(loader, "dataset", None), trainer.limit_train_batches
     is_stream = isinstance(dataset, IterableDataset) and nodes_of(dataset) == 1
@@ -288,7 +292,7 @@ def _obstacle(trainer: Any, loader: object) -> str | None:
             hasattr(callback, "get_accumulate_grad_batches") for callback in trainer.callbacks
         ),
         "several ranks read the same batch": ranks < trainer.world_size,
-        "the program divides its data over the ranks": ranks > 1 and has_own_part,
+        "the program divides its data over the ranks": is_former and ranks > 1 and has_own_part,
     }
     return next((text for text, applies in found.items() if applies), None)
 

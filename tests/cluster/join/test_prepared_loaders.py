@@ -148,9 +148,9 @@ def test_a_dataset_of_whole_batches_is_divided_by_them():
 def test_attributes_are_those_of_the_programs_loader():
     Rank(SHUFFLING["distributed"]()).loader.sampler.set_epoch(3)
     rank = Rank(Prefetcher(DataLoader(DATA, 5), 0)).enter(10)
-    assert flat(rank.epoch()) == list(range(0, 50, 2))
+    assert flat(rank.epoch()) == [n for n in range(50) if n % 10 < 5]
     rank.loader.shift = 1
-    assert flat(rank.epoch()) == list(range(1, 50, 2))
+    assert flat(rank.epoch()) == [n + 1 for n in range(50) if n % 10 < 5]
 
 
 def test_accelerate_leaves_a_prepared_loader_alone_and_its_batches_reach_the_device(monkeypatch):

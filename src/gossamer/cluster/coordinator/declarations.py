@@ -218,6 +218,11 @@ def _check_same(own: Declaration, other: Declaration, *, has_rounds: bool) -> No
             f"worker {other.worker} has {theirs.examples or 'a stream'}; give all sites the whole "
             f"dataset, or pass `shard=False` if each has its own"
         )
+        if ours.ranks != theirs.ranks:
+            text += (
+                f". They have {ours.ranks} and {theirs.ranks} ranks: a program that divides its "
+                f"data over the ranks needs equally many at all sites, or a DistributedSampler"
+            )
     elif own.length and other.length and str(own.length) != str(other.length):
         if has_rounds and own.yields_to_rounds:
             return

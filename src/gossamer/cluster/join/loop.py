@@ -43,6 +43,10 @@ class Loops(ABC):
     _given_epoch: int | None = None  # that `epochs` has yielded last
     _has_reported_end = False
     _implies_size = False  # the program has said that its data is the site's own
+    _compares_ranks = True  # see `LoaderRun`
+
+    def _began_before_0_7(self) -> bool:
+        return False
 
     @property
     def _has_data_weights(self) -> bool:
@@ -178,6 +182,8 @@ class Loops(ABC):
             on_draw=self._note_epoch_end,
             busy=lambda reason: self.busy(reason, at_most=_READING_PAST_S),
             of_all_ranks=self._of_all_ranks,
+            compares_ranks=self._compares_ranks,
+            began_before_0_7=ranks > 1 and self._began_before_0_7(),
             is_alone=self.is_alone,
         )
         self._loader = prepared_loader(loader, run, shard=shard)

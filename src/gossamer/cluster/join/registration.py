@@ -24,7 +24,7 @@ from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.schedule.loop_rates import LoopRates, has_former_schedule
 from gossamer.cluster.join.schedule.schedules import check_pace
 from gossamer.cluster.net.certs import Credentials, own_credentials
-from gossamer.cluster.process.position import ENDLESS, DataPlan
+from gossamer.cluster.process.position import ENDLESS, DataPlan, has_former_division
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.selection import read_label
 from gossamer.errors import ConfigError, Interrupted
@@ -139,6 +139,9 @@ class Registration(Run):
 
     def _keeps_former_schedule(self) -> bool:
         return self._began_before_0_6(has_former_schedule)
+
+    def _began_before_0_7(self) -> bool:
+        return self._began_before_0_6(has_former_division) or self._keeps_former_schedule()
 
     def _began_before_0_6(self, shows: Callable[[Mapping[str, Any]], bool]) -> bool:
         """Ask the checkpoints in the run's folder, as a resume clears the store, or else that."""

@@ -6,13 +6,14 @@ shards made by hand rely on that.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import torch
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
 from gossamer.cluster.join.declaring import declare
-from gossamer.cluster.join.loaders.comparison import sample_of_loader
+from gossamer.cluster.join.loaders.comparison import sample_of, sample_of_loader
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.cluster.join.ranks.site import notify_of_site
@@ -59,7 +60,9 @@ class TrainerData:
             elif any(hasattr(sampler, "repeat_count") for sampler in samplers_of(loader)):
                 obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
             try:
-                is_other = (user := UserLoader(loader)).is_plain  # perhaps a list of loaders
+                is_other = (user := UserLoader(loader)).is_plain and (
+                    run._began_before_0_7() or not _reads_one_loader(loader)
+                )
             except ConfigError:
                 is_other = True
             if is_other:
@@ -128,11 +131,20 @@ class TrainerData:
         return self.steps_in_epoch + 1 == self.epoch_steps
 
 
+def _reads_one_loader(given: object) -> bool:
+    """Return whether an iterable passes on a `DataLoader`'s batches, as a dispatcher does."""
+    loaders = [
+        part for part in getattr(given, "__dict__", {}).values() if isinstance(part, DataLoader)
+    ]
+    return len(loaders) == 1 and not isinstance(given, Iterator)
+
+
 def is_shared(run: SiteRun, user: UserLoader) -> bool:
     """Wait for the other sites, and return whether all have this dataset."""
     if run.num_workers == 1:
         return True
-    asked = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample_of_loader(user))
+    sample = sample_of(lambda: user.given) if user.is_plain else sample_of_loader(user)
+    asked = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample)
     agreement = declare(asked, run._options, run._site).agreement
     is_same = agreement.sites[0].is_shared if agreement.sites else agreement.has_one_dataset
     found = "the sites' training data differs"

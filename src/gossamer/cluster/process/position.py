@@ -78,6 +78,12 @@ def reads_by_cursor(label: Mapping[str, Any]) -> bool:
     return bool(saved and has_cursors(Ranges.of(saved["done"])))
 
 
+def has_former_division(label: Mapping[str, Any]) -> bool:
+    """Return whether a worker's checkpoint has a division of the data from before 0.7.0."""
+    saved = (label.get("schedule") or {}).get(ORDER)
+    return bool(saved and not saved["division"].get("version"))
+
+
 class Position:
     """The position on one rank of a site. Rank 0 also has the account, in its network thread.
 

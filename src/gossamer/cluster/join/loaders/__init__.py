@@ -43,7 +43,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     # A loader that divides its data over more than the site's ranks has the data of all sites.
     if max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks:
         shard = True
-    elif run.ranks > 1 and not user.is_plain:  # a plain iterable is never divided over ranks
+    elif run.ranks > 1 and run.compares_ranks and not user.is_plain:
         run = with_rank_parts(run, user)
     is_divided = shard and not run.is_alone
     if (shards := shards_in(user)) is not None:

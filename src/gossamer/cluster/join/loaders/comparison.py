@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import os
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import partial
@@ -173,6 +173,8 @@ def _parts_of(value: Any, path: str = "") -> _Parts:
         value = {field.name: getattr(value, field.name) for field in fields(value)}
     elif callable(getattr(value, "to_dict", None)):  # a graph, or a row of a table
         value = value.to_dict()
+    elif not path and not hasattr(value, "__array_interface__") and not isinstance(value, Sized):
+        value = getattr(value, "__dict__", value)
     is_numbers = isinstance(value, list) and {*map(type, value)} in ({int}, {float})
     if isinstance(value, Mapping | list | tuple) and not is_numbers:
         named = value.items() if isinstance(value, Mapping) else enumerate(value)

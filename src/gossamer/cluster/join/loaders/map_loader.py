@@ -10,9 +10,11 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
 
+import torch
+
 from gossamer.cluster.join.loaders.comparison import sample_of_map
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
-from gossamer.cluster.join.loaders.sampling import Sampling, seeded
+from gossamer.cluster.join.loaders.sampling import Sampling, seeded, stock_name
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.errors import ConfigError
@@ -182,7 +184,12 @@ class MapLoader(KeyedLoader):
     """
 
     def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
-        part = run.part if run.has_rank_parts else None
+        part = None
+        if run.has_rank_parts:  # ranks that the program has seeded alike keep shuffling alike
+            sampler = getattr(user.keys, "sampler", user.keys)
+            generator = stock_name(sampler) and getattr(sampler, "generator", None)
+            seeds = run.of_all_ranks((generator or torch.default_generator).initial_seed())
+            part = run.part if len(set(seeds)) > 1 else 0
         sampling = self._sampling = Sampling(user, _seed_of(run, shard=shard), part)
         super().__init__(user, run, sampling.batch, shard=shard)
         parts = [(sampling.length, sampling.examples_per_item())]
@@ -203,7 +210,8 @@ class MapLoader(KeyedLoader):
         # Of the places that fall on one item, the first takes it, unless batches have to be full.
         kept = [place for place, rest in scaled if rest < length or self._drops_last]
         stride = division.stride if self._is_shared else 1
-        return self._sampling.key(kept or [scaled[0][0]], stride, division.block)
+        block = division.block if division.version or self._sampling.is_listed else 1
+        return self._sampling.key(kept or [scaled[0][0]], stride, block)
 
     def _examples_at(self, queue: StepQueue, places: list[int]) -> int:
         if self._sampling.is_batched and self._sampling.length == self._longest:

@@ -39,6 +39,7 @@ class LoaderRun:
         has_rank_parts: each rank's loader yields that rank's own part of the data, which is
             therefore divided over the sites only.
         part, num_parts: the first rank that has this rank's part; the number of different parts.
+        compares_ranks: False if the program alone would still divide the loader over its ranks.
     """
 
     seed: int
@@ -55,6 +56,8 @@ class LoaderRun:
     has_rank_parts: bool = False
     part: int = 0
     num_parts: int = 1
+    compares_ranks: bool = True
+    began_before_0_7: bool = False
 
 
 class PreparedLoader(DataLoader[Any], ABC):

@@ -28,9 +28,15 @@ def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
         rank: rank if is_drawn else min(n for n in samples if not difference(ours, samples[n]))
         for rank, ours in samples.items()
     }
-    if (num_parts := len(set(parts.values()))) > 1:
+    if (num_parts := len(set(parts.values()))) > 1 and not run.began_before_0_7:
         return replace(run, has_rank_parts=True, part=parts[run.rank], num_parts=num_parts)
-    if not sample.parts and not run.rank:
+    if num_parts > 1 and not run.rank:
+        notify(
+            "rank_parts_divided",
+            "this run began before 0.7.0 and keeps its division of the data, in which each rank "
+            "skips some of its own part; to train all examples, start a new run from its weights",
+        )
+    elif not sample.parts and not run.rank:
         notify(
             "ranks_not_compared",
             "the ranks' examples cannot be compared, so the run assumes that each rank has the "

@@ -192,7 +192,7 @@ class Sampling:
     earlier epochs first, so that a restarted site has the same list.
 
     Args:
-        part: see `LoaderRun`; None: the items of all ranks, where their division can be undone.
+        part: varies the seed of a rank's own part; None: the ranks' known division is undone.
 
     Attributes:
         batch: items in a rank's batch.
@@ -223,6 +223,7 @@ class Sampling:
             self._items = range(len(sampler))
         else:
             self._shuffles = False
+        self.is_listed = self._items is None
         self.length = len(self._listed(0) if self._items is None else self._items)
         if not self.length:
             raise ConfigError("run.prepare: the loader has no examples; give it at least one")
@@ -239,7 +240,7 @@ class Sampling:
             if self._shuffles:
                 number = shuffled(place, self.length, self._seed)
             else:
-                number = strided(place, self.length, stride, block if self._items is None else 1)
+                number = strided(place, self.length, stride, block)
             listed = self._listed(place // self.length) if self._items is None else self._items
             if len(listed) != self.length:
                 notify_once(
