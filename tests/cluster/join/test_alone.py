@@ -115,7 +115,9 @@ for name, wrap in [("ddp", torch.nn.parallel.DistributedDataParallel), ("fsdp", 
     model = wrap(torch.nn.Linear(2, 3))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     run = gm.join(model=model, folder=f"{sys.argv[1]}/{name}", evaluate=lambda _: dist.get_rank())
-    loader = run.prepare(torch.utils.data.DataLoader(torch.linspace(-1, 1, 44).view(22, 2), 2))
+    rows = torch.linspace(-1, 1, 44).view(22, 2)
+    rows = rows[dist.get_rank() :: 2] if name == "fsdp" else rows  # the rank's part, or all
+    loader = run.prepare(torch.utils.data.DataLoader(rows, 2))
     for epoch in run.epochs(2):
         for batch in loader:
             optimizer.zero_grad()

@@ -123,6 +123,7 @@ def table():
 
 
 def accelerated(p, **options):
+    options |= {"use_seedable_sampler": True, "data_seed": 1}  # no process group shares a seed
     return accelerate().prepare_data_loader(p.over(p.rows), None, p.ranks, p.rank, **options)
 
 
@@ -161,7 +162,7 @@ DIVIDED = {
     "same beginning": lambda p: p.over([*p.rows[:72], *p.part]),
     "contiguous shard": lambda p: p.over(table().shard(p.ranks, p.rank, contiguous=True)),
     "strided shard": lambda p: p.over(table().shard(p.ranks, p.rank, contiguous=False)),
-    "accelerate": lambda p: accelerated(p, use_seedable_sampler=True, data_seed=1),
+    "accelerate": accelerated,
     "split batches": lambda p: accelerated(replace(p, batch=p.batch * p.ranks), split_batches=True),
     "batch shard": lambda p: p.batched(
         accelerate().BatchSamplerShard(
@@ -293,9 +294,11 @@ def test_a_run_trains_what_its_program_trains_alone(kind, notices):
         # The figures of the opening line.
         assert loader.batching().examples / loader.site_batch == len(alone), case
         assert loader.site_batch * loader.examples_per_place == len(alone[0]), case
-        for source in SOURCES.values():  # 0.2 is over three standard deviations for two shuffles
+        # Four standard deviations between two shuffles, which ranks with one seed do together.
+        spread = 0.2 * (1 if program.seeds_by_rank else ranks**0.5)
+        for source in SOURCES.values():
             expected = shares_in_thirds(alone, source)
-            assert shares_in_thirds(steps, source) == pytest.approx(expected, abs=0.2), case
+            assert shares_in_thirds(steps, source) == pytest.approx(expected, abs=spread), case
             assert mixing(steps, source) == pytest.approx(mixing(alone, source), abs=0.12), case
     assert not notices.codes
 

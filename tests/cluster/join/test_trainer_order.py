@@ -310,3 +310,18 @@ def test_the_step_factor_reaches_the_optimizer_and_not_the_program(tmp_path, fit
     site, _ = together(tmp_path, fit, [Site(), Site()], method=method, epochs=1)
     check_rates(site, 9)
     assert sorted(set(used)) == pytest.approx([0.2 * left / 9 for left in range(1, 5)] + [0.1])
+
+
+class Dispatcher:
+    def __init__(self):
+        self.inner = DataLoader(DATA, 2, shuffle=True)
+
+    def __iter__(self):
+        return iter(self.inner)
+
+
+def test_an_iterable_around_a_trainers_loader_is_divided(tmp_path, monkeypatch):
+    monkeypatch.setattr(Trainer, "get_train_dataloader", lambda trainer: Dispatcher())
+    sites = [Site(), Site()]
+    together(tmp_path, hugging_face, sites, steps=9)
+    assert sorted(n for site in sites for *_, batch in site.notes for n in batch) == [*range(72)]
