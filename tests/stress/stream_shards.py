@@ -1,8 +1,8 @@
-"""One epoch of a stream between real processes, with speeds of 4:1, an added site and a kill.
+"""One epoch of 1,000 shards in real processes, with speeds of 4:1, an added site and a kill.
 
     python tests/stress/stream_shards.py [datasets] [webdataset] [litdata] [--ranks 2]
 
-No example may be skipped. Each event may repeat one shard for each reader of a site, and beyond
+No example may be skipped. Each event may repeat 72 examples for each reader of a site, and beyond
 that the sites may read 1.2 times the data. The exit status is 1 otherwise, or if memory grows.
 litdata is no dependency of the project, and has to be installed first.
 """
@@ -28,8 +28,8 @@ from harnesses.order_scenarios import Sites
 from harnesses.ports import reserve_port
 from harnesses.sharded_streams import BATCH
 
-MEAN, EVENTS, GROWTH_MAX_MB = 72, 2, 20
-SHARDS = sharded_streams.shards_of(40, MEAN)
+REPEATED_MAX, EVENTS, GROWTH_MAX_MB = 72, 2, 20
+SHARDS = sharded_streams.shards_of(1000, 4)
 EXAMPLES = SHARDS[-1].stop
 
 
@@ -107,7 +107,7 @@ def check(folder: Path, library: str, options: argparse.Namespace) -> bool:
         sites.end()
     trained, read = noted(folder, "trained-*"), len(noted(folder, "read"))
     skipped, repeated = EXAMPLES - len({*trained}), len(trained) - len({*trained})
-    allowed = EVENTS * max(1, options.processes) * MEAN
+    allowed = EVENTS * max(1, options.processes) * REPEATED_MAX
     memory_kb = noted(folder, "memory-1-0")
     growth_mb = (memory_kb[-1] - memory_kb[len(memory_kb) // 2]) / 1024
     print(

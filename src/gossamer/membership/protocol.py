@@ -293,6 +293,7 @@ class SiteData(Message):
     accumulate: Positive = 1
     examples: Counter | None = None  # None: unknown
     is_shared: bool = True  # all sites have this dataset
+    processes: Counter = 0  # of each rank's loader
 
     @model_validator(mode="before")
     @classmethod

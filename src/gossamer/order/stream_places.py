@@ -51,13 +51,13 @@ class StreamRequest:
 
     Args:
         ranks: the wishes of each rank's readers.
-        home: the slot of each pass at which the site begins, so that a calm run is repeatable.
+        homes: the slots of a pass from which the site reads on, taking the one that lags most.
         shards_left: that the run's remaining steps will train; 0 if no shard's length is known.
     """
 
     shards: int
     ranks: tuple[tuple[ReaderRequest, ...], ...]
-    home: int = 0
+    homes: tuple[int, ...] = (0,)
     shards_left: int = 0
 
 
@@ -156,17 +156,23 @@ class Dealer:
         number = slot_of(unread.spans[0][0]) // shards
         if number == oldest or not is_ending:
             return asker, self._to_open(unread, number)
-        if in_oldest:
+        # With fewer shards than readers, a rank has to mix as many of them as it would alone.
+        if in_oldest and not len(in_oldest) < late == shards:
             reader = in_oldest[asker % len(in_oldest)]
             return reader, going[reader]
         free = self._free & self._slots(0, (oldest + 1) * shards)
+        free -= Ranges.union(self._slots(slot_of(at), slot_of(at) + 1) for at in going.values())
         return asker, min((start for start, _ in free.spans), key=lambda start: start % SLOT)
 
     def _to_open(self, unread: Ranges, number: int) -> int:
-        """Return the first unread place of a pass from the site's home on, in a circle."""
+        """Return the unread place of a pass that is nearest after a home, or else the first."""
         first, shards = number * self._request.shards, self._request.shards
-        ahead = unread & self._slots(first + self._request.home, first + shards)
-        return (ahead.spans or unread.spans)[0][0]
+        starts = [
+            (start - home * SLOT, start)
+            for home in self._request.homes
+            for start, _ in (unread & self._slots(first + home, first + shards)).spans[:1]
+        ]
+        return min(starts)[1] if starts else unread.spans[0][0]
 
     def _untouched(self, index: int, count: int) -> Iterator[int]:
         for slot in itertools.count(slot_of(self._free.spans[0][0])):

@@ -136,7 +136,8 @@ KINDS = {
 def test_sites_train_each_item_once_even_if_one_goes_back_for_a_lost_site(kind, notices):
     grants = [[1, 2, 6, 7, 11, 3, 4], [0, 5], [8, 9, 10]]
     seen = [Learner(KINDS[kind](), site).train(steps) for site, steps in enumerate(grants)]
-    assert sorted(itertools.chain(*seen)) == list(range(24)) and not notices.codes
+    assert sorted(itertools.chain(*seen)) == list(range(24))
+    assert notices.codes == ["stream_read_whole"] * (kind == "stream")
 
 
 @pytest.mark.processes
@@ -233,13 +234,6 @@ def test_ranks_are_told_if_their_data_is_not_divided_once(notices):
     Learner(one_buffer(), rank=1, ranks=2)
     Learner(DataLoader(Shuffled()), rank=1, ranks=2)
     assert notices.codes == ["ranks_read_alike"]
-    Learner(
-        DataLoader(Shuffled()),
-        rank=1,
-        ranks=2,
-        of_all_ranks=lambda value: [0 if isinstance(value, int) else value],
-    )
-    assert notices.codes[1:] == ["ranks_read_differently"]
 
 
 def test_interleaved_sites_pass_the_places_in_order_even_after_a_resume_with_others():

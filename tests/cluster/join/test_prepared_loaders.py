@@ -288,7 +288,7 @@ STREAMS = {
 @pytest.mark.processes
 def test_a_stream_is_divided_begins_again_and_resumes(kind, notices):
     ranks = [Rank(STREAMS[kind](), site, rank, 2) for site in (0, 1) for rank in (0, 1)]
-    assert not notices.codes
+    assert not notices.problems
     read = [rank.enter(6).epoch() for rank in ranks]
     for part in (slice(3), slice(3, 6)):
         assert flat(batch for own in read for batch in own[part]) == list(range(48))

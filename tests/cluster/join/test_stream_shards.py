@@ -23,7 +23,7 @@ from harnesses.sharded_streams import BATCH, loader_of
 pytestmark = pytest.mark.filterwarnings(
     "ignore:unclosed file", "ignore:The given buffer", "ignore:This DataLoader will create"
 )
-SHARDS, H = sharded_streams.shards_of(20, 24), 5
+SHARDS, H = sharded_streams.shards_of(240, 4), 5
 ALL = Counter(range(SHARDS[-1].stop))
 STEPS = len(ALL) // (2 * BATCH)
 
@@ -39,7 +39,7 @@ class Site:
         )  # fmt: skip
         loader = self.loader = prepared_loader(run.make(), view, shard=True)
         data_plan = DataPlan(
-            batching=loader.batching(), size=BATCH, prefetched=loader.prefetched_steps,
+            batching=loader.batching(), size=loader.site_batch, prefetched=loader.prefetched_steps,
             steps=run.steps, rounds=run.steps // H, inner_steps=H, is_by_epochs=False,
             is_asynchronous=True, shares_data=True, shards=loader.dealt_shards,
             former_cursor=loader.former_cursor,
@@ -85,7 +85,7 @@ class Site:
         position.follow(position.take_entry(), self.replica.steps_completed)
         if position.begin_turn(1, self.round):
             batch = next(self.batches)["n"].tolist()
-            assert len(batch) == self.loader.count_step() == BATCH
+            assert len(batch) == BATCH and self.loader.count_step() == self.loader.site_batch
             self.unmerged += batch
             self.num_steps += 1
             position.advance()
@@ -177,6 +177,20 @@ def test_a_run_goes_on_from_the_state_that_it_returns_to(make):
     assert not reads_by_cursor({"schedule": state[2]})
 
 
+def test_a_resumed_run_says_so_if_its_stream_is_now_read_whole(make, notices, monkeypatch):
+    run = Run(make)
+    run.train(25)
+    monkeypatch.setattr("datasets.__version__", "99.0")
+    resumed = Run(make, 5 * STEPS // 2, run.sites[0].save())
+    assert resumed.train().keys() == ALL.keys() and "data_changed" in notices.codes
+
+
+def test_sites_of_unequal_speed_keep_the_order_of_an_unshuffled_stream():
+    stream = pytest.importorskip("datasets").Dataset.from_dict({"n": [*ALL]}).to_iterable_dataset
+    trained = Run(lambda: DataLoader(stream(50), BATCH)).train(40)
+    assert max(trained) < 1.3 * trained.total()
+
+
 def test_a_rollback_can_skip_examples(make):
     abandoned = Run(make).train(5, slowdown=1)
     assert not abandoned & Run(make, skipped=5).train(20)
@@ -231,14 +245,14 @@ def test_reading_goes_on_after_an_error_that_the_program_catches(make):
 
 
 def test_a_stream_without_examples_is_an_error(make):
-    with pytest.raises(gm.ConfigError, match="none of the stream's 20 shards gives an example"):
-        Run(lambda: DataLoader(make().dataset.filter(lambda _: False), BATCH)).train()
+    with pytest.raises(gm.ConfigError, match="none of the stream's shards gives an example"):
+        Run(lambda: DataLoader(make().dataset.shard(3, 0).filter(lambda _: False), BATCH)).train()
 
 
-def test_combined_datasets_of_litdata_are_mixed_and_read_once(tmp_path):
+def test_combined_datasets_of_litdata_are_mixed_and_trained_once(tmp_path):
     litdata = pytest.importorskip("litdata")
-    sharded_streams.write("litdata", tmp_path / "a", SHARDS[:6])
-    sharded_streams.write("litdata", tmp_path / "b", SHARDS[6:])
+    sharded_streams.write("litdata", tmp_path / "a", SHARDS[:60])
+    sharded_streams.write("litdata", tmp_path / "b", SHARDS[60:])
 
     def combined():
         parts = [loader_of("litdata", tmp_path / name, 0).dataset for name in "ab"]
@@ -247,7 +261,7 @@ def test_combined_datasets_of_litdata_are_mixed_and_read_once(tmp_path):
         )
 
     run = Run(combined)
-    assert min(run.train(5)) < SHARDS[6].start <= max(run.model)
+    assert min(run.train(5)) < SHARDS[60].start <= max(run.model)
     assert run.train() == ALL
 
 
@@ -278,29 +292,23 @@ def test_litdata_downloads_only_the_chunks_that_a_site_trains(tmp_path):
     assert len(SHARDS) <= len([*tmp_path.glob("[ab]/**/*.bin")]) <= len(SHARDS) + 2
 
 
-@pytest.mark.parametrize("is_sorted", [True, False])
-def test_sorted_classes_that_only_a_map_shows_get_a_warning(notices, is_sorted):
-    rows = pytest.importorskip("datasets").Dataset.from_dict({"n": [*ALL], "same": [7] * len(ALL)})
-    stream = rows.to_iterable_dataset(6).shuffle(0)
-    stream = stream.map(lambda row: {"n": row["n"] // 80 if is_sorted else row["n"] % 2})
-    Run(lambda: DataLoader(stream, BATCH)).train()
-    assert notices.codes == ["shards_sorted"] * is_sorted
-
-
 @pytest.mark.parametrize(
-    ("library", "shards"), [("datasets", 6), ("datasets", 80), ("webdataset", 12)]
+    ("library", "shards"),
+    [("datasets", 6), ("datasets", 120), ("webdataset", 12), ("webdataset", 120)],
 )
 def test_shards_of_one_class_each_are_mixed_as_the_program_mixes_them(library, shards, tmp_path):
-    module, length = pytest.importorskip(library), 20
+    module, length = pytest.importorskip(library), 20 if shards < 100 else 6
     rows = [{"n": n, "cls": n // length} for n in range(shards * length)]
     if library == "datasets":
-        stream = module.Dataset.from_list(rows).to_iterable_dataset(shards).shuffle(0, None, 100)
+        stream = (
+            module.Dataset.from_list(rows).to_iterable_dataset(shards).shuffle(0, None, 4 * length)
+        )
     else:
         with module.ShardWriter(f"{tmp_path}/%02d.tar", length, verbose=0) as writer:
             for row in rows:
                 writer.write({"__key__": str(row["n"]), "json": row})
-        stream = module.WebDataset(sorted(map(str, tmp_path.iterdir())), shardshuffle=False)
-        stream = stream.shuffle(100, seed=0).decode().map(lambda sample: sample["json"])
+        stream = module.WebDataset(sorted(map(str, tmp_path.iterdir())), shardshuffle=200)
+        stream = stream.shuffle(4 * length, seed=0).decode().map(lambda sample: sample["json"])
     classes = []
 
     def collate(batch):
@@ -322,17 +330,17 @@ def test_later_passes_keep_out_what_a_shuffled_stream_skips(make):
 
 
 @pytest.mark.processes
-def test_shards_are_checked_in_a_process_that_the_program_has_set_up(notices):
+def test_shards_are_measured_in_a_process_that_the_program_has_set_up():
     def rows(shards):
         for shard in shards:
             length = int(os.environ["SHARD_LENGTH"])
-            yield from ({"n": shard * length + n, "meta__cls": shard} for n in range(length))
+            yield from ({"n": shard * length + n} for n in range(length))
 
     def set_up(_):
-        os.environ["SHARD_LENGTH"] = "20"
+        os.environ["SHARD_LENGTH"] = "1"
 
     kind = pytest.importorskip("datasets").IterableDataset
-    stream = kind.from_generator(rows, gen_kwargs={"shards": [0, 1, 2, 3]}).shuffle(0)
+    stream = kind.from_generator(rows, gen_kwargs={"shards": [*range(80)]}).shuffle(0, None, 2)
     run = Run(lambda: DataLoader(stream, BATCH, num_workers=1, worker_init_fn=set_up), 10)
     run.train(20)  # the slow site needs time for the steps that its process has prefetched
-    assert run.train() == Counter(range(80)) and "shards_read_together" in notices.codes
+    assert run.train() == Counter(range(80)) and run.sites[0].loader.dealt_shards == 8

@@ -252,7 +252,7 @@ def _sites(
     if earlier is not None and len(earlier.sites) == settings.workers:
         own, old = known[first], earlier.sites[first % settings.workers]
         unknown = {"accumulate"} if ready[first].stage == Stage.BATCH else set()
-        ignored = {"ranks", *unknown, *(() if own.is_shared else ["examples"])}
+        ignored = {"ranks", "processes", *unknown, *(() if own.is_shared else ["examples"])}
         if own.model_dump(exclude=ignored) == old.model_dump(exclude=ignored):
             return tuple(known.get(site, data) for site, data in enumerate(earlier.sites))
     sizes = settings.configuration.get("train", {}).get("batch_sizes") or [1] * settings.workers

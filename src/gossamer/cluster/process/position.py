@@ -66,7 +66,7 @@ class DataPlan:
         """Return the plan of a run that has begun with cursors."""
         if self.former_cursor is None:
             return self
-        batching = replace(self.batching, is_interleaved=False)
+        batching = replace(self.batching, is_interleaved=False, readers=())
         return replace(
             self, batching=batching, cursor=self.former_cursor, shares_data=False, shards=0
         )
@@ -138,7 +138,7 @@ class Position:
                 f"the run was not trained on a prepared dataset of {plan.batching.examples} "
                 f"examples so far, so this epoch may skip and repeat some",
             )
-        self._check_shards(done)
+        self._check_stream(old, done)
         claim = Claim(
             division=division,
             batching=plan.batching,
@@ -184,11 +184,19 @@ class Position:
         self._entry["origin"] = self._origin
         replica.rounds_passed = self._rounds_passed(replica.steps_completed, last_step)
 
-    def _check_shards(self, done: Ranges) -> None:
-        shards, first = self.data_plan.shards, first_place(self.data_plan.shards)
-        if shards and cursors_in(done) and not done & Ranges.between(first, first + STREAM):
-            text = "the stream had another number of shards so far, so it is read from its start"
-            notify("data_changed", text)
+    def _check_stream(self, old: Batching, done: Ranges) -> None:
+        """Warn if the places that are done stand for other examples of a stream from now on."""
+        plan, first = self.data_plan, first_place(self.data_plan.shards)
+        is_regrouped = cursors_in(done) and not done & Ranges.between(first, first + STREAM)
+        is_reordered = old.is_interleaved != plan.batching.is_interleaved
+        is_reordered |= old.readers not in ((), plan.batching.readers)
+        if plan.shares_data and (is_reordered or (plan.shards and is_regrouped)):
+            notify(
+                "data_changed",
+                "the stream was divided in another way so far, so this pass repeats some examples "
+                "and leaves others to the next. To continue exactly, resume with the same files, "
+                "ranks, loader processes and release of Gossamer; to see all, train a further pass",
+            )
 
     def _check_size(self, worker: int, batching: Batching) -> None:
         plan, is_newcomer = self.data_plan, worker >= len(batching.sizes)
@@ -349,8 +357,10 @@ class Position:
                 self.data_plan = plan.by_cursor()
             elif shards := plan.shards:
                 sites = settings.division.stride
-                home = -(-(settings.site % sites) * shards // sites)
-                request = StreamRequest(shards=shards, ranks=(), home=home)
+                # A calm synchronous run is repeatable. Sites of unequal speed keep the order.
+                lanes = range(sites) if plan.is_asynchronous else [settings.site % sites]
+                homes = tuple(-(-lane * shards // sites) for lane in lanes)
+                request = StreamRequest(shards=shards, ranks=(), homes=homes)
                 self.queue.supply = StreamClaims(
                     self._entered, self._gather, self._broadcast, request
                 )

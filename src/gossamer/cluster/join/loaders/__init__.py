@@ -22,9 +22,8 @@ from gossamer.cluster.join.loaders.map_loader import MapLoader
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
 from gossamer.cluster.join.loaders.rank_parts import with_rank_parts
 from gossamer.cluster.join.loaders.sampling import EndlessSampler, replicas_of
-from gossamer.cluster.join.loaders.shard_loader import ShardLoader
-from gossamer.cluster.join.loaders.shard_readers import keep_mixing
-from gossamer.cluster.join.loaders.shards import shards_in
+from gossamer.cluster.join.loaders.shard_loader import ShardLoader, group_shards
+from gossamer.cluster.join.loaders.shard_readers import shards_in
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
 from gossamer.cluster.join.loaders.streams import length_of, nodes_of
 from gossamer.cluster.join.loaders.user_loader import SiteLoader, UserLoader
@@ -46,25 +45,28 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     elif run.ranks > 1 and run.compares_ranks and not user.is_plain:
         run = with_rank_parts(run, user)
     is_divided = shard and not run.is_alone
-    if (shards := shards_in(user)) is not None:
-        if is_divided and (field := keep_mixing(shards, user.loader)) and not run.rank:
+    shards = shards_in(user)
+    if is_divided and isinstance(user.dataset, IterableDataset) and not user.is_plain:
+        obstacle = group_shards(shards, user, run)
+        if shards and not obstacle:
+            return ShardLoader(user, run, shards)
+        if run.site == 1 and not run.rank:  # the first site that reads the stream a second time
             notify(
-                "shards_read_together",
-                f"the stream's shards are sorted by the field {field}, so sites read "
-                f"{'several' if shards.count > 1 else 'all'} of them together, as its shuffle "
-                f"does; mixed shards would need fewer downloads",
+                "stream_read_whole",
+                f"each site reads the whole stream, because {obstacle}. That takes "
+                f"{max(2, run.sites)} times the downloads and preprocessing of the program alone, "
+                f"and a restarted site reads from the beginning up to its position",
                 severity="info",
             )
-        if shards.count:
-            return ShardLoader(user, run, shards, shard=shard)
-    if user.is_plain or (is_divided and user.of_library is not None):
+    if user.is_plain or (is_divided and user.of_library is user.loader):  # litdata's own loader
         kind = IteratorLoader if isinstance(user.given, Iterator) else BatchesLoader
         return kind(user, run, shard=shard)
     if not isinstance(user.dataset, IterableDataset) and length_of(user.keys) is not None:
         with suppress(EndlessSampler):
             return MapLoader(user, run, shard=shard)
-    fixed = StreamLoader(user, run, shard=shard)
-    seeks = run.sites == 1 and fixed.saved_objects()  # a lone reader resumes from its bookmarks
+    fixed = StreamLoader(user, run, shards, shard=shard)
+    # A lone reader of a stream without shards resumes from its bookmarks.
+    seeks = run.sites == 1 and not (shards and shards.count > 1) and fixed.saved_objects()
     if is_divided and not seeks:
         return UnshardedLoader(user, run, fixed)
     if is_divided and run.site:

@@ -26,13 +26,13 @@ from gossamer.cluster.join.loaders.sampling import (
     seeded,
     spare_copy,
 )
-from gossamer.cluster.join.loaders.shards import shards_in
-from gossamer.cluster.join.loaders.streams import length_of, nodes_of
-from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy, start_on_cpu
+from gossamer.cluster.join.loaders.shard_readers import shards_in
+from gossamer.cluster.join.loaders.streams import length_of
+from gossamer.cluster.join.loaders.user_loader import UserLoader, start_on_cpu
+from gossamer.cluster.join.loaders.web_shards import repeatable
 from gossamer.membership.protocol import SAMPLED, DataSample, Fingerprint
 from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled
-from gossamer.utils.private import set_private
 
 _Parts = dict[str, Fingerprint]  # of one item, by paths such as "['image'][0]"
 _KEYS_COMPARED = 256
@@ -62,7 +62,7 @@ def sample_of_loader(user: UserLoader) -> DataSample:
             sampler = seeded(sampler_at(spare_copy(user).keys, 0, 0, rank=0), 0)
             keys = list(itertools.islice(_unbatched(user, sampler), _KEYS_COMPARED))
         return sample_of_keys(user, keys[::SAMPLED], zlib.crc32(repr(_parts_of(keys)).encode()))
-    if (shards := shards_in(user)) is not None:  # different files may have the same names
+    if (shards := shards_in(user)) and not shards.obstacle():  # one shard is the least to read
         order = shards.count
         sample = sample_or_warn(lambda: sample_of(lambda: shards.open(0, 0), _KEYS_COMPARED))
     else:
@@ -82,9 +82,7 @@ def sample_of(read: Callable[[], Iterable[Any]], among: int = SAMPLED) -> DataSa
 
 def sample_of_stream(user: UserLoader, among: int = SAMPLED) -> DataSample:
     """Return a sample from `among` an `IterableDataset`'s first examples, for any batch size."""
-    if nodes_of(stream := shallow_copy(user.dataset)) > 1:
-        set_private(stream, "_distributed", None)
-    loader = _loader(user, stream, None, _parts_of_example)
+    loader = _loader(user, repeatable(user.dataset, is_whole=True), None, _parts_of_example)
     return _sample_of_passes(lambda: loader, among)
 
 

@@ -6,6 +6,7 @@ Every site reads all of it. Its n-th item is place n of the run's data order.
 from __future__ import annotations
 
 import itertools
+import random
 import zlib
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,27 +14,30 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from torch.utils.data.dataloader import _DatasetKind
 
-from gossamer.cluster.join.loaders.comparison import sample_of, sample_of_keys, sample_of_stream
+from gossamer.cluster.join.loaders.comparison import sample_of, sample_of_loader
 from gossamer.cluster.join.loaders.map_loader import KeyedLoader
 from gossamer.cluster.join.loaders.numbered import NumberedItems, map_leaves
 from gossamer.cluster.join.loaders.prepared import LoaderRun
 from gossamer.cluster.join.loaders.sampling import replicas_of, sampler_at, stock_name
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
-from gossamer.cluster.join.loaders.streams import length_of, nodes_of, set_pass
+from gossamer.cluster.join.loaders.streams import in_turn, length_of, nodes_of, set_pass
 from gossamer.cluster.join.loaders.swapped_generators import SwappedGenerators, generator_checksums
-from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy, start_on_cpu
+from gossamer.cluster.join.loaders.user_loader import UserLoader, start_on_cpu
+from gossamer.cluster.join.loaders.web_shards import repeatable
 from gossamer.errors import ConfigError, GossamerError
-from gossamer.membership.protocol import SAMPLED, DataSample
+from gossamer.membership.protocol import DataSample, SiteData
 from gossamer.notices import notify, notify_once
 from gossamer.order.queue import QueuedStep, StepQueue
 from gossamer.order.ranges import Ranges
 from gossamer.utils.seeding import derive_seed
 
 _CHUNK = 32  # examples that a loader process gives in its turn; not the batch, which may differ
+_SETTINGS = ("worker_init_fn", "multiprocessing_context", "persistent_workers", "timeout")
 _FAR_STEPS = 100  # of all sites; reading past more is announced
 
 
@@ -64,10 +68,18 @@ def _packed(examples: list[Any]) -> Any:
     return map_leaves(pack, examples)
 
 
+def _shuffled_turns(items: Iterable[Any], processes: int) -> Iterator[Any]:
+    """Vary the loader processes' turns, or each site could get the files of only one process."""
+    generator, rest = random.Random(0), (item for item in items)
+    while turn := list(itertools.islice(rest, processes)):
+        yield from generator.sample(turn, len(turn))
+
+
 class IterableLoader(KeyedLoader):
     """Reads the items at the places of the site's steps, past those of the other sites."""
 
     _is_interleaved = True
+    _parts = 1  # the ranks, if each reads its own items; then item n is at place n * ranks + rank
 
     def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
         super().__init__(user, run, batch, shard=shard)
@@ -77,7 +89,9 @@ class IterableLoader(KeyedLoader):
         self._first: int | None = None  # the checksum of the first item
 
     def sample(self) -> DataSample:
-        return sample_of(lambda: [self._item(0)])
+        with self._generators.in_place():
+            first = self._items.get(0)
+        return sample_of(lambda: [first])
 
     def close(self) -> None:
         super().close()
@@ -106,7 +120,7 @@ class IterableLoader(KeyedLoader):
                     f"items, and the steps of all sites need more; make it endless, give it an "
                     f"`__iter__` that begins again, or train fewer steps"
                 )
-            if self._is_by_epochs and count != self._examples:
+            if self._is_by_epochs and count != self._examples and self._parts == 1:
                 notify_once(
                     "pass_is_no_epoch",
                     f"a pass over the data has {count} items, and an epoch has {self._examples}, "
@@ -124,16 +138,14 @@ class IterableLoader(KeyedLoader):
             )
         self._first = checksum
 
-    def _item(self, number: int) -> Any:
-        with self._generators.in_place():
-            return self._items.get(number)
-
     def _items_at(self, queue: StepQueue, places: list[int]) -> list[Any]:
         division, self._newest = queue.settings.division, places
+        places, parts = [place // self._parts for place in places], self._parts
         with ExitStack() as stack:
             if queue is self._queue:
                 is_handed_back = self._is_shared and not self._run.is_alone
                 done = queue.done if is_handed_back else Ranges.between(0, queue.read)
+                done = Ranges.of((-(-start // parts), stop // parts) for start, stop in done.spans)
                 self._items.release(done - Ranges.between(min(places), max(places) + 1))
                 distance = self._items.distance_to(places[0])
                 if distance > _FAR_STEPS * sum(division.batching.sizes):
@@ -147,48 +159,40 @@ class IterableLoader(KeyedLoader):
         assert self._queue is not None
         return self._load(map(partial(self._key, self._queue), itertools.repeat(self._newest)))
 
-    def _differs_from_first_rank(self) -> bool:
-        checksum = zlib.crc32(repr(self.sample()).encode())
-        return bool(self._run.of_all_ranks(checksum)[0] != checksum)
-
 
 class UnshardedLoader(IterableLoader):
-    """The loader of a stream without shards, or of an endless sampler.
+    """The loader of a stream that each site reads whole, or of an endless sampler.
 
     Args:
         fixed: reads a fixed part for each rank, as runs that began before 0.6.0 do.
     """
 
+    _is_former = False  # the run began up to 0.6.0
+
     def __init__(self, user: UserLoader, run: LoaderRun, fixed: StreamLoader) -> None:
         self._is_of_sampler = not isinstance(user.dataset, IterableDataset)
-        self._is_batched = stock_name(user.keys) == BatchSampler.__name__
+        self._is_batched = stock_name(user.keys) == BatchSampler.__name__ and not user.of_library
         super().__init__(user, run, user.batch if self._is_batched else 1, shard=True)
         self._fixed, self.former_cursor = fixed, fixed.cursor
-        self._examples, self._drops_last = fixed._examples, fixed._drops_last
+        self.examples_per_place = fixed.site_batch // self.site_batch
+        self._examples = fixed._examples and -(-fixed._examples // self.examples_per_place)
+        self._drops_last, self._processes = fixed._drops_last, user.loader.num_workers
         self._has_key_processes &= self._is_of_sampler
-        self._sample = self._read_sample()  # once on every rank: it may advance a stream's shuffle
-        if run.ranks > 1 and self._differs_from_first_rank() and run.rank == 1:
-            notify(
-                "ranks_read_differently",
-                "the site's ranks read different examples, and each trains only a part of those; "
-                "give all ranks the whole stream, or prepare `iter(loader)`",
-            )
+        self._sample = sample_of_loader(user)  # on every rank, as it may advance a hidden shuffle
 
     def sample(self) -> DataSample:
         return self._sample
 
-    def _read_sample(self) -> DataSample:
-        user = self._user
-        if self._is_of_sampler:
-            keys = [self._item(number) for number in range(SAMPLED)]
-            is_nested = user.loader.batch_sampler is not None and not self._is_batched
-            return sample_of_keys(user, [key[0] for key in keys] if is_nested else keys)
-        is_one_shot = any(isinstance(part, Iterator) for part in vars(user.dataset).values())
-        return (
-            super().sample()
-            if is_one_shot or nodes_of(user.dataset) > 1
-            else sample_of_stream(user)
-        )
+    def _agree_on_readers(self, sites: tuple[SiteData, ...]) -> tuple[int, ...]:
+        ranks = {site.ranks for site in sites}
+        if self._run.has_rank_parts and len(ranks) > 1:
+            raise ConfigError(
+                f"run.prepare: each rank reads its own part of the stream, and the sites have "
+                f"{sorted(ranks)} ranks; give all sites as many, or give each rank the whole stream"
+            )
+        self._parts = self._run.ranks if self._fixed._has_parts and len(ranks) == 1 else 1
+        self._processes = 0 if self._is_of_sampler else max(site.processes for site in sites)
+        return self._parts, self._processes
 
     def saved_objects(self) -> dict[str, Any]:
         return self._fixed.saved_objects()
@@ -198,6 +202,11 @@ class UnshardedLoader(IterableLoader):
         self._fixed.close()
 
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
+        if not (queue.settings.division.version or self._is_former):
+            self._is_former, self._first = True, None
+            self._items.close()
+        if self._is_former and nodes_of(self._user.dataset) > 1 and not self._run.has_rank_parts:
+            self._parts = 1
         if not queue.settings.has_cursor:
             return super()._fetch(queue, epoch, first)
         ahead = self._ahead(queue, epoch, first)
@@ -210,7 +219,17 @@ class UnshardedLoader(IterableLoader):
     def use_epochs(self) -> None:
         super().use_epochs()
         self._fixed.use_epochs()
-        self._examples = self._fixed._examples
+        self._examples = self._examples or self._fixed._examples
+
+    def _batches_of(self, queue: StepQueue, index: int) -> list[list[int]]:
+        batches, step = super()._batches_of(queue, index), queue.peek(index)
+        if self._parts == 1 or step is None:
+            return batches
+        # The ranks' parts take turns in the data order.
+        places = [place for place in step.places if place % self._parts == self._run.rank]
+        least = self.accumulate * (self._batch if self._drops_last else 1)
+        places = [*itertools.islice(itertools.cycle(places or batches[0]), max(len(places), least))]
+        return [part.tolist() for part in np.array_split(places, self.accumulate)]
 
     def _key(self, queue: StepQueue, places: list[int]) -> Any:
         items = self._items_at(queue, places)
@@ -219,6 +238,8 @@ class UnshardedLoader(IterableLoader):
     def _copy(self, keys: Iterable[Any], seed: int) -> Any:
         if self._is_of_sampler:
             return super()._copy(keys, seed)
+        if self._user.of_library is not None:  # its items are batches
+            return keys
         settings = {"_dataset_kind": _DatasetKind.Map, "num_workers": 0, "timeout": 0}
         return self._user.copy(_Itself(), keys, seed, settings)
 
@@ -229,32 +250,34 @@ class UnshardedLoader(IterableLoader):
         sampler = self._user.keys.sampler if self._is_batched else self._user.keys
         for epoch in itertools.count():
             seed = derive_seed(self._seed, epoch) % (1 << 32)
-            ranks = [sampler_at(sampler, epoch, seed, rank) for rank in range(replicas_of(sampler))]
-            turns = itertools.chain.from_iterable(itertools.zip_longest(*ranks))
-            yield (key for key in turns if key is not None)
+            ranks = [None] if self._run.has_rank_parts else range(replicas_of(sampler))
+            yield in_turn([sampler_at(sampler, epoch, seed, rank) for rank in ranks])
 
     def _stream_passes(self) -> Iterator[Iterable[Any]]:
-        stream, loader = shallow_copy(self._user.dataset), self._user.loader
-        if nodes_of(stream) > 1:  # replaced, as a DistributedSampler is
-            stream._distributed = None
-        chunks = DataLoader(
+        user, processes = self._user, self._processes
+        stream = repeatable(user.dataset, is_whole=self._parts == 1)
+        loader = DataLoader(
             stream,
-            _CHUNK if self._is_batched else 1,
-            collate_fn=_packed,
+            user.loader.batch_size if user.of_library else _CHUNK if self._is_batched else 1,
+            collate_fn=user.loader.collate_fn if user.of_library else _packed,
+            drop_last=bool(user.of_library) and self._drops_last,
             generator=torch.Generator().manual_seed(self._seed % (1 << 63)),
-            num_workers=loader.num_workers,
-            worker_init_fn=loader.worker_init_fn,
-            multiprocessing_context=loader.multiprocessing_context,
-            persistent_workers=loader.persistent_workers,
-            timeout=loader.timeout,
+            pin_memory=bool(user.of_library) and user.loader.pin_memory,
+            num_workers=processes,
+            **{name: getattr(user.loader, name) for name in _SETTINGS if processes},
         )
-        if loader.num_workers:  # as many steps ahead as the program's loader
-            per_step = self._run.sites * self.site_batch / (chunks.batch_size or 1)
-            chunks.prefetch_factor = max(2, round((loader.prefetch_factor or 2) * per_step))
-        start_on_cpu(chunks)
+        if processes:  # as many steps ahead as the program's loader
+            per_step = self._run.sites * self.site_batch / self._parts / (loader.batch_size or 1)
+            loader.prefetch_factor = max(2, round((user.loader.prefetch_factor or 2) * per_step))
+        start_on_cpu(loader)
+        if user.of_library is not None:
+            pipeline = repeatable(user.of_library)
+            pipeline.pipeline[0], loader = loader, pipeline
         for epoch in itertools.count():
             set_pass(stream, epoch)
-            yield itertools.chain.from_iterable(chunks) if loader.num_workers else stream
+            turns = _shuffled_turns(loader, 1 if self._is_former else max(1, processes))
+            examples = itertools.chain.from_iterable(turns) if processes else stream
+            yield turns if user.of_library else examples
 
 
 class BatchesLoader(IterableLoader):
@@ -273,7 +296,7 @@ class BatchesLoader(IterableLoader):
         seeds = [derive_seed(self._seed, run.rank * (here != first)) for here, first in pairs]
         self._generators = SwappedGenerators(None if run.is_alone else seeds)
         has_ranks = run.ranks > 1 and not run.is_alone
-        if has_ranks and not self._differs_from_first_rank() and run.rank == 1:
+        if has_ranks and len(set(run.of_all_ranks(repr(self.sample())))) == 1 and run.rank == 1:
             notify(
                 "ranks_read_alike",
                 "the site's ranks begin with the same batch, and only a DataLoader is divided over "

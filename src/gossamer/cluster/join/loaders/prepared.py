@@ -165,6 +165,7 @@ class PreparedLoader(DataLoader[Any], ABC):
             accumulate=self.accumulate,
             examples=self._examples,
             is_shared=self._is_shared,
+            processes=self._user.loader.num_workers,
         )
 
     def sample(self) -> DataSample | None:
@@ -202,7 +203,12 @@ class PreparedLoader(DataLoader[Any], ABC):
             least,
             drops_last,
             is_interleaved=self._is_interleaved and self._is_shared,
+            readers=self._agree_on_readers(self._sites[is_final]),
         )
+
+    def _agree_on_readers(self, sites: tuple[SiteData, ...]) -> tuple[int, ...]:
+        """Read a stream in a way that all these sites can, and return `Batching.readers`."""
+        return ()
 
     @property
     def prefetched_steps(self) -> int:

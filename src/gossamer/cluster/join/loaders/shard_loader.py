@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import itertools
-from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
-import torch
-from torch.utils._pytree import tree_leaves
-
 from gossamer.cluster.join.loaders.comparison import sample_of
 from gossamer.cluster.join.loaders.prepared import LoaderRun
-from gossamer.cluster.join.loaders.shard_readers import ShardReaders
+from gossamer.cluster.join.loaders.shard_readers import ShardReaders, measure_group_size
 from gossamer.cluster.join.loaders.shards import Shards
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
 from gossamer.cluster.join.loaders.user_loader import UserLoader
-from gossamer.membership.protocol import DataSample
-from gossamer.notices import notify
+from gossamer.membership.protocol import DataSample, SiteData
 from gossamer.order.permutation import shuffled, strided
 from gossamer.order.queue import GRANT_STEPS_MAX, QueuedStep, StepQueue
 from gossamer.order.ranges import NONE, Ranges
@@ -26,42 +21,61 @@ from gossamer.order.stream_places import RankReport, StreamSupply
 
 _STEPS_HELD_MAX = 256  # each grant costs a round trip
 _PARTS_LEAST = 16  # into which grants cut the rest of a run, so that a slow site trains its last
-_SORTED_LEAST = 16  # batches of one label, for each of two labels, that suggest sorted shards
+# With fewer, the readers of a few sites would open most of the stream at once, out of its order.
+# The limits are fixed, so that a run keeps its division when its sites change.
+_SHARDS_LEAST = 32  # and as many groups, if their order matters
+_SHUFFLED_LEAST = 8  # groups of shuffled shards
+
+
+def group_shards(shards: Shards | None, user: UserLoader, run: LoaderRun) -> str | None:
+    """Form the groups of a stream's shards, or return why each site has to read all of it."""
+    if shards is None:
+        return f"its class {type(user.dataset).__name__} has no shards that Gossamer knows"
+    if obstacle := shards.obstacle():
+        return obstacle
+    if run.has_rank_parts:
+        return "the program's own code gives each rank a different part"
+    if shards.library == "litdata":  # it mixes no chunks, and its own readers share them too
+        return None
+    if shards.count < _SHARDS_LEAST:
+        return f"dividing it takes at least {_SHARDS_LEAST} shards, and it has {shards.count}"
+    size = measure_group_size(shards, user.loader)
+    if shards.count < (needed := size * (_SHUFFLED_LEAST if shards.is_shuffled else _SHARDS_LEAST)):
+        return f"it mixes {size} of its {shards.count} shards, so dividing it would take {needed}"
+    shards.count //= size
+    return None
 
 
 def _choose(shards: Shards, seed: int, stride: int, slot: int) -> tuple[int, int]:
     """Return the shard of a slot, and the seed of its shuffles."""
     count = shards.count
-    index = shuffled(slot, count, seed) if shards.is_shuffled else strided(slot, count, stride)
+    is_in_order = shards.is_in_order and (slot < count or not shards.is_shuffled)
+    index = strided(slot, count, stride) if is_in_order else shuffled(slot, count, seed)
     return index, shuffled(slot, 1 << 20, seed)
 
 
 class ShardLoader(StreamLoader):
     """Reads the places that the site is granted; see `order.stream_places`.
 
-    A queue has no supply of them if the program trains alone, if the data is the site's own, or if
-    the run began with a cursor. Then this is a `StreamLoader`.
+    A run that began with cursors has no supply of places, and reads as a `StreamLoader`.
     """
 
-    def __init__(self, user: UserLoader, run: LoaderRun, shards: Shards, *, shard: bool) -> None:
-        super().__init__(user, run, shard=shard)
-        self._shards = shards
-        if shard or user.of_library is not None:
-            self._examples, self.site_batch = shards.examples, shards.batch * run.ranks
-        if user.of_library is not None:
-            self._cursor_batch = self.site_batch
-        if shard:
-            self.cursor, self.former_cursor, self.dealt_shards = None, self.cursor, shards.count
+    def __init__(self, user: UserLoader, run: LoaderRun, shards: Shards) -> None:
+        super().__init__(user, run, shards, shard=True)
+        self._shards, self._groups = shards, shards.count
+        self.cursor, self.former_cursor = None, self.cursor
         self._supply: StreamSupply | None = None  # that the readers and batches are of
         self._readers: ShardReaders | None = None
         self._batches: dict[int, tuple[Ranges, Any]] = {}  # by number, until they are trained
         self._newest: list[Any] = []
-        self._checks_mixing = shards.is_shuffled and shards.batch >= 4 and not run.rank
-        # By field, the batches that have only one label; under None, the mixed ones.
-        self._labels = defaultdict[int, Counter[int | None]](Counter)
 
     def sample(self) -> DataSample:
-        return sample_of(self._shards.names).model_copy(update={"order": self._shards.count})
+        return sample_of(self._shards.names).model_copy(update={"order": self._groups})
+
+    def _agree_on_readers(self, sites: tuple[SiteData, ...]) -> tuple[int, ...]:
+        self._shards.form_groups(self._groups, max(site.processes for site in sites))
+        self.dealt_shards = self._shards.count
+        return ()
 
     def close(self) -> None:
         super().close()
@@ -77,28 +91,12 @@ class ShardLoader(StreamLoader):
             if number not in self._batches:
                 batch = self._read(queue, number)
                 self._batches[number], self._newest = (queue.supply.take_drawn(), batch), [batch]
-                if self._checks_mixing:
-                    self._check_mixing(batch)
             yield step, self._shards.finish(self._batches[number][1])
-
-    def _check_mixing(self, batch: Any) -> None:
-        """Warn once if a shuffled stream's batches are each of one class."""
-        for field, labels in enumerate(tree_leaves(batch)):
-            if torch.is_tensor(labels) and labels.dim() == 1 and labels.dtype == torch.int64:
-                seen, values = self._labels[field], set(labels.tolist())
-                seen[values.pop() if len(values) == 1 else None] += 1
-                if sum(count >= _SORTED_LEAST + seen[None] for count in seen.values()) > 1:
-                    self._checks_mixing = False
-                    notify(
-                        "shards_sorted",
-                        "the stream's shards seem sorted by class, and the run shuffles only "
-                        "within a shard, which can spoil the model; write mixed shards, or wrap "
-                        "the stream in your own IterableDataset, which each site reads whole",
-                    )
-                    return
 
     def _begin(self, queue: StepQueue, supply: StreamSupply) -> None:
         run, shards = self._run, self._shards
+        if not queue.settings.division.version:
+            shards.use_former_order()
         choose = partial(_choose, shards, run.seed, queue.settings.division.stride)
         seed = hash((run.seed, run.site, run.rank, queue.settings.step))
         self._supply, self._batches = supply, {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -14,10 +14,13 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 from torch.utils.data._utils import worker as loader_process
 
 from gossamer.cluster.join.loaders.sampling import generators_kept
-from gossamer.cluster.join.loaders.shards import Shards
+from gossamer.cluster.join.loaders.shards import DatasetsShards, LitShards, Shards
+from gossamer.cluster.join.loaders.user_loader import UserLoader, is_of
+from gossamer.cluster.join.loaders.web_shards import WebShards
 from gossamer.errors import ConfigError
 from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.stream_places import SLOT, rest_of_slot, slot_of
+from gossamer.utils.private import set_private
 
 _SETTINGS = ("prefetch_factor", "multiprocessing_context", "pin_memory", "timeout")
 
@@ -76,28 +79,24 @@ class _Reader(Dataset[_Result]):
             return []
 
 
-class _MixingCheck(Dataset[tuple[str | None, int]]):
-    """Gives the result of `Shards.keep_mixing`, and the `count` that it leaves."""
+def shards_in(user: UserLoader) -> Shards | None:
+    """Return the shards of a loader's stream; None if its library is not known."""
+    if is_of(user.dataset, "datasets", "IterableDataset"):
+        return DatasetsShards(user)
+    if is_of(user.dataset, "webdataset", "DataPipeline"):
+        return WebShards(user)
+    kinds = ("StreamingDataset", "CombinedStreamingDataset")
+    return LitShards(user) if any(is_of(user.dataset, "litdata", kind) for kind in kinds) else None
 
-    def __init__(self, shards: Shards) -> None:
-        self._shards = shards
 
-    def __getitem__(self, _: int) -> tuple[str | None, int]:
-        return self._shards.keep_mixing(), self._shards.count
-
-
-def keep_mixing(shards: Shards, loader: DataLoader[Any]) -> str | None:
-    """Call `Shards.keep_mixing` where the program reads, as a stream may need its process."""
-    field = None
-    if shards.is_shuffled:
-        with generators_kept():
-            results = _load(_MixingCheck(shards), [0], loader, 0, min(1, loader.num_workers))
-            ((field, shards.count),) = results
-    return field
+def measure_group_size(shards: Shards, loader: DataLoader[Any]) -> int:
+    """Call `Shards.group_size` where the program reads, as a stream may need its process."""
+    with generators_kept():
+        return int(*_load([shards], [0], loader, min(1, loader.num_workers), Shards.group_size))
 
 
 def _load(
-    dataset: Dataset[Any], tasks: Iterable[Any], like: DataLoader[Any], seed: int, processes: int
+    dataset: Any, tasks: Any, like: DataLoader[Any], processes: int, convert: Any, *, seed: int = 0
 ) -> Iterator[Any]:
     """Return the tasks' results, from processes that are set up `like` the user's loader's."""
     loader = DataLoader(
@@ -105,7 +104,7 @@ def _load(
         batch_size=None,
         sampler=tasks,
         num_workers=processes,
-        collate_fn=_unchanged,
+        collate_fn=convert,
         worker_init_fn=partial(_begin_process, like.dataset, like.worker_init_fn),
         generator=torch.Generator().manual_seed(seed % (1 << 63)),
         **{name: getattr(like, name) for name in _SETTINGS},
@@ -116,16 +115,12 @@ def _load(
 
 def _begin_process(stream: object, user_init: Callable[[int], None] | None, index: int) -> None:
     """Run the user's `worker_init_fn`, and keep the library from dividing shards again."""
-    info = loader_process._worker_info = copy.copy(get_worker_info())
+    set_private(loader_process, "_worker_info", info := copy.copy(get_worker_info()))
     object.__setattr__(info, "dataset", stream)
     if user_init is not None:
         user_init(index)
     object.__setattr__(info, "id", 0)
     object.__setattr__(info, "num_workers", 1)
-
-
-def _unchanged(result: Any) -> Any:
-    return result
 
 
 def _in_turn(tasks: Sequence[deque[Ranges]], sent: deque[tuple[int, Ranges]]) -> Iterator[Ranges]:
@@ -212,7 +207,7 @@ class ShardReaders:
             index, task = self._sent.pop()
             self._tasks[index].appendleft(task)
         reader, tasks = _Reader(self._shards, self._choose), _in_turn(self._tasks, self._sent)
-        return _load(reader, tasks, self._loader, self._seed, self._loader.num_workers)
+        return _load(reader, tasks, self._loader, self._loader.num_workers, tuple, seed=self._seed)
 
     def _end_shard(self, end: int) -> None:
         """Drop the tasks beyond a shard's end. Raises `ConfigError` if no shard has examples."""
@@ -222,8 +217,7 @@ class ShardReaders:
             self._num_empty = 0 if end % SLOT else self._num_empty + 1
         if self._num_empty > (2 + len(self._tasks)) * self._shards.count:
             raise ConfigError(
-                f"run.prepare: none of the stream's {self._shards.count} shards gives an example; "
-                f"check its files and filters"
+                "run.prepare: none of the stream's shards gives an example; check files and filters"
             )
         beyond = rest_of_slot(end)
         for waiting in self._tasks:

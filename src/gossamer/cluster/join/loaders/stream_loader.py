@@ -8,11 +8,8 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
-from gossamer.cluster.join.loaders.streams import (
-    Stream,
-    declared_length,
-    length_of,
-)
+from gossamer.cluster.join.loaders.shards import Shards
+from gossamer.cluster.join.loaders.streams import Stream, declared_length, length_of, nodes_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.notices import notify
 from gossamer.order.cursor import Cursor
@@ -22,14 +19,25 @@ from gossamer.order.queue import QueuedStep, StepQueue
 class StreamLoader(PreparedLoader):
     """Reads on in the rank's part of a stream, which begins again whenever it ends."""
 
-    def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
+    def __init__(
+        self, user: UserLoader, run: LoaderRun, shards: Shards | None, *, shard: bool
+    ) -> None:
         super().__init__(user, run, user.batch, shard=shard)
-        parts = [(run.site, run.sites if shard else 1), (run.rank, run.ranks)]
-        # A newcomer reads a planned site's part, so it takes the shuffles of far later passes.
-        self._stream = Stream(user, parts, run.seed, shard * (run.site // run.sites) << 16)
+        is_split = shards is not None and shards.is_split
+        if nodes_of(user.dataset) == run.ranks > 1:  # the nodes may also be the sites
+            is_split = len(set(run.of_all_ranks(user.dataset._distributed.rank))) > 1
+        self._has_parts = run.has_rank_parts or is_split
+        self._stream = Stream(user, run, shard=shard)
+        self._stream.has_rank_parts = self._has_parts
+        self._stream.has_safe_shards = shards is not None and not shards.obstacle()
         is_of_dataset = isinstance(user.dataset, IterableDataset)
         self._examples = length_of(user.dataset) if is_of_dataset else None
-        self._cursor_batch = self.site_batch  # in the unit of stored cursors
+        if shards and (shard or user.of_library is not None):
+            self._examples, self.site_batch = shards.examples, shards.batch * run.ranks
+        is_per_rank = is_split and length_of(user.dataset) is None  # as `with_epoch` is
+        if self._examples and (run.has_rank_parts or is_per_rank):
+            self._examples = max(run.of_all_ranks(self._examples)) * run.ranks
+        self._cursor_batch = user.batch * run.ranks if user.of_library is None else self.site_batch
         self._drops_last = user.loader.drop_last
         readers = run.ranks * max(1, user.loader.num_workers * is_of_dataset)
         self.cursor = Cursor(run.site, run.sites * shard, readers)
@@ -58,6 +66,8 @@ class StreamLoader(PreparedLoader):
 
     def batch_at(self, queue: StepQueue, number: int) -> Any:
         """Return a batch by its number since the queue's beginning."""
+        if not queue.settings.division.version:
+            self._stream.use_former_parts()
         return self._stream.batch(queue.settings.read // self._cursor_batch + number)
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:

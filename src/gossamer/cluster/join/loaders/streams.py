@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import itertools
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from torch.utils.data import BatchSampler, IterableDataset, get_worker_info
 
+from gossamer.cluster.join.loaders.prepared import LoaderRun
 from gossamer.cluster.join.loaders.sampling import generators_kept, sampler_at
 from gossamer.cluster.join.loaders.user_loader import UserLoader, shallow_copy
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.errors import ConfigError
 from gossamer.notices import notify, notify_once
+from gossamer.utils.private import set_private
 
 BOOKMARK_EVERY = 1000  # batches
 SEEKS = "a stream with `state_dict` and enough shards, in a StatefulDataLoader, need not be"
@@ -61,21 +63,20 @@ class _Strided(IterableDataset[Any]):
 class Stream:
     """Reads one part of a user's stream.
 
-    Args:
-        parts: (index, count) of the site among the sites, and of the rank among its ranks.
-        first_epoch: for `set_epoch` in the first pass.
-
     Attributes:
-        is_strided: it has too few shards, so that several readers read the same ones.
+        has_rank_parts: the program has divided the stream over the ranks already.
+        has_safe_shards: the stream's stages give the same examples on a part of its shards.
     """
 
-    def __init__(
-        self, user: UserLoader, parts: Sequence[tuple[int, int]], seed: int, first_epoch: int = 0
-    ) -> None:
-        self._user, self._parts, self._seed, self._first_epoch = user, parts, seed, first_epoch
+    has_rank_parts = has_safe_shards = False
+
+    def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
+        self._user, self._seed = user, run.seed
+        self._parts = [(run.site, run.sites if shard else 1), (run.rank, run.ranks)]
+        # A newcomer reads a planned site's part, so it takes the shuffles of far later passes.
+        self._first_epoch = shard * (run.site // run.sites) << 16
         self._is_of_sampler = not isinstance(user.dataset, IterableDataset)
-        self.is_strided = isinstance(self._part(), _Strided)
-        self._layout = str((parts, user.batch, user.loader.num_workers))
+        self._layout = str((self._parts, user.batch, user.loader.num_workers))
         self._batches: Iterator[Any] | None = None
         self._next = 0  # the number of the batch that `_batches` yields next
         self._recent: deque[Any] = deque(maxlen=_KEPT)
@@ -87,8 +88,13 @@ class Stream:
         user = self._user
         is_stateful = hasattr(user.dataset, "state_dict") and not self._is_of_sampler
         is_reached = not user.loader.num_workers or hasattr(user.loader, "state_dict")
-        is_plain = not (self.is_strided or user.is_wrapped) and user.of_library is None
+        is_plain = not (user.is_wrapped or isinstance(self._part(), _Strided))
         return is_stateful and is_reached and is_plain
+
+    def use_former_parts(self) -> None:
+        """Divide the stream as runs do that began up to 0.6.0."""
+        self.has_safe_shards = True
+        self.has_rank_parts &= nodes_of(self._user.dataset) == 1
 
     def state_dict(self) -> dict[str, Any]:
         """Return the bookmarks."""
@@ -171,16 +177,11 @@ class Stream:
         if self._is_of_sampler:
             part = sampler_at(user.keys, 0, self._seed)
         else:
-            part = shallow_copy(user.dataset)
-            if nodes_of(part) > 1:  # replaced, as a DistributedSampler is
-                part._distributed = None
-        for index, count in self._parts:
-            shards = 0 if isinstance(part, _Strided) else shards_of(part)
-            if (
-                count > 1
-                and shards
-                and (shards % count == 0 or shards > _UNEVEN_SHARDS_MIN * count)
-            ):
+            part = (shallow_copy if self.has_rank_parts else unsplit)(user.dataset)
+        for index, count in self._parts[: 1 if self.has_rank_parts else 2]:
+            has_shards = self.has_safe_shards and hasattr(type(part), "shard")
+            shards = getattr(part, "num_shards", 0) if has_shards and count > 1 else 0
+            if shards and (shards % count == 0 or shards > _UNEVEN_SHARDS_MIN * count):
                 part = part.shard(num_shards=count, index=index % count, contiguous=False)
             elif count > 1:
                 part = _Strided(part, index, count)
@@ -190,8 +191,8 @@ class Stream:
         user, seed = self._user, self._seed
         if user.of_library is not None:
             return part
-        if self._is_of_sampler or not self.is_strided:  # readers of the same items shuffle alike
-            for index, _ in self._parts:
+        if self._is_of_sampler or not isinstance(part, _Strided):  # or readers shuffle alike
+            for index, _ in self._parts[: 1 if self.has_rank_parts else 2]:
                 seed = seed << 16 | index
         if self._is_of_sampler:
             return user.copy(user.dataset, part, seed)
@@ -211,15 +212,15 @@ def stages_of(stage: Any) -> Iterator[Any]:
 
 
 def set_pass(stream: Any, number: int) -> None:
-    """Reshuffle a stream for a pass, unless its `skip` or `take` would let held-out examples in."""
+    """Reshuffle a stream for a pass, unless a stage picks or labels examples by their position."""
     stream = stream._whole if isinstance(stream, _Strided) else stream
-    is_cut_at_random = any(
-        hasattr(source, "generator")
+    is_by_position = any(
+        getattr(stage, "with_indices", False)
+        or (hasattr(stage, "n") and hasattr(inner, "generator"))
         for stage in stages_of(getattr(stream, "_ex_iterable", None))
-        if type(stage).__name__ in ("SkipExamplesIterable", "TakeExamplesIterable")
-        for source in stages_of(stage)
+        for inner in stages_of(stage)  # `skip` and `take` have `n`, and a shuffle has a generator
     )
-    if hasattr(stream, "set_epoch") and not is_cut_at_random:
+    if hasattr(stream, "set_epoch") and not is_by_position:
         stream.set_epoch(number)
 
 
@@ -234,6 +235,13 @@ def declared_length(stream: Any) -> int | None:
     return getattr(splits.get(str(getattr(stream, "split", ""))), "num_examples", 0) or None
 
 
-def shards_of(stream: Any) -> int:
-    """Return the shards of a stream that can be divided as those of `datasets` can; else 0."""
-    return getattr(stream, "num_shards", 0) if callable(getattr(stream, "shard", None)) else 0
+def unsplit(stream: Any) -> Any:
+    """Return a copy of a stream without the division of `split_dataset_by_node`."""
+    if nodes_of(stream := shallow_copy(stream)) > 1:
+        set_private(stream, "_distributed", None)
+    return stream
+
+
+def in_turn(parts: Sequence[Iterable[Any]]) -> Iterator[Any]:
+    """Yield an item of each part in turn, until all parts have ended."""
+    return (item for turn in itertools.zip_longest(*parts) for item in turn if item is not None)
