@@ -40,7 +40,7 @@ def scaled_rate(
 
     Args:
         highest: the program's highest rate so far, with this one.
-        peak: the highest that it has declared; it may go beyond that.
+        peak: the highest that it has declared; it may go beyond that. 0: `highest` counts.
         safe: from `safe_rate`; 0 unless the optimizer is of Adam's family.
     """
     least: Any = torch.clamp_max if isinstance(rate, Tensor) else min
@@ -87,7 +87,8 @@ def describe_factor(*, cut: float, peak: float, safe: float, always: bool) -> st
     """Return the factor in words, for a schedule with this peak."""
     if peak >= safe and not always:
         why = (
-            f"a rate of {peak:g} is high for these weights"
+            f"a rate of {peak:g} is high for these weights (a loop that sets rates below "
+            f"{safe:g} gets one)"
             if safe
             else "it needs Adam and matrices"
         )

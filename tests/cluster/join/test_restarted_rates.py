@@ -132,10 +132,9 @@ def test_a_running_loop_follows_repeats_skips_and_a_rollback(kind, back_to):
         paced.after_step()
         if after < step:
             paced.load(json.loads(saved[after]), after, after)
-            paced.catch_up(after // EPOCH, is_in_loop=True)
+            paced.catch_up(after // EPOCH)
         paced.move_to(after)
         saved[after] = saved.get(after) or json.dumps(paced.state())
-        paced.remember()
 
     paced.begin_epoch(0)
     for step, after in pairwise(steps):

@@ -64,6 +64,26 @@ def test_only_the_step_itself_sees_the_factor(kind):
     assert factor_of(adam.step, a) == 1
 
 
+@pytest.mark.parametrize("unused", [RATE / 10, 4 * RATE, 1.0])
+def test_the_factor_goes_by_the_rates_that_the_loop_sets(unused):
+    parameter = weight()
+    optimizer = torch.optim.Adam([parameter], unused)
+    scaled(optimizer)
+    for rate, expected in (0.5, 1.5), (1, 3), (8, 8), (1, 1):  # the safe rate is 5
+        optimizer.param_groups[0]["lr"] = rate * RATE
+        assert factor_of(optimizer.step, parameter) == expected
+
+
+def test_a_base_rate_that_a_scheduler_never_reaches_does_not_count():
+    parameter = weight()
+    optimizer = torch.optim.Adam([parameter], 1.0)
+    scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: RATE / (1 + step))
+    scaled(optimizer)
+    optimizer.step()
+    scheduler.step()
+    assert factor_of(optimizer.step, parameter) == 1.5
+
+
 def test_a_joiner_has_the_factor_of_a_site_that_has_seen_the_peak():
     owns = weight(), weight()
     first, second = (torch.optim.Adam([own], 2 * RATE) for own in owns)

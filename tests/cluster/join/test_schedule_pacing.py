@@ -18,6 +18,7 @@ from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
 from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from harnesses.joining import coordinator
 from harnesses.notices import noticed
+from harnesses.schedule_kinds import HandWritten
 
 STEPS = 20
 KINDS: dict[str, Callable[[Any], Any]] = {
@@ -69,7 +70,6 @@ def test_a_schedule_waits_and_skips(kind: str, is_replaced: bool) -> None:
             loop = Loop(kind)
             loop.paced.load(state, step)
         loop.paced.move_to(position)
-        loop.paced.remember()
         rates.append(loop.step())
         loop.paced.after_step()
     assert rates == rates_at(kind, positions)
@@ -86,6 +86,46 @@ def test_a_schedule_that_was_saved_without_a_position_goes_on_from_its_step() ->
         rates.append(loop.step())
         loop.paced.after_step()
     assert rates == rates_at("cosine", [3, 8])
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_schedule_with_the_pace_of_release_0_6_goes_on(is_late: bool) -> None:
+    old, loop = Loop("cosine"), Loop("cosine")
+    for _ in range(6 - is_late):
+        old.step()
+    cadence = {"calls": 3 - is_late, "last_call": 2, "period": 1, "is_late": is_late}
+    state = UserSchedule([old.scheduler], UserOptimizer(old.optimizer)).state()
+    loop.paced.load(state | {"pace": {"position": 6, "steps": 3, "cadences": [cadence]}}, 3, 8)
+    loop.paced.catch_up(None)
+    loop.paced.before_step()
+    rates = [loop.step()]
+    loop.paced.after_step()
+    loop.paced.move_to(10)
+    assert [*rates, loop.step()] == rates_at("cosine", [8, 10])
+
+
+def test_a_call_at_every_fifth_of_the_runs_steps_counts_once_if_that_step_repeats() -> None:
+    loop = Loop("cosine")
+    for number in range(40):
+        loop.paced.before_step()
+        if number // 2 % 5 == 4:
+            loop.step()
+        loop.paced.after_step()
+        loop.paced.move_to((number + 1) // 2)
+    assert loop.scheduler.last_epoch == 4
+
+
+def test_a_scheduler_that_steps_the_optimizer_is_named_and_not_repeated(tmp_path: Path) -> None:
+    class Stepping(HandWritten):
+        def step(self) -> None:
+            super().step()
+            self.optimizer.step()
+
+    loop = Loop("cosine")
+    scheduler = Stepping(loop.optimizer, STEPS)
+    with noticed("schedule_drifts", match="Stepping"):
+        steps = skip(tmp_path, loop, lambda: scheduler.step(), 4, scheduler=scheduler)  # noqa: PLW0108
+    assert scheduler.done == len(steps) == 8
 
 
 class Skipping(gm.Method):

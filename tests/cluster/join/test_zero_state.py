@@ -155,7 +155,11 @@ def test_the_loss_scale_and_counters_survive_overflows_and_a_restart(site, tmp_p
 @scheduled
 @pytest.mark.parametrize(
     ("name", "stage", "prepares"),
-    [*zip(SCHEDULES, (0, 1, 2, 3), [True] * 4, strict=True), ("WarmupDecayLR", 3, False)],
+    [
+        *zip(SCHEDULES, (0, 1, 2, 3), [True] * 4, strict=True),
+        ("WarmupDecayLR", 3, False),
+        ("WarmupLR", 2, False),
+    ],
 )
 def test_two_sites_have_the_rates_and_factors_of_plain_ones(site, tmp_path, name, stage, prepares):
     def two_sites(label, size, setup, method, prepares=True):

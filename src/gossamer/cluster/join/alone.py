@@ -97,7 +97,7 @@ class AloneRun(Run):
         self._check_new()
         optimizer, scheduler = optimizer_and_scheduler(model, optimizer, scheduler)
         if model is not None or scheduler is not None:
-            self._schedules.use(scheduler)
+            self._schedules.use(scheduler, model)
         if model is not None:
             self._given_model = model if isinstance(model, nn.Module) else as_module(model, None)
         if ema is not None:
@@ -151,6 +151,10 @@ class AloneRun(Run):
         if is_boundary or self._ends_early:
             self._end_round()
         return not self.over
+
+    def _begin_pass(self, epoch: int | None) -> None:
+        if self._rates is not None and epoch is not None:
+            self._rates.begin_epoch(epoch)
 
     def _log(self, numbers: Mapping[str, Tensor | float]) -> None:
         for name, number in numbers.items():

@@ -196,7 +196,7 @@ class SiteRun(Registration):
             optimizer = self._given[1] if optimizer is None else optimizer
             scheduler = self._given[2] if scheduler is None else scheduler
         optimizer, scheduler = optimizer_and_scheduler(model, optimizer, scheduler)
-        self._schedules.use(scheduler)
+        self._schedules.use(scheduler, model)
         unprepared = self._schedules.unprepared
         check_pace(unprepared, self._site.size, lambda: self._known_rounds and self.num_steps)
         self._schedule_steps = steps_left_in(scheduler)

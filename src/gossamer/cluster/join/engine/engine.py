@@ -545,8 +545,6 @@ class UserEngine:
                 self.rates.move_to(self.replica.steps_completed)
             if self._turn_goes_on:
                 self._cut.prepare_step()
-            if self._turn_goes_on and not self.position.is_regular:
-                self.rates.expect_repeat()
 
     def wait(self) -> bool:
         """Wait until more steps are asked for. Returns False if the run is over."""
@@ -731,16 +729,12 @@ class UserEngine:
 
     def _begin_steps(self, command: SiteCommand) -> None:
         self._turn_goes_on = True
-        may_undo = command.share_of_run is not None and command.num_steps == 1
         if self.position is not None:
             self._turn_goes_on = self.position.begin_turn(command.num_steps, self.rounds_completed)
             self.position.show_in(self.replica)
             self._cut.prepare_step()
-            may_undo |= not self.position.is_regular
         if command.schedule is not None and self._turn_goes_on:
             self.rates.catch_up()
-        if may_undo:
-            self.rates.expect_repeat()
         self._in_parts = command.in_parts
         self._num_steps, self._num_done = command.num_steps, 0
         self._is_stopped = self._is_overwritten = False

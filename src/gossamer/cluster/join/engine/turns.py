@@ -297,8 +297,6 @@ class TurnEngine(UserEngine):
                 return False
         if share is not None and self.length is not None:
             self.rates.move_to(share * self.length.num_steps)
-        if share is not None or (position is not None and not position.is_regular):
-            self.rates.expect_repeat()
         return True
 
     def _report(self, num_samples: int) -> TrainReport:

@@ -22,6 +22,7 @@ from gossamer.cluster.join.schedule.rate_checks import (
 from gossamer.cluster.join.schedule.run_length import RunLength
 from gossamer.cluster.join.schedule.schedule_clock import ScheduleClock
 from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
+from gossamer.cluster.join.schedule.scheduler_kinds import stated_length
 from gossamer.cluster.join.schedule.schedules import EpochPlan
 from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.process.position import Position
@@ -51,6 +52,7 @@ class LoopRates:
     _length: RunLength | None = None
     _hooks: Sequence[RemovableHandle] = ()
     _inner_steps = 1
+    _may_have_phases = False  # not all schedulers state that they last for the whole run
     _clock: ScheduleClock | None = None
     _unchecked: EpochPlan | None = None
 
@@ -75,6 +77,12 @@ class LoopRates:
         self._unchecked, self._clock = plan, clock
         if self.schedule is not None:
             self.schedule.has_clock = clock is not None
+        if self.schedule is not None and plan is not None:
+            steps = plan.batching.epoch_steps
+            unit = 1 / float(clock.epoch_steps if clock else steps)  # as in `epoch + i / batches`
+            self.schedule.time_units = {1 / steps: unit, unit: unit}
+            lengths = (stated_length(each) or 0 for each in self.schedule.schedulers)
+            self._may_have_phases = min(lengths) < self._time(plan.epochs * steps - 1)
 
     def begin(self, inner_steps: int, position: Position | None) -> None:
         """Start to watch the loop."""
@@ -82,12 +90,14 @@ class LoopRates:
         if self._optimizer is not None:
             self._hooks = call_before_steps(self._optimizer, self.before_step)
         if self.schedule is not None:
-            self.schedule.begin()
+            self.schedule.count_calls()
 
     def close(self) -> None:
         """Stop watching the loop."""
         for hook in self._hooks:
             hook.remove()
+        if self.schedule is not None:
+            self.schedule.close()
 
     # -------------------------------------------------------------------------------- between turns
 
@@ -120,14 +130,12 @@ class LoopRates:
 
     def catch_up(self) -> None:
         """Complete a loaded state, once the next step is known; see `PacedSchedule.catch_up`."""
-        queue = None if self._position is None else self._position.queue
-        step = None if queue is None else queue.peek(0)
-        if step is not None and self._epoch is not None:  # the loader goes on in that epoch
-            self._epoch = step.epoch
+        epoch = self._next_epoch()
+        if epoch is not None and self._epoch is not None:  # the loader goes on in that epoch
+            self._epoch = epoch
         if self.schedule is not None:
-            self.schedule.catch_up(
-                None if step is None else step.epoch, is_in_loop=self._steps_here > 0
-            )
+            self.schedule.catch_up(epoch)
+            self.move_to(self._step)
 
     def _plan(self) -> list[int | None] | None:
         """Return the numbers that a program derives its schedule from, and a resume may change."""
@@ -141,10 +149,13 @@ class LoopRates:
         assert self._program is not None
         if self.schedule is not None and "schedulers" in given:
             self.schedule.load(given, command.steps_completed, self._time(step))
+            self.schedule.now.time = self._time(self._within_epoch(step))
             ours, theirs = self._clock.state() if self._clock else {}, given.get("clock", {})
-            if ours != theirs and (self.schedule.by_steps() or not step):  # as with another batch
-                scale = Fraction(int(ours["calls"]), theirs["calls"]) if ours and theirs else 1
-                self.schedule.change_clock(Fraction(scale))
+            if ours != theirs and ours and theirs:  # as with another batch
+                scale = Fraction(int(ours["calls"]), theirs["calls"])
+                self.schedule.change_clock(scale, ours["epoch_steps"] / theirs["epoch_steps"])
+            elif ours != theirs and (self.schedule.by_steps() or not step):
+                self.schedule.change_clock(Fraction(1))
         # After a resize even a donor may have no other schedule yet than that of the former plan.
         is_outdated = given.get("plan", self._plan()) != self._plan()
         changes: Changes = {}
@@ -202,28 +213,41 @@ class LoopRates:
         """Return the schedule's position at a step of the run."""
         return int(step) if self._clock is None else self._clock.step_at(int(step))
 
+    def _next_epoch(self) -> int | None:
+        """Return the epoch of the site's next step, if the run knows it."""
+        if self._position is None or (queue := self._position.queue) is None:
+            return None
+        if queue.is_over and self._epoch is not None:
+            return self._epoch + 1
+        return None if (step := queue.peek(0)) is None else step.epoch
+
+    def _within_epoch(self, step: float) -> float:
+        """Keep an asynchronous site's step within the loop's epoch, as a phase may end with it."""
+        plan = self._position.data_plan if self._position and self._may_have_phases else None
+        if not (self.schedule and plan and plan.is_asynchronous and plan.is_by_epochs):
+            return step
+        now, epoch, steps = self.schedule.now, self._next_epoch(), plan.batching.epoch_steps
+        if (epoch := now.epoch if epoch is None else epoch) is None:
+            return step
+        within = min(max(0, step - epoch * steps), steps - 1) * (now.from_epoch in (None, epoch))
+        return min(epoch * steps + within, plan.steps or step)
+
     def move_to(self, step: float) -> None:
         """Follow the run's step, which is not always the loop's own count."""
         self._step = step
         if self.schedule is not None:
-            self.schedule.move_to(time := self._time(step))
-            if time == self._time(step + 1):
-                self.schedule.remember()
-
-    def expect_repeat(self) -> None:
-        """Prepare for a step of the loop after which the run's step may be the same."""
-        if self.schedule is not None:
-            self.schedule.remember()
+            # Where an epoch has one step, only calls after `run.step` are taken for the epoch's.
+            has_steps = self._position and self._position.data_plan.batching.epoch_steps > 1
+            epoch = self._next_epoch() if has_steps and self._epoch is not None else None
+            self.schedule.move_to(self._time(self._within_epoch(step)), epoch)
 
     def _note_rate(self, within: float) -> None:
-        step = self._step
-        if self.schedule is not None:
-            step = int(step) - (left_out := self.schedule.steps_left_out)
-            if (clock := self._clock) and self.schedule.by_steps():
-                if left_out:  # it is between two of the run's steps
-                    return
-                if set(clock.batching.sizes) != {clock.size}:  # other batches round otherwise
-                    within += 1 / (2 + clock.size)
+        step = self._step if self.schedule is None else int(self._step)
+        if self.schedule is not None and self.schedule.is_by_steps:
+            if self.schedule.now.has_gaps or self.schedule.now.time != self._time(step):
+                return  # other sites may rightly differ at this step
+            if (clock := self._clock) and set(clock.batching.sizes) != {clock.size}:
+                within += 1 / (2 + clock.size)  # other batches round otherwise
         is_noted = (
             self.used and self.used[-1].step // self._inner_steps == step // self._inner_steps
         )

@@ -14,6 +14,7 @@ from gossamer.cluster.join.schedule.schedule_clock import ScheduleClock
 from gossamer.cluster.join.schedule.scheduler_kinds import calls_by_wrapper, schedulers_in
 from gossamer.cluster.join.schedule.schedules import EpochPlan, MadeFor, evaluate_within
 from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
+from gossamer.cluster.join.state.zero_engines import is_engine
 
 
 class ProgramSchedules:
@@ -38,12 +39,15 @@ class ProgramSchedules:
         """Note the argument and the result of `Run.prepare`."""
         self._whole_loader, self._loader = whole, prepared
 
-    def use(self, given: object) -> None:
-        """Note the `scheduler=` of `Run.use`."""
+    def use(self, given: object, model: Any = None) -> None:
+        """Note the `scheduler=` of `Run.use`; that of a DeepSpeed engine counts as prepared."""
         if (schedulers := _listed(given)) != self._schedulers:
             self.knows_share = self._loader is not None and self._loader.has_told_length
         self._schedulers = schedulers
         self.unprepared = [each for each in schedulers if each not in self._prepared]
+        is_engines = is_engine(model) and model.lr_scheduler in schedulers_in(given)
+        if is_engines and not (self._prepared or self.knows_share):
+            self.made_for = "alone unless stated"
 
     def prepare(self, given: Sequence[Any]) -> list[Any]:
         """Add the schedulers of `Run.prepare`, and return all."""

@@ -25,13 +25,15 @@ class _Group:
     """A group's rates: the declared peak, the highest so far, and those of the newest step."""
 
     peak: float
+    is_scheduled: bool  # a scheduler is on its way to `peak`; otherwise only used rates count
     highest: Any = 0.0
     unscaled: Any = None
     used: Any = None
 
 
-def _peak_of(group: Mapping[str, Any]) -> float:
-    return max(float(group.get(name, 0) or 0) for name in ("lr", "initial_lr", "max_lr"))
+def _rates_of(group: Mapping[str, Any]) -> _Group:
+    declared = max(float(group.get(name) or 0) for name in ("initial_lr", "max_lr"))
+    return _Group(max(declared, float(group.get("lr") or 0)), is_scheduled=declared > 0)
 
 
 class ScaledSteps:
@@ -54,9 +56,7 @@ class ScaledSteps:
         ]
         # Wrappers share their groups with the optimizer that does the step.
         self._optimizers = [layer for layer in hookable if len(layers_of(layer)) == 1]
-        self._groups = [
-            [_Group(_peak_of(g)) for g in optimizer.param_groups] for optimizer in self._optimizers
-        ]
+        self._groups = [list(map(_rates_of, each.param_groups)) for each in self._optimizers]
         self._hooks: list[Any] = []
 
     def begin(self) -> None:
@@ -125,7 +125,7 @@ class ScaledSteps:
 
     def _paired(self, index: int) -> zip[tuple[dict[str, Any], _Group]]:
         groups, known = self._optimizers[index].param_groups, self._groups[index]
-        known += [_Group(_peak_of(added)) for added in groups[len(known) :]]
+        known += [_rates_of(added) for added in groups[len(known) :]]
         return zip(groups, known, strict=False)
 
     def _before_step(self, index: int, args: Any, named: dict[str, Any]) -> Any:
@@ -156,14 +156,10 @@ class ScaledSteps:
             rates.highest = (
                 unscaled.clamp_min(rates.highest) if is_tensor else max(unscaled, rates.highest)
             )
-            safe = self._safe_for(group)
+            rates.is_scheduled &= is_tensor or unscaled >= rates.highest
+            peak, safe = rates.peak if rates.is_scheduled else 0.0, self._safe_for(group)
             used = scaled_rate(
-                unscaled,
-                rates.highest,
-                cut=self.cut,
-                peak=rates.peak,
-                safe=safe,
-                always=self.always,
+                unscaled, rates.highest, cut=self.cut, peak=peak, safe=safe, always=self.always
             )
             if is_tensor and isinstance(rates.used, Tensor):  # compiled code has its address
                 used = rates.used.copy_(used)

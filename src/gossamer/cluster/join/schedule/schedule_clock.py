@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from dataclasses import dataclass
 from fractions import Fraction
 
@@ -17,14 +16,12 @@ class ScheduleClock:
         epoch_steps: of the program alone; a fraction if its last accumulation is incomplete.
         size: examples in one of these steps.
         calls: of a scheduler for each of the program's, by Accelerate's wrapper.
-        limit: the last step of a scheduler that raises an error beyond its end.
     """
 
     batching: Batching
     epoch_steps: Fraction
     size: int
     calls: int = 1
-    limit: int = sys.maxsize
 
     def step_at(self, run_step: int) -> int:
         """Return the program's step at the point of the data where a step of the run begins."""
@@ -33,7 +30,7 @@ class ScheduleClock:
             size = batching.examples / self.epoch_steps
         epoch, steps = divmod(run_step, batching.epoch_steps)
         within = min(steps * sum(batching.sizes) / size, max(Fraction(0), self.epoch_steps - 1))
-        return min(int(epoch * self.epoch_steps + within), self.limit)
+        return int(epoch * self.epoch_steps + within)
 
     def state(self) -> dict[str, float]:
         """Return what tells the clocks of two sites apart, as JSON."""

@@ -1,365 +1,254 @@
-"""Keeps a user's learning-rate schedule at the run's step and epoch.
+"""A run repeats and skips steps, and a program's learning rates have to follow its position.
 
-The loop steps its schedulers. They are moved where their position repeats or skips, as it does in
-each step of a `ScheduleClock`: forward by stepping, which works also for kinds that derive a rate
-from the one before, and back by loading a remembered state.
-
-A state is saved within `run.step`. A call of a scheduler between there and the next step of the
-optimizer is *late*, as at an epoch's end. A loop that begins from the state misses such a call, so
-the call is made in advance, and taken back if the loop makes it after all.
+The loop's calls of its schedulers take effect at once. When the length of their step is known, they
+are repeated as `call_counts` says, or taken back by loading the state from before them. A state is
+saved within `run.step`, so the late calls that a restarted loop would miss are made in advance.
 """
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
 from fractions import Fraction
+from functools import partial
 from typing import Any
 
+from gossamer.cluster.join.schedule.call_counts import CallCount, Progress
 from gossamer.cluster.join.schedule.scheduler_kinds import (
     count_of,
-    is_counting,
-    is_timed,
+    is_at_end,
     needs_metric,
-    offset_of,
     schedulers_in,
-    set_time,
 )
+from gossamer.cluster.join.schedule.watched_scheduler import WatchedScheduler
 from gossamer.cluster.join.state.optimizer import UserSchedule
 from gossamer.errors import ConfigError
-
-_REMEMBERED = 3  # states
-_PAUSE_MAX = 16  # steps in a row that a `GradScaler` may leave out
-
-
-@dataclass
-class _Cadence:
-    """The calls of one scheduler by loops, here or at a donor; times are in their steps."""
-
-    calls: int = 0
-    between_epochs: int = 0  # of these calls; with one step in an epoch they look like a step's
-    last_call: int = 0
-    period: int = 0  # between the last two calls
-    is_late: bool = False
-    is_by_epoch: bool | None = None  # called at the end of the newest of `Run.epochs`
-    restarted_at: int = 0  # before the first call
-    offset: int | None = 0  # of a timed scheduler; see `offset_of`
-
-    def note(self, calls: int, step: int, *, is_late: bool) -> None:
-        if calls:
-            self.calls += calls
-            self.period, self.last_call = step - self.last_call or self.period, step
-            self.is_late = is_late
+from gossamer.migrations.schedules import CALLS, stored_calls
 
 
 class PacedSchedule:
-    """A user's schedulers, and the position in the run at which they are.
+    """A program's schedulers, kept at the run's position.
 
     Attributes:
         expects_late_calls: the loop is told to step its schedulers after `run.step`.
-        has_clock: the positions are those of a `ScheduleClock`, which the loop does not know.
+        has_clock: the times are those of a `ScheduleClock`, which the loop does not know.
+        time_units: see `WatchedScheduler.learn_time`.
     """
 
     expects_late_calls = has_clock = False
+    time_units: Mapping[float, float] = {}
+    _is_in_step = False
+    _calling: WatchedScheduler | None = None
+    _undo: tuple[dict[str, Any], list[int]] | None = None  # with the calls made
 
     def __init__(self, schedule: UserSchedule) -> None:
-        self._schedule = schedule
+        self._schedule, self.now = schedule, Progress()
         self.schedulers = list(schedulers_in(schedule.schedulers))
-        self._are_counting = [is_counting(scheduler) for scheduler in self.schedulers]
-        self._timed = [
-            index for index, scheduler in enumerate(self.schedulers) if is_timed(scheduler)
-        ]
-        self._cadences = [_Cadence() for _ in self.schedulers]
-        self._position = self._wanted = 0
-        self._epoch: int | None = None  # None without `Run.epochs`
-        self._num_steps = 0  # that loops have done with this schedule, here or at a donor
-        self._counts = self._read_counts()  # up to which calls are noted
-        self._in_advance = [0] * len(self.schedulers)
-        self._before_first: dict[int, int] = {}  # calls for the first step's accumulated batches
-        self._remembered: dict[tuple[int, ...], dict[str, Any]] = {}  # by counts
-        self._awaits_late_calls = self._is_in_step = self._is_disturbed = False
-        self._first = schedule.state(), self._counts  # as the program has made it
+        self._watched = [WatchedScheduler(each, self._on_call) for each in self.schedulers]
+        self._in_call_order = list(self._watched)
+        self._first = schedule.state(), [count_of(each) for each in self.schedulers]
 
-    # ------------------------------------------------------------------------------------- restarts
+    def close(self) -> None:
+        """Leave the schedulers to the program."""
+        for watched in self._watched:
+            watched.close()
 
     def state(self) -> dict[str, Any]:
-        """Return `UserSchedule.state`, with the position."""
-        pace = {
-            "position": self._position,
-            "epoch": self._epoch,
-            "steps": self._num_steps,
-            "calls": [
-                cadence.calls for cadence in self._cadences
-            ],  # all that 0.4.0 has of the cadences
-            "cadences": [asdict(cadence) for cadence in self._cadences],
-        }
-        return {**self._schedule.state(), "pace": pace}
+        """Return `UserSchedule.state`, with the counts of calls."""
+        counts = [asdict(watched.count) for watched in self._watched]
+        return self._schedule.state() | {CALLS: {"progress": asdict(self.now), "counts": counts}}
 
-    def load(self, given: Mapping[str, Any], steps: int, wanted: int | None = None) -> None:
-        """Load a `state`; call `catch_up` before the loop goes on.
-
-        Args:
-            steps: the position of a state that has none, as before 0.4.0.
-            wanted: the run's position, if that may be another.
-        """
-        # A running loop that is sent back to the first step makes one late call too many.
-        each = zip(self._paces(), self._cadences, strict=True)
-        self._in_advance = [pace if cadence.is_late and not steps else 0 for pace, cadence in each]
+    def load(self, given: Mapping[str, Any], steps: int, time: int | None = None) -> None:
+        """Load a `state` from the run's step `steps`, to go on at `time` after `catch_up`."""
         self._schedule.load(given)
-        self._counts = self._read_counts()
-        first_epoch = 0 if self._epoch is not None and not steps else None
-        saved = given.get("pace", {"position": steps, "steps": steps, "calls": self._counts})
-        self._position = saved["position"]
-        self._epoch = saved.get("epoch") if steps else first_epoch
-        self._wanted = self._position if wanted is None else wanted
-        if len(saved["calls"]) == len(self._cadences):
-            self._num_steps = saved["steps"]
-            former = [{"calls": calls, "last_call": self._num_steps} for calls in saved["calls"]]
-            self._cadences = [_Cadence(**fields) for fields in saved.get("cadences", former)]
-        for cadence in self._cadences if self.expects_late_calls else ():
-            if cadence.calls == self._num_steps - 1:
-                cadence.last_call, cadence.period, cadence.is_late = cadence.calls, 1, True
-        self._remembered.clear()
-        self._awaits_late_calls = self._is_disturbed = True
+        known = [(count_of(each.scheduler), each) for each in self._watched]
+        saved = stored_calls(given, steps, time, known, is_late=self.expects_late_calls)
+        self.now = Progress(**saved["progress"] | ({} if time is None else {"time": time}))
+        self._undo = None
+        for watched, fields in zip(self._watched, saved["counts"], strict=False):
+            watched.load(CallCount(**fields), self.now)
 
     def replay(self, scale: Fraction = Fraction(1)) -> bool:
         """Step the schedulers from how the program has made them to the run's position.
 
-        Returns False, and does nothing, if one does not go by a count, or was made further on.
-        Raises `ConfigError` for one that ends before.
-
-        Args:
-            scale: the calls in one of this loop's steps, for each of the loaded state's.
+        Returns False, and does nothing, if one cannot be stepped, or was made further on.
+        `scale` is as for `change_clock`.
         """
-        state, firsts = self._first
-        each = zip(self._read_counts(), firsts, self._paces(), strict=True)
-        calls = [now - first + (self._wanted - self._position) * pace for now, first, pace in each]
-        told = sum(self.has_clock and not self.schedulers[i].t_in_epochs for i in self._timed)
-        if min(calls, default=0) < 0 or sum(self._are_counting) + told < len(calls):
-            return False
+        (state, firsts), calls = self._first, {}
+        for watched, first in zip(self._watched, firsts, strict=True):
+            count = watched.count
+            made = count.made if first is None else (count_of(watched.scheduler) or 0) - first
+            due = (made + count.owed(self.now)) * (scale if count.is_by_steps else 1)
+            if due < 0 or not (count.is_repeatable or watched.time_argument(self.now)):
+                return False
+            calls[watched] = int(due) * count.is_repeatable
         self._schedule.load(state)
-        self._position = self._wanted
-        for index in (index for index, pace in enumerate(self._paces()) if pace):
-            calls[index] = int(calls[index] * scale)
-            self._cadences[index].calls = int(self._cadences[index].calls * scale)
-        self._call(calls)
+        self._repeat(calls, in_phases=True)
+        self._forget_owed()
         return True
 
-    def change_clock(self, scale: Fraction) -> None:
-        """`replay` a state that has counted other steps, or else go on from it as it is."""
-        self.replay(scale)
-        self._position = self._wanted
+    def change_clock(self, scale: Fraction, stretch: float = 1.0) -> None:
+        """`replay` a loaded state that has counted other steps, or else go on from it as it is.
 
-    def catch_up(self, epoch: int | None, *, is_in_loop: bool) -> None:
-        """Make the late calls that a loaded state lacks.
-
-        Args:
-            epoch: that of the next step, if the run knows it.
-            is_in_loop: the loop goes on from within `run.step`.
+        This loop has `scale` times the calls in a step, and `stretch` times the steps in an epoch.
         """
-        self.remember()
-        missed = [0] * len(self.schedulers)
-        for index, (cadence, pace) in enumerate(zip(self._cadences, self._paces(), strict=True)):
-            if not self._are_counting[index] or (self._epoch is not None and self._by_epoch(index)):
-                continue
-            is_due = cadence.is_late and cadence.last_call + cadence.period == self._num_steps
-            if not cadence.calls:
-                cadence.restarted_at = self._num_steps
-            elif is_due and not (pace and is_in_loop):
-                missed[index] = self._in_advance[index] = max(1, pace)
-                cadence.note(missed[index], self._num_steps, is_late=True)
-        self._awaits_late_calls = is_in_loop
-        self._call(missed)
-        if epoch is not None and self._epoch is not None:
-            self._move_to_epoch(epoch, [0] * len(missed))
+        counts = [watched.count for watched in self._watched if watched.count.is_by_steps]
+        for count in counts:
+            count.due_by_steps *= stretch
+            count.since_time *= stretch
+        self.replay(scale)
+        for count in counts:
+            count.due_by_steps *= scale
+            count.recent = round(count.recent * scale)
+        self._forget_owed()
 
-    # ------------------------------------------------------------------------------------- the loop
-
-    def begin(self) -> None:
-        """Count the calls from now on."""
-        self._counts = self._read_counts()
-
-    def remember(self) -> None:
-        """Keep the present state, as the loop's next calls may have to be taken back."""
-        counts = tuple(self._read_counts())
-        self._remembered.pop(counts, None)
-        self._remembered[counts] = self._schedule.state()
-        if len(self._remembered) > _REMEMBERED:
-            del self._remembered[next(iter(self._remembered))]
+    def catch_up(self, epoch: int | None) -> None:
+        """Make the late calls that a loaded state lacks, given the epoch of the next step."""
+        if epoch is not None and self.now.epoch is not None:
+            self.now.epoch = epoch
+        for watched in self._watched:
+            watched.count_missed(self.now)
+        self._settle()
 
     def begin_epoch(self, epoch: int) -> None:
         """Follow `Run.epochs`, which may repeat an epoch or skip some."""
-        has_trained, calls = self._awaits_late_calls, self._note_late_calls()
-        for cadence, made in zip(self._cadences, calls, strict=True) if has_trained else ():
-            cadence.is_by_epoch = made > 0
-            cadence.between_epochs += made if self.has_clock else 0
-        if self._epoch is not None and epoch != self._epoch + 1:
-            self._move_to_epoch(epoch, calls)
-        elif has_trained:
-            self._set_times(epoch, in_epochs=True, learns=True)
-        self._epoch = epoch
-        self.remember()
+        self.now.is_between_epochs = True
+        self.move_to(self.now.time, epoch)
 
     def before_step(self) -> None:
-        """Settle the rates that the optimizer is about to use."""
+        """Settle the learning rates that the optimizer is about to use."""
+        if self._calling is not None:  # to repeat this call would repeat the optimizer's step
+            self._calling.count.is_repeatable = self._calling.takes_time = False
         if self._is_in_step:  # one step of the run may have several of the optimizer
             return
-        calls = self._note_late_calls()
-        self._before_first = {} if self._num_steps else dict(enumerate(calls))
-        self._in_advance = [0] * len(self.schedulers)
+        self.count_calls()
+        for watched in self._watched:
+            watched.learn_time(self.now, self.time_units, has_clock=self.has_clock)
+        self._settle()
+        self._end_step()
+        self._settle()
         self._is_in_step = True
-        if not self._is_disturbed and self._num_steps.bit_count() == 1:
-            self._set_times(self._num_steps, in_epochs=False, learns=True)
-            self._is_disturbed = self.has_clock
-        self.move_to(self._wanted)
 
     def after_step(self) -> None:
         """Count a call of `run.step`."""
-        for index, made in enumerate(self._new_calls()):
-            cadence, earlier = self._cadences[index], self._before_first.pop(index, 0)
-            is_late = cadence.is_late and not self._is_in_step
-            cadence.note(made and made + earlier, self._num_steps, is_late=is_late)
-        self._in_advance = [0] * len(self.schedulers)
-        self._is_in_step, self._awaits_late_calls = False, True
-        self._num_steps += 1
-        self._position += 1
-        self._wanted += 1
+        if not self._is_in_step:  # the optimizer's step was left out, or is compiled
+            self._end_step()
+        self._is_in_step = False
+        self.now.steps += 1
+        self.now.time += 1
+        self.count_calls(is_late=False)
 
-    def move_to(self, position: int) -> None:
-        """Move the schedulers that go by steps to a position, or else one step back towards it."""
-        self._wanted = position
-        if position != self._position:
-            # Under a clock only the first step shows how the loop counts for a timed scheduler.
-            self._is_disturbed |= not self.has_clock or self._num_steps > 1
-            paces = self._paces()
-            for steps in (position - self._position, -1) if any(paces) else ():
-                if self._shift([steps * pace for pace in paces]):
-                    self._position += steps
-                    break
-        if self._is_disturbed:
-            self._set_times(position, in_epochs=False)
+    def move_to(self, time: int, epoch: int | None = None) -> None:
+        """Move the schedulers to the time of the loop's next step, and to its epoch if known."""
+        self.now.time, self.now.epoch = time, self.now.epoch if epoch is None else epoch
+        self._settle()
+
+    def count_calls(self, *, is_late: bool = True) -> None:
+        """Count the loop's new calls to its newest step; those before the first stay single."""
+        for watched in self._watched:
+            calls, watched.uncounted = watched.uncounted if self.now.steps else 0, 0
+            watched.count.add(calls, is_late=is_late)
+            watched.count.made += calls
 
     @property
-    def steps_left_out(self) -> int:
-        """The steps in which the loop has not called its schedulers, as after an overflow."""
-        each = zip(self._cadences, self._paces(), strict=True)
-        return max(
-            (self._num_steps - cadence.calls // pace for cadence, pace in each if pace), default=0
-        )
+    def is_by_steps(self) -> bool:
+        """Whether the loop calls any scheduler within its epochs."""
+        return any(watched.count.is_by_steps for watched in self._watched)
 
     def by_steps(self) -> list[tuple[Any, int]]:
-        """Return the schedulers that go by steps, with their calls in each."""
-        each = zip(self.schedulers, self._paces(), strict=True)
-        return [(s, pace or 1) for s, pace in each if pace or (is_timed(s) and not s.t_in_epochs)]
+        """Return the schedulers that the loop calls in each step, with the number of calls."""
+        return [
+            (each.scheduler, each.count.usual) for each in self._watched if each.count.is_steady
+        ]
 
     def unmoved(self) -> list[str]:
         """Return the names of the schedulers that go by time, and cannot follow the run's."""
-        return [
-            type(scheduler).__name__
-            for index, (scheduler, pace) in enumerate(
-                zip(self.schedulers, self._paces(), strict=True)
-            )
-            if not (
-                pace
-                or needs_metric(scheduler)
-                or (index in self._timed and not scheduler.t_in_epochs)
-            )
-            if self._epoch is None or not (self._by_epoch(index) or index in self._timed)
-        ]
+        epochs = () if self.now.epoch is None else (self.now.from_epoch, self.now.epoch)
+        stepped = [each for each in self._watched if each.count.is_by_steps]
+        told = (each for each in stepped if not (each.count.is_repeatable or each.count.unit))
+        fixed = [each.scheduler for each in told if each.argument not in epochs]
+        unmoved = fixed if stepped or self.now.epoch is not None else self.schedulers
+        return [type(each).__name__ for each in unmoved if not needs_metric(each)]
 
-    # -------------------------------------------------------------------------------------- helpers
+    def _on_call(
+        self, watched: WatchedScheduler, call: Callable[[], Any], given: Sequence[Any]
+    ) -> Any:
+        """Make and note a call of the loop, which has `given` arguments."""
+        if self._calling is not None:  # by the run, a subclass or another scheduler
+            return call()
+        count = watched.count
+        is_late = not self._is_in_step and count.is_by_steps and count.expected(self.now)
+        self._in_call_order.sort(key=lambda each: each is watched)
+        if watched.in_advance:
+            watched.in_advance -= 1
+        elif is_late and count.is_repeatable and not given:
+            count.add(1, is_late=True)  # the length of its step is known already
+            self._settle()
+        else:
+            if given:
+                watched.note_arguments(given[0])
+                self._undo = None
+            elif not any(each.uncounted for each in self._watched):
+                self._undo = self._schedule.state(), [each.count.made for each in self._watched]
+            self._call(watched, call)
+            watched.uncounted += 1
+            if is_late:
+                self._settle()
+        return watched.result
 
-    def _note_late_calls(self) -> list[int]:
-        """Return the loop's new calls, without those that were made in advance."""
-        calls, corrections = self._new_calls(), []
-        for index, cadence in enumerate(self._cadences):
-            twice = max(0, min(calls[index], self._in_advance[index]))
-            calls[index] -= twice
-            cadence.note(calls[index] if self._num_steps else 0, self._num_steps, is_late=True)
-            # Only the second call shows that a restart was at the end of the first period.
-            missed = (
-                cadence.calls == 2
-                and cadence.last_call == 3 * cadence.period == 3 * cadence.restarted_at > 0
-            )
-            cadence.calls += missed
-            corrections.append(missed - twice)
-        self._awaits_late_calls = False
-        self._shift(corrections)
-        return calls
+    def _forget_owed(self) -> None:
+        for watched in self._watched:
+            watched.count.made += watched.count.owed(self.now)
 
-    def _move_to_epoch(self, epoch: int, calls: Sequence[int]) -> None:
-        """Move the schedulers that go by epochs, on which the loop has just made `calls`."""
-        ahead = 0 if self._epoch is None else epoch - self._epoch
-        self._shift([ahead - made if self._by_epoch(i) else 0 for i, made in enumerate(calls)])
-        self._epoch = epoch
-        self._set_times(epoch, in_epochs=True)
+    def _end_step(self) -> None:
+        now, has_calls = self.now, any(watched.count.in_step for watched in self._watched)
+        now.has_gaps |= now.steps > 0 and not has_calls
+        for watched in self._watched:
+            watched.count.end_step(now, has_calls=has_calls)
+            watched.in_advance = 0
+        now.epoch_began = now.steps if now.epochs_passed else now.epoch_began
+        now.from_time, now.from_epoch, now.is_between_epochs = now.time, now.epoch, False
 
-    def _by_epoch(self, index: int) -> bool:
-        cadence = self._cadences[index]
-        is_by_epoch = not cadence.calls if cadence.is_by_epoch is None else cadence.is_by_epoch
-        return is_by_epoch and self._are_counting[index] and not self._paces()[index]
+    def _settle(self) -> None:
+        """Give each scheduler the calls, or the time, that it has in the program alone."""
+        self.count_calls()
+        now = self.now
+        for watched in self._watched:
+            watched.count.classify(now)
+        if self._undo and any(watched.count.owed(now) < 0 for watched in self._watched):
+            (state, made), self._undo = self._undo, None
+            self._schedule.load(state)
+            for watched, number in zip(self._watched, made, strict=True):
+                watched.count.made = number
+        calls = {watched: max(0, watched.count.owed(now)) for watched in self._in_call_order}
+        self._repeat(calls)
+        for watched, number in calls.items():
+            watched.count.made += number
+            if (time := watched.time_argument(now)) is not None:
+                self._call(watched, partial(watched.step, time))
 
-    def _set_times(self, time: int, *, in_epochs: bool, learns: bool = False) -> None:
-        """Tell timed schedulers the time, or learn how the loop counts while its time is right."""
-        for index in self._timed:
-            scheduler, cadence = self.schedulers[index], self._cadences[index]
-            if scheduler.t_in_epochs == in_epochs and cadence.offset is not None:
-                if not learns:
-                    set_time(scheduler, time + cadence.offset)
-                elif time:
-                    offset = offset_of(scheduler, time, cadence.offset)
-                    cadence.offset = (offset or 0) if self.has_clock and not in_epochs else offset
+    def _repeat(self, calls: Mapping[WatchedScheduler, int], *, in_phases: bool = False) -> None:
+        """Step the schedulers in turn; `in_phases`: each over the steps in which the loop did."""
+        turns = []
+        for watched, number in calls.items():
+            first, last = watched.count.phase(self.now) if in_phases else (0, 1)
+            turns += [(first + (last - first) * (n + 1) / number, watched) for n in range(number)]
+        try:
+            for _, watched in sorted(turns, key=lambda turn: turn[0]):
+                with warnings.catch_warnings(action="ignore", category=UserWarning):
+                    self._call(watched, watched.step)  # PyTorch warns before the optimizer's step
+        except ValueError as error:
+            raise ConfigError(
+                f"scheduler: it cannot reach the run's step {self.now.time}; make it for all "
+                f"steps of the run ({error})"
+            ) from None
 
-    def _shift(self, calls: Sequence[int]) -> bool:
-        """Make calls, and take negative ones back; return False without a state to go back to."""
-        if min(calls, default=0) >= 0:
-            self._call(calls)
-            return True
-        targets = [count + more for count, more in zip(self._read_counts(), calls, strict=True)]
-        for counts, state in reversed(self._remembered.items()):
-            left = [target - count for target, count in zip(targets, counts, strict=True)]
-            if all(
-                n >= 0 if can else n == 0 for n, can in zip(left, self._are_counting, strict=True)
-            ):
-                self._schedule.load(state)
-                self._call(left)
-                return True
-        return False
-
-    def _call(self, calls: Sequence[int]) -> None:
-        if any(calls):
-            try:
-                with warnings.catch_warnings():
-                    warnings.filterwarnings("ignore", message=r".*optimizer\.step\(\)")
-                    for number in range(max(calls)):
-                        for scheduler, count in zip(self.schedulers, calls, strict=True):
-                            if number < count:
-                                scheduler.step()
-            except ValueError as error:
-                raise ConfigError(
-                    f"scheduler: it cannot reach the run's step {self._wanted}; make it for all "
-                    f"steps of the run ({error})"
-                ) from None
-        self._counts = self._read_counts()
-
-    def _new_calls(self) -> list[int]:
-        before, self._counts = self._counts, self._read_counts()
-        return [now - then for now, then in zip(self._counts, before, strict=True)]
-
-    def _read_counts(self) -> list[int]:
-        return [count_of(scheduler) or 0 for scheduler in self.schedulers]
-
-    def _paces(self) -> list[int]:
-        """Return each scheduler's calls in a step of the loop; 0 unless it goes by steps."""
-        return [
-            round(
-                cadence.calls
-                / max(1, self._num_steps - (cadence.is_late and self._awaits_late_calls))
-            )
-            if is_movable
-            and cadence.calls > cadence.between_epochs
-            and self._num_steps - cadence.last_call <= _PAUSE_MAX
-            else 0
-            for cadence, is_movable in zip(self._cadences, self._are_counting, strict=True)
-        ]
+    def _call(self, watched: WatchedScheduler, call: Callable[[], Any]) -> Any:
+        outer, self._calling = self._calling, watched
+        try:
+            if not (self.has_clock and is_at_end(watched.scheduler)):  # multiples are rounded
+                watched.result = call()
+        finally:
+            self._calling = outer
+        return watched.result

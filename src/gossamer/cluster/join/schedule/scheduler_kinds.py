@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 # As PyTorch, Transformers and DeepSpeed name them.
 _LENGTHS = ("T_max", "total_steps", "num_training_steps", "total_num_steps")
@@ -49,7 +49,7 @@ def stated_length(scheduler: Any) -> int | None:
         known |= getattr(function, "keywords", {})
     if "power" in known or known.get("end_factor", 1) < known.get("start_factor", 0):
         names.append("total_iters")  # of a decay, not of a warm-up
-    if is_timed(last) and not last.t_in_epochs:
+    if stepping_method(last) == "step_update":
         names.append("t_initial")
         first += known["warmup_t"] if known.get("warmup_prefix") else 0
     return next((first + known[name] for name in names if isinstance(known.get(name), int)), None)
@@ -77,36 +77,21 @@ def needs_metric(scheduler: Any) -> bool:
     return step is not None and "metrics" in inspect.signature(step).parameters
 
 
-def is_counting(scheduler: Any) -> bool:
-    """Return whether a scheduler's rate follows from the number of calls of `step()`."""
-    if count_of(scheduler) is None or needs_metric(scheduler):
-        return False
+def accepts(method: Any, *arguments: object) -> bool:
+    """Return whether a scheduler's method can be called with just these arguments."""
     try:
-        inspect.signature(scheduler.step).bind()
+        inspect.signature(method).bind(*arguments)
     except TypeError:
         return False
     return True
 
 
-def is_timed(scheduler: Any) -> bool:
-    """Return whether a scheduler is told the epoch or the step, as timm's are."""
-    has_interface = hasattr(scheduler, "step_update") and hasattr(scheduler, "t_in_epochs")
-    return has_interface and not needs_metric(scheduler)
+def stepping_method(scheduler: Any) -> str:
+    """Return the name of the method that moves a scheduler; timm's have one for each unit."""
+    return "step" if getattr(scheduler, "t_in_epochs", True) else "step_update"
 
 
-def set_time(scheduler: Any, time: int) -> None:
-    """Let a timed scheduler set the rates of an epoch or a step, whichever is its unit."""
-    (scheduler.step if scheduler.t_in_epochs else scheduler.step_update)(max(0, time))
-
-
-def offset_of(scheduler: Any, time: int, likely: int | None) -> int | None:
-    """Return by how much the time that a loop has given differs from `time`; None: by over 1."""
-    groups, name = scheduler.optimizer.param_groups, scheduler.param_group_field
-    given = [group[name] for group in groups]
-    for offset in () if likely is None else (likely, 0, -1, 1):
-        set_time(scheduler, time + offset)
-        if [group[name] for group in groups] == given:
-            return offset
-    for group, value in zip(groups, given, strict=True):
-        group[name] = value
-    return None
+def is_at_end(scheduler: Any) -> bool:
+    """Return whether a `OneCycleLR`, which raises an error beyond its end, has its last rate."""
+    _, last = list(parts_of(scheduler))[-1]
+    return isinstance(last, OneCycleLR) and last.last_epoch + 1 >= last.total_steps

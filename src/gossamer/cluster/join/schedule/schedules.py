@@ -58,33 +58,28 @@ class EpochPlan:
 
     def clock_for(self, given: object, made_for: MadeFor) -> ScheduleClock | None:
         """Return the clock of a program's schedulers; None if they count the run's steps."""
-        stated = [(each, n) for each in schedulers_in(given) if (n := stated_length(each))]
-        if made_for != "alone" and any(self._fits_run(length) for _, length in stated):
+        lengths = [length for each in schedulers_in(given) if (length := stated_length(each))]
+        if made_for != "alone" and any(map(self._fits_run, lengths)):
             return None
         clock = ScheduleClock(self.batching, Fraction(self._steps_alone), self.size, self.calls)
-        for scheduler, length in stated:
-            for fitted, calls in self._clocks_of_length(clock, length):
-                has_end = any(hasattr(part, "total_steps") for _, part in parts_of(scheduler))
-                return replace(fitted, limit=length // calls - 1) if has_end else fitted
-        return None if made_for == "run unless stated" else clock
+        fitted = (each for length in lengths for each in self._clocks_of_length(clock, length))
+        return next(fitted, None if made_for == "run unless stated" else clock)
 
     def _fits_run(self, length: int) -> bool:
         paces = (1, self.calls, self.accumulate) if self.knows_share else (self.calls,)
         return any(length == math.ceil(self.epochs * self.batching.epoch_steps) * n for n in paces)
 
-    def _clocks_of_length(
-        self, clock: ScheduleClock, length: int
-    ) -> Iterator[tuple[ScheduleClock, int]]:
-        """Yield the clocks by which a schedule ends with the epochs, and its calls in a step."""
+    def _clocks_of_length(self, clock: ScheduleClock, length: int) -> Iterator[ScheduleClock]:
+        """Yield the clocks by which a schedule ends with the epochs."""
         for calls in (self.calls, self.accumulate * self.calls):
             steps = Fraction(length, calls) / Fraction(self.epochs)
             if self.batches // self.accumulate <= steps < clock.epoch_steps:
-                yield replace(clock, epoch_steps=steps), calls
+                yield replace(clock, epoch_steps=steps)
             elif abs(steps - clock.epoch_steps) * self.epochs <= 1:
-                yield clock, calls
+                yield clock
             for size in self.batching.sizes:  # one number for sites with unequal batches
                 if abs(steps - Fraction(self.batching.examples, size)) < 1:
-                    yield replace(clock, epoch_steps=steps, size=size), calls
+                    yield replace(clock, epoch_steps=steps, size=size)
 
     def warning(self, scheduler: Any, calls: int, *, has_clock: bool) -> str | None:
         """Return a warning if a schedule with `calls` in each step ends far from the run's end."""

@@ -1,0 +1,120 @@
+"""Schedulers have no hooks, and the run has to see and to repeat the calls that a loop makes."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from functools import partial, wraps
+from numbers import Real
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+
+from gossamer.cluster.join.schedule.call_counts import CallCount, Progress
+from gossamer.cluster.join.schedule.scheduler_kinds import accepts, needs_metric, stepping_method
+
+_watched: WeakValueDictionary[tuple[int, str], WatchedScheduler] = WeakValueDictionary()
+
+
+class WatchedScheduler:
+    """A scheduler whose calls go to `on_call`, with this object, the call and its arguments."""
+
+    uncounted = 0  # calls of which it is not known yet to which step they belong
+    in_advance = 0  # late calls that were made for the loop after a restart
+    argument: float | None = None  # the time in the loop's newest call
+    result: Any = None  # of the newest call
+    _earlier: tuple[float, int] | None = None  # an `argument`, and its step
+
+    def __init__(self, scheduler: Any, on_call: Callable[..., Any]) -> None:
+        self.scheduler, self.on_call, self._name = scheduler, on_call, stepping_method(scheduler)
+        method = getattr(scheduler, self._name, None)
+        self.takes_time = accepts(method, 0) and not needs_metric(scheduler)
+        self.is_told_steps = self._name == "step_update"
+        self.count = CallCount(is_repeatable=accepts(method) and not needs_metric(scheduler))
+        _watched[id(scheduler), self._name] = self
+        _hook_class(type(scheduler), self._name)
+
+    def close(self) -> None:
+        """Stop watching the scheduler."""
+        _watched.pop((id(self.scheduler), self._name), None)
+
+    def load(self, count: CallCount, now: Progress) -> None:
+        """Go on from a checkpoint's or a donor's count."""
+        # A running loop that is sent back to the first step still makes its late calls.
+        self.in_advance = 0 if now.steps else self.count.usual * self.count.is_late
+        if self.count.unit is not None:
+            count.unit, count.offset = self.count.unit, self.count.offset
+        if not count.first_step and now.epoch is None:
+            count.restarted_at = now.steps
+        self.count, self.uncounted, self.argument, self._earlier = count, 0, None, None
+        self.count_missed(now)
+
+    def count_missed(self, now: Progress) -> None:
+        """Count the late calls that a loaded state lacks, as if the loop had made them."""
+        self.count.add(calls := self.count.expected(now), is_late=True)
+        if self.count.is_repeatable or self.time_argument(now) is not None:
+            self.in_advance += calls
+
+    def step(self, *time: float) -> Any:
+        """Call the scheduler."""
+        return getattr(self.scheduler, self._name)(*time)
+
+    def note_arguments(self, first: Any) -> None:
+        """Note a call with arguments, of which the first may be a time or a metric."""
+        self.count.is_repeatable = False
+        self.takes_time &= isinstance(first, Real)
+        self.argument = float(first) if self.takes_time else None
+
+    def time_argument(self, now: Progress) -> float | None:
+        """Return the time that the program alone passes; None if the loop's is left alone."""
+        count = self.count
+        if count.is_repeatable or not (self.takes_time and count.in_step):
+            return None
+        if count.is_by_steps or self.is_told_steps:
+            unit = self.is_told_steps if count.unit is None else count.unit
+            time = max(0, round(unit * (now.time + count.offset), 9))
+            return (time if time % 1 else int(time)) if unit else None
+        is_off = (self.argument is None or now.epochs_passed != 1) and count.offset in (-1, 0, 1)
+        return max(0, (now.epoch or 0) + int(count.offset)) if is_off else None
+
+    def learn_time(self, now: Progress, units: Mapping[float, float], *, has_clock: bool) -> None:
+        """Find out from the first two arguments whether they count the loop's steps or batches.
+
+        Args:
+            units: for other rises of the argument in a step of the loop, its rise alone.
+        """
+        count, rise = self.count, 1.0
+        if self.argument is None or count.unit is not None or not count.in_step:
+            return
+        if now.is_between_epochs:
+            if now.epochs_passed == 1 and not (count.is_by_steps or self.is_told_steps):
+                count.offset = self.argument - (now.epoch or 0)
+            return
+        if self._earlier and now.steps > self._earlier[1]:
+            rise = (self.argument - self._earlier[0]) / (now.steps - self._earlier[1])
+            known = {**units, 1: 1, count.in_step: count.in_step}
+            count.unit = next((known[each] for each in known if math.isclose(each, rise)), 0)
+        self._earlier, counted = (self.argument, now.steps), round(self.argument / (rise or 1), 6)
+        count.offset = counted - now.steps
+        if abs(count.offset) > 1:  # the loop's count has begun with a phase, or before this site
+            count.offset = 0 if has_clock and counted > 2 else counted - now.from_time - 1
+
+
+def _hook_class(kind: type, name: str) -> None:
+    """Wrap a method of the class, as an object's attributes end up in its `state_dict`."""
+    method = getattr(kind, name, None)
+    if method is None or hasattr(method, "is_watched"):
+        return
+
+    @wraps(method)
+    def hooked(scheduler: Any, *args: Any, **named: Any) -> Any:
+        call = partial(method, scheduler, *args, **named)
+        if (watched := _watched.get((id(scheduler), name))) is None:
+            return call()
+        given = [value for value in (*args, *named.values()) if value is not None]
+        return watched.on_call(watched, call, given)
+
+    vars(hooked)["is_watched"] = True
+    never_compiled: Callable[..., Any] = torch.compiler.disable
+    setattr(kind, name, never_compiled(hooked))
