@@ -95,12 +95,6 @@ class StepQueue:
         return self.step >= self.settings.last_step
 
     @property
-    def is_regular(self) -> bool:
-        """Return whether the site's next step is sure to advance the run's step by one."""
-        head = self.peek(0)
-        return head is None or 1 < self._count_to(head.due) == head.due - self._exact
-
-    @property
     def stride(self) -> float:
         """Return the run's steps for each of a synchronous site's, in the present stretch."""
         head = self.peek(0)
@@ -245,10 +239,6 @@ class AsynchronousQueue(StepQueue):
         self._epoch = settings.division.epoch_at(self.step - 1) if self.step else -1
         self._slack = SLACK_LEAST
         self._has_more = True  # the newest grant was not empty
-
-    @property
-    def is_regular(self) -> bool:
-        return False
 
     def prepare(self) -> None:
         if not self.is_over:

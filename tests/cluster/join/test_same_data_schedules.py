@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import random
+from contextlib import suppress
 from dataclasses import dataclass
 from types import SimpleNamespace
 
@@ -88,7 +89,7 @@ class Program:
         self.accumulate = 3 if way == "batch" else 1
         lengths = dict.fromkeys((*BY_EPOCHS, "told a share of the epoch"), EPOCHS)
         lengths |= {"every fifth step": steps // PERIOD + 1, "wrapper": 2 * steps}
-        lengths |= {"phases by epoch": steps // 2, "steps, then epochs": case.steps + EPOCHS}
+        lengths |= {"phases by epoch": steps // 2, "steps, then epochs": 3 * case.steps}
         lengths |= {"epoch's start": EPOCHS + 1, "before the optimizer": steps + 1}
         length = lengths.get(way, steps * self.accumulate)
         self.schedulers = [makers_for(way)[case.kind](self.optimizer, length)]
@@ -151,9 +152,10 @@ class Alone:
 
     def __init__(self, case):
         self.epoch_steps, self.rates = case.steps, []
+        self.more = slack_of(case, case.steps) > 0  # an epoch, for the slack after the last step
 
     def epochs(self):
-        return range(EPOCHS)
+        return range(EPOCHS + self.more)
 
     def batches(self, epoch):
         steps = self.epoch_steps
@@ -237,12 +239,14 @@ def slack_of(case, step):
     if case.way == "every fifth step":  # a restart begins the loop's own count again
         return stride + PERIOD * case.sites * (2 if case.restart else 1)
     if case.way in ("phases by progress", "phases by count"):
-        return stride
+        return stride * (2 if case.restart else 1)  # which may miss a phase's first late call
     return stride if case.way.startswith("told") and step < 2 else 0  # two calls show the unit
 
 
 def check(case):
-    Program(case).train(alone := Alone(case))
+    alone = Alone(case)
+    with suppress(ValueError):  # of `OneCycleLR`, beyond its end
+        Program(case).train(alone)
     used, program = [], Program(case)
     try:
         program.train(site := Site(program, used))

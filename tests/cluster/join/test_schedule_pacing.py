@@ -62,7 +62,7 @@ def rates_at(kind: str, positions: list[int]) -> Any:
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_schedule_waits_and_skips(kind: str, is_replaced: bool) -> None:
-    positions = [0, 0, 0, 1, 1, 4, 4, 4, 5, 5, 12, 13, 19, 19, 19]
+    positions = [0, 0, 0, 1, 1, 4, 4, 4, 5, 5, 12, 13, 19, 19, 19, 6, 7]
     loop, rates = Loop(kind), []
     for step, position in enumerate(positions):
         if is_replaced and position in (12, 13):  # by a joiner, or after a kill

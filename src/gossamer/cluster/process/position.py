@@ -394,11 +394,6 @@ class Position:
         queue.prepare()
         return not queue.is_over
 
-    @property
-    def is_regular(self) -> bool:
-        """See `StepQueue.is_regular`."""
-        return self.queue is None or self.queue.is_regular
-
     def advance(self) -> bool:
         """Count a step of the loop; return whether the turn goes on."""
         queue = self.queue

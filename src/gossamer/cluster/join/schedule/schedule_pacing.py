@@ -26,6 +26,8 @@ from gossamer.cluster.join.state.optimizer import UserSchedule
 from gossamer.errors import ConfigError
 from gossamer.migrations.schedules import CALLS, stored_calls
 
+_FAR_BACK = 0.99  # of the time; for less, a schedule waits and is not replayed from its start
+
 
 class PacedSchedule:
     """A program's schedulers, kept at the run's position.
@@ -197,6 +199,9 @@ class PacedSchedule:
                 self._settle()
         return watched.result
 
+    def _is_ahead(self) -> bool:
+        return any(watched.count.owed(self.now) < 0 for watched in self._watched)
+
     def _forget_owed(self) -> None:
         for watched in self._watched:
             watched.count.made += watched.count.owed(self.now)
@@ -216,11 +221,13 @@ class PacedSchedule:
         now = self.now
         for watched in self._watched:
             watched.count.classify(now)
-        if self._undo and any(watched.count.owed(now) < 0 for watched in self._watched):
+        if self._undo and self._is_ahead():
             (state, made), self._undo = self._undo, None
             self._schedule.load(state)
             for watched, number in zip(self._watched, made, strict=True):
                 watched.count.made = number
+        if now.time < _FAR_BACK * now.from_time and self._is_ahead():
+            self.replay()
         calls = {watched: max(0, watched.count.owed(now)) for watched in self._in_call_order}
         self._repeat(calls)
         for watched, number in calls.items():
@@ -247,7 +254,9 @@ class PacedSchedule:
     def _call(self, watched: WatchedScheduler, call: Callable[[], Any]) -> Any:
         outer, self._calling = self._calling, watched
         try:
-            if not (self.has_clock and is_at_end(watched.scheduler)):  # multiples are rounded
+            if self.has_clock and is_at_end(watched.scheduler):  # multiples are rounded
+                watched.count.made -= 1  # which the caller counts
+            else:
                 watched.result = call()
         finally:
             self._calling = outer
