@@ -11,6 +11,8 @@ permissions:
 env:
   UV_SYSTEM_PYTHON: "1"
   UV_TORCH_BACKEND: cpu # saves gigabytes
+  TEST_PACKAGES: pytest pytest-timeout pytest-xdist hypothesis pytorch-lightning
+  TRAINER_TESTS: tests/cluster/join/test_trainer_losses.py tests/cluster/join/test_trainer_order.py
 
 jobs:
   full:
@@ -25,6 +27,49 @@ jobs:
       - uses: astral-sh/setup-uv@v7
       - run: uv pip install --editable '.[dev]'
       - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder --tier full
+
+  # CI's "lowest" job installs the extra `dev`, which needs newer releases than users do.
+  oldest:
+    name: The oldest supported PyTorch, DeepSpeed and Hugging Face libraries
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: astral-sh/setup-uv@v7
+      - run: uv pip install --resolution lowest-direct --editable '.[hf,deepspeed]' 'accelerate>=1.0'
+      - run: uv pip install $TEST_PACKAGES
+      - run: python -m pytest $TRAINER_TESTS tests/cluster/join/test_{join,zero_weights}.py
+      # The file's first test has a site with FSDP2, which PyTorch 2.6 cannot run on CPUs.
+      - run: >
+          python -m pytest tests/cluster/join/test_zero_state.py --tier full
+          -k 'another_stage or loss_scale or refused_with_advice'
+
+  beside:
+    name: Beside ${{ matrix.tool }}, with none of its packages changed
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include: # each tool with its own bound on DeepSpeed
+          - { tool: llamafactory, deepspeed: "<=0.18.4" }
+          - { tool: ms-swift, deepspeed: "<0.19" }
+          - { tool: axolotl, deepspeed: "<0.20" }
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - uses: astral-sh/setup-uv@v7
+      - run: uv pip install ${{ matrix.tool }} 'deepspeed${{ matrix.deepspeed }}'
+      - run: uv pip freeze > pins.txt
+      - run: uv pip install --constraints pins.txt --editable '.[hf,deepspeed]' $TEST_PACKAGES
+      - run: python -m pytest $TRAINER_TESTS
+      - if: matrix.tool == 'ms-swift'
+        run: python tests/stress/attached_swift.py
 
   demo:
     name: The demo, with only the packages that it installs

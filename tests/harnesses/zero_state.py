@@ -6,6 +6,7 @@ precisions, must have the moments and master weights of plain PyTorch.
 
 from __future__ import annotations
 
+import gc
 import math
 import multiprocessing
 import os
@@ -33,6 +34,7 @@ Ranks = Callable[..., list[Future[Any]]]
 def _begin(rank: int, size: int, store: Path) -> None:
     import deepspeed
 
+    gc.freeze()  # DeepSpeed collects often
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size))
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # spares a build
     deepspeed.get_accelerator().is_fp16_supported = lambda: True  # it asks for fast kernels
@@ -180,7 +182,8 @@ def train(
 
 def _loss_scale(engine: Any) -> float | None:
     scaler = getattr(engine.optimizer, "torch_autocast_gradscaler", None)
-    return scaler.get_scale() if scaler else engine._get_optimizer_loss_scale()
+    holder = getattr(engine.optimizer, "loss_scale_config", engine.optimizer)
+    return scaler.get_scale() if scaler else getattr(holder, "cur_scale", None)
 
 
 def refusal(setup: Setup, address: str) -> None:

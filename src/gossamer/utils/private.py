@@ -25,7 +25,7 @@ def get_private(owner: object, name: str) -> Any:
         raise ConfigError(
             f"Gossamer needs {subject.__name__}.{name}, which does not exist in "
             f"{_releases_behind(subject)}. Upgrade Gossamer, or install a release that "
-            f"docs/reference/versions.md lists as tested"
+            f"docs/reference/what-works.md lists as tested"
         )
     return getattr(owner, name)
 

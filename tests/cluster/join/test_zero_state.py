@@ -7,6 +7,7 @@ from concurrent.futures import as_completed
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache
+from importlib.metadata import version
 
 import pytest
 import torch
@@ -146,7 +147,8 @@ def test_the_loss_scale_and_counters_survive_overflows_and_a_restart(site, tmp_p
     # No plain reference: ZeRO halves the gradient of a step in which its scale grows.
     whole, _ = in_legs(site, tmp_path / "whole", [leg, last], each=8, **given)
     legs = in_legs(site, tmp_path / "legs", [leg, leg, last], **given)
-    assert whole["counters"][4] == (4, 3, 8, 16) and not whole["problems"]
+    has_hysteresis = stage > 0 or not version("deepspeed").startswith("0.18.")
+    assert whole["counters"][4] == (4, 3, 8, 16 if has_hysteresis else 8) and not whole["problems"]
     for seen in legs:
         assert seen["counters"].items() <= whole["counters"].items()
     assert_same_model(tmp_path / "legs", tmp_path / "whole")
