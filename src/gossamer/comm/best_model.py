@@ -13,7 +13,7 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.final_average import tally_kind
 
 _DIGESTS = 2**40 - 87  # a prime, small enough for a mean in fp64 to keep a checksum
-_FIRST_STEP = 1000  # in tags, after those of the final average
+_FIRST_STEP = 1 << 20  # in tags, after those of the final average and of `held_zeros`
 
 
 class Best(NamedTuple):

@@ -790,6 +790,7 @@ class SiteRun(Registration):
                     loader_length=self._state.loader_length(),
                     used_rates=lambda: self._engine.rates.used,
                     on_step_offset=self._set_step_offset,
+                    zero_masks=self._engine.zero_masks,
                     write_template=work.write_template,
                     await_conclusion=self._engine.await_conclusion if self._concludes else None,
                 ),

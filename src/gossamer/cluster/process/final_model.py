@@ -16,7 +16,8 @@ from gossamer.cluster.process.user_learners import DoneLearners
 from gossamer.comm.best_model import Best, share_best
 from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import REPEAT_S
-from gossamer.comm.syncers.messages import HasConcluded, read, send
+from gossamer.comm.held_zeros import Masks, lost_zeros, restore_zeros
+from gossamer.comm.syncers.messages import HasConcluded, HasLostZeros, Message, read, send
 from gossamer.comm.tasks import in_background
 from gossamer.errors import OutOfSync
 from gossamer.measure.pooled import workers_named
@@ -106,12 +107,22 @@ class FinalModel:
         if finished_workers(self._member.view()):
             raise too_late(self._member.view(), self._member.job, "worker", self._root)
 
+    async def keep_zeros(self, masks: Masks | None) -> bool:
+        """Restore the zeros that all sites hold; return False if some site has lost none."""
+        ctx = self._ctx
+        lost = masks and await ctx.compute(lost_zeros, ctx.replica, masks)
+        if lost == {} or not await self._meet(HasLostZeros, math.inf if lost else ctx.deadline):
+            return False
+        ctx.end_method()
+        await restore_zeros(ctx, ctx.planned_round(ctx.num_rounds), lost)
+        return True
+
     async def choose_best(
         self, score: float, settle: Callable[[], Awaitable[None]], *, averages: bool
     ) -> Best | None:
         """Give the replica the sites' best checkpoint; `settle` waits until all has been sent."""
         ctx = self._ctx
-        if not await self._await_conclusions():
+        if not await self._meet(HasConcluded):
             text = "another site has finished with the last model, so this one keeps no best either"
             notify("best_not_shared", f"{text}; give all sites the same settings")
             return None
@@ -126,15 +137,18 @@ class FinalModel:
         notify("best_model", text, severity="info")
         return best
 
-    async def _await_conclusions(self) -> bool:
-        """Wait until all others offer a best model; return False if one finishes without."""
-        member = self._member
+    async def _meet(self, message: type[Message], timeout_s: float = math.inf) -> bool:
+        """Wait until all other sites send this message too; return False if one goes on without."""
+        member, until_s = self._member, time.monotonic() + timeout_s
         transport, ready = member.transport, {member.worker}
-        while not finished_workers(member.view()):
+        while not finished_workers(member.view()) and time.monotonic() < until_s:
             for worker in (others := {*member.view().running_workers()} - {member.worker}):
-                send(transport, worker, HasConcluded(step=time.monotonic_ns()))
-                if read(transport, HasConcluded, worker):
+                send(transport, worker, message(step=time.monotonic_ns()))
+                has_concluded = (worker, HasConcluded.kind, 0) in transport.arrived()
+                if read(transport, message, worker):
                     ready.add(worker)
+                elif has_concluded:  # it waits in a later meeting
+                    return False
             if others <= ready:
                 return True
             member.progress.count()  # it is not this worker that holds the run up

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gossamer.cluster.process.position import Position
+from gossamer.comm.held_zeros import Masks
 from gossamer.membership.protocol import UsedRate
 from gossamer.notices import Channel
 
@@ -19,5 +20,6 @@ class ProgramHooks(NamedTuple):
     loader_length: int | None = None  # of a loader in `state=`
     used_rates: Callable[[], tuple[UsedRate, ...]] = tuple
     on_step_offset: Callable[[int], None] = lambda _: None
+    zero_masks: Callable[[], Masks | None] = dict
     write_template: Callable[[Path], None] | None = None
     await_conclusion: Callable[[dict[str, Any]], float | None] | None = None  # of a Trainer

@@ -114,6 +114,7 @@ class UserWorkerProcess(WorkerProcess):
             if self.position is not None:
                 failure = await self.position.check_coverage()  # it warns beside another, too
                 self.drift = self.drift or failure
+            await self._run_as_member(self._keep_zeros())
             if self._program.await_conclusion is None:
                 await self._serve_late_sites()
         finally:
@@ -158,11 +159,21 @@ class UserWorkerProcess(WorkerProcess):
         best = await self._final_model().choose_best(score, self._settle, averages=averages)
         if best is None:
             return
-        if self.root is not None and not self._ends_with_average:
-            await self._in_thread("writing its results", write_final, self.root, self._replica)
+        await self._save_changed_model()
         summary.update(await super()._write_results(state))
         if not averages:
             summary["best"] = best._asdict()
+
+    async def _keep_zeros(self) -> None:
+        masks = await self._in_thread("reading its pruning masks", self._program.zero_masks)
+        if await self._final_model().keep_zeros(masks):
+            await self._settle()
+            await self._save_changed_model()
+
+    async def _save_changed_model(self) -> None:
+        """Save the result where the last checkpoint would else stand for it."""
+        if self.root is not None and not self._ends_with_average:
+            await self._in_thread("writing its results", write_final, self.root, self._replica)
 
     async def _enter_order(self, position: Position, state: MethodState) -> None:
         connect = partial(

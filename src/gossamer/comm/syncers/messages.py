@@ -405,6 +405,12 @@ class HasFinalModel(Message):
     kind = "final_receipt"
 
 
+class HasLostZeros(Message):
+    """A site is ready to compare masks, as the final model lacks zeros that its loop holds."""
+
+    kind = "has_lost_zeros"
+
+
 class HasConcluded(Message):
     """A site's Trainer has done its last evaluation, and offers its best checkpoint."""
 

@@ -47,12 +47,14 @@ from gossamer.cluster.join.state.optimizer import (
 from gossamer.cluster.join.state.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.state.user_state import UserState
 from gossamer.cluster.join.state.zero_engines import is_engine
+from gossamer.cluster.join.state.zero_masks import ZeroMasks
 from gossamer.cluster.join.zero.optimizer import ZeroOptimizer
 from gossamer.cluster.join.zero.parameters import ZeroParameters
 from gossamer.cluster.join.zero.partitions import partitions_of
 from gossamer.cluster.join.zero.support import check_engine
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.storage.user_state import RankStates, StateSource
+from gossamer.comm.held_zeros import Masks
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import OwnData
@@ -158,7 +160,7 @@ class UserEngine:
         self._own_kept = self.replica.kept
         self._kept: KeptState | None = None  # from `begin` on
         self._cut = StepCut(model, None, site, None, has_whole_data=None, always=False)  # likewise
-        self._frozen = FrozenCheck()
+        self._frozen, self._zeros = FrozenCheck(), ZeroMasks()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
         self._watched: set[int] | None = None  # slots that the check samples; None: all
@@ -341,6 +343,10 @@ class UserEngine:
         named: dict[str, Tensor] = self._ask(EngineRequest("state"))
         return named
 
+    def zero_masks(self) -> Masks | None:
+        """Return the masks of the weights that the loop holds at zero; None before any step."""
+        return self._ask(EngineRequest("zeros")) if self.steps_here else None
+
     def take_user_state(self) -> RankStates:
         """See `gossamer.cluster.job.StatefulEngine`."""
         states: RankStates = self._ask(EngineRequest("save"))
@@ -504,6 +510,7 @@ class UserEngine:
             ends = self._is_stopped or self._turns.outcome is not None or self._is_overwritten
             if self.site.size > 1 or not ends:
                 return True
+        self._zeros.renew(self.values.tensors(), self.steps_here)
         self._end_turn()
         return self.wait()
 
@@ -525,6 +532,8 @@ class UserEngine:
     def skip_turn(self) -> bool:
         """End the turn without its remaining steps, and wait as `step` does."""
         self._turn_goes_on = False
+        if self._num_done:
+            self._zeros.renew(self.values.tensors(), self.steps_here)
         if self.replica.rounds_passed is not None:
             self.replica.rounds_passed = self.rounds_completed + 1
         self._end_turn()
@@ -619,6 +628,8 @@ class UserEngine:
                 tensors = tensors_to_save(self.values.model) | self.ema.tensors()
                 state = self.values.state_dict(tensors)
             self._answer(state)
+        if command.what == "zeros":
+            self._answer(self._zeros.collect(self.values.tensors(), self.site))
         if command.what == "save":
             self._answer(self.user_state.take())
         if command.what == "load":

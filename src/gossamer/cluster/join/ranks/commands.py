@@ -13,6 +13,7 @@ Request = Literal[
     "moments",
     "predict",
     "probe",
+    "zeros",
     "evaluate",
     "state",
     "save",

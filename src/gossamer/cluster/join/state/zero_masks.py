@@ -1,0 +1,75 @@
+"""Finds the weights that a program holds at zero, as pruning does.
+
+A merge moves such weights a little, and the loop's next step sets them to zero again. No step
+follows the last merge, so the run needs to know them (`gossamer.comm.held_zeros`). Nobody knows in
+advance which step is a site's last, so the masks are renewed before each merge.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from itertools import count
+
+import torch
+from torch import Tensor
+
+from gossamer.cluster.join.ranks.partitioned import Partitioned
+from gossamer.cluster.join.ranks.site import Site, local_part, whole_of
+from gossamer.utils.streams import mark_queued, queue_copy
+from gossamer.utils.tensors import as_one_call
+
+_SEARCH_EVERY_STEPS = 16
+_SAMPLE_VALUES = 4096
+
+
+class ZeroMasks:
+    """The zeros after the newest step, of those parameters in which a sample has shown any."""
+
+    def __init__(self) -> None:
+        self._masks: dict[int, Tensor] = {}  # by slot
+        self._sparse_slots: list[int] = []
+        self._next_search = 0
+        self._found: Tensor | None = None  # by slot; a search's result on its way from the device
+        self._arrival: torch.cuda.Event | None = None
+
+    @as_one_call
+    def renew(self, weights: Mapping[int, Tensor], step: int) -> None:
+        """Note the zeros of the parameters, by slot, without waiting for their device."""
+        if step >= self._next_search and self._found is None:
+            self._next_search = step + _SEARCH_EVERY_STEPS
+            flags = [_sample(weight).all() for weight in weights.values()]
+            is_dense = torch.stack([flag.to(flags[0].device) for flag in flags])
+            self._found = queue_copy(~is_dense, torch.device("cpu"))
+            self._arrival = mark_queued(is_dense.device)
+        if self._found is not None and (self._arrival is None or self._arrival.query()):
+            self._sparse_slots, self._found = self._found.nonzero().view(-1).tolist(), None
+        self._masks.clear()
+        self._masks.update({slot: local_part(weights[slot]) == 0 for slot in self._sparse_slots})
+
+    def collect(self, weights: Mapping[int, Tensor], site: Site) -> dict[int, Tensor]:
+        """Return the site's masks as bytes, by slot, on rank 0; all ranks call it."""
+        masks = {}
+        for slot, ranks in enumerate(site.sum([slot in self._masks for slot in weights])):
+            if ranks:
+                mask = _blank_mask(weights[slot])
+                local_part(mask).add_(self._masks.get(slot, 0))
+                masks[slot] = whole_of(site, mask)
+        return masks
+
+
+def _blank_mask(weight: Tensor) -> Tensor:
+    """Return a byte of 0 for each weight, divided over the ranks as the parameter is."""
+    if isinstance(weight, Partitioned):
+        return Partitioned(_blank_mask(weight.local), weight.shape, weight.ranges)
+    if hasattr(weight, "to_local"):
+        return torch.zeros_like(weight, dtype=torch.uint8)
+    return torch.zeros(weight.shape, dtype=torch.uint8, device=weight.device)
+
+
+def _sample(weight: Tensor) -> Tensor:
+    """Return values from all over this rank's part of a parameter."""
+    values = local_part(weight).reshape(-1)
+    # A stride that shares a factor with the rows' length would miss whole columns.
+    strides = count(max(1, len(values) // _SAMPLE_VALUES))
+    return values[:: next(stride for stride in strides if math.gcd(stride, len(values)) == 1)]

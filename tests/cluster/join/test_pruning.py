@@ -1,0 +1,69 @@
+"""A loop that constrains its weights is no overwriting optimizer, and its zeros reach the model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+from test_several_models import at_two_sites, layer, saved
+
+import gossamer as gm
+from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.cluster.join.state.master_weights import OverwriteCheck
+from gossamer.cluster.join.state.zero_masks import ZeroMasks
+
+WIDTH = 12
+DILOCO = gm.DiLoCo(inner_steps=6)
+DEFAULT = gm.build_method("recommended", {"inner_steps": 6})
+
+
+@pytest.mark.parametrize(
+    ("method", "ranks", "second_rows"),
+    [(DEFAULT, 1, range(2, 8)), (DILOCO, 2, range(2, 8)), (DILOCO, 1, range(0))],
+)
+def test_exactly_the_weights_that_all_sites_prune_are_zero(
+    method: gm.Method, ranks: int, second_rows: range, tmp_path: Path
+) -> None:
+    def program(join, worker):
+        model = layer(0, WIDTH)
+        optimizer = torch.optim.Adam(model.parameters(), 1e-4)
+        with join(model=model, optimizer=optimizer) as run:
+            while not run.over:
+                optimizer.zero_grad()
+                (model(torch.eye(WIDTH)) - worker).square().mean().backward()
+                optimizer.step()
+                if run.steps_completed >= 3:
+                    model.weight.data[list(second_rows if worker else range(6))] = 0
+                run.step(1.0)
+        return model.weight.detach()
+
+    first, *others = at_two_sites(tmp_path, method, program, rounds=5, ranks=ranks)
+    if ranks == 1:
+        others.append(saved(tmp_path / "worker-000/model")["weight"])
+    assert all(torch.equal(first, other) for other in others)
+    expected = [WIDTH * (row < 6 and row in second_rows) for row in range(WIDTH)]
+    assert (first == 0).sum(dim=1).tolist() == expected
+
+
+@pytest.mark.parametrize("overwrites", [False, True])
+@pytest.mark.parametrize("bound", [0.0, 0.5])
+def test_held_weights_are_no_sign_of_an_overwrite(bound: float, overwrites: bool) -> None:
+    def weights(held: float, free: float) -> torch.Tensor:
+        return torch.tensor([held] * 32 + [free] * 32)
+
+    check, start = OverwriteCheck(), 0.10 if overwrites else 0.11
+    check.before(weights(bound, 0.10))
+    check.agreed(weights(bound + 1, 0.11))
+    assert not check.stepped(weights(bound, start + 0.001))
+    assert check.stepped(weights(bound, start + 0.002)) is overwrites
+
+
+def test_one_pruned_column_of_a_large_matrix_is_found() -> None:
+    weights, masks = {0: torch.ones(8), 1: torch.ones(512, 512)}, ZeroMasks()
+    weights[1][:, 3] = 0
+    masks.renew(weights, step=1)
+    weights[1][0, 0] = 0
+    masks.renew(weights, step=2)
+    ((slot, mask),) = masks.collect(weights, ALONE).items()
+    assert slot == 1 and torch.equal(mask.bool(), weights[1] == 0)
