@@ -17,6 +17,7 @@ from gossamer.cluster.join.loaders import LoaderRun, prepared_loader
 from gossamer.cluster.process.position import DataPlan, Position, reads_by_cursor
 from gossamer.order.ledger import DataLedger, Sites
 from harnesses import sharded_streams
+from harnesses.lockstep_ranks import LockstepRun
 from harnesses.sharded_streams import BATCH, loader_of
 
 # WebDataset leaves its files to the garbage collector.
@@ -344,3 +345,18 @@ def test_shards_are_measured_in_a_process_that_the_program_has_set_up():
     run = Run(lambda: DataLoader(stream, BATCH, num_workers=1, worker_init_fn=set_up), 10)
     run.train(20)  # the slow site needs time for the steps that its process has prefetched
     assert run.train() == Counter(range(80)) and run.sites[0].loader.dealt_shards == 8
+
+
+@pytest.mark.scheduled
+def test_a_plain_shuffled_stream_of_1000_shards_is_read_about_once():
+    def rows(shards):
+        for n in (20 * shard + row for shard in shards for row in range(20)):
+            read.append(n)
+            yield {"n": n}
+
+    read, kind = [], pytest.importorskip("datasets").IterableDataset
+    stream = kind.from_generator(rows, gen_kwargs={"shards": [*range(1000)]}).shuffle(seed=0)
+    steps = LockstepRun(lambda *_: DataLoader(stream, 100), [1, 1]).batches(100)
+    trained = sorted(n for step in steps for batch in step for n in batch["n"].tolist())
+    print(f"read {len(read) / len(trained):.3f} times")
+    assert trained == [*range(20_000)] and len(trained) <= len(read) <= 1.2 * len(trained)
