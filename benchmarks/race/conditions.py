@@ -12,6 +12,7 @@ from sites import MTU, ROUND_TRIP_S
 import gossamer as gm
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
 from gossamer.sim.listener import NullListener
+from gossamer.sim.simulate import simulate
 
 SITES = 4
 INNER_STEPS = 30
@@ -104,28 +105,19 @@ def predicted_goodput(entry: Entry, restarts_s: list[float]) -> float:
         for (site, start_s), away_s in zip(entry.kills, restarts_s, strict=True)
     ]
     network = partial(gm.Network, latency=ROUND_TRIP_S / 2, connections=CONNECTIONS_MAX)
-    simulate = partial(
-        gm.simulate,
+    run = partial(
+        simulate,
         task=llama.Task(),
         seed=entry.seed,
         numerics="none",
         listener=NullListener(),
     )
     method = gm.build_method(entry.method, entry.settings)
-    rounds = simulate(
+    return run(
         method=method,
         training=gm.Training(workers=SITES, rounds=entry.rounds, tokens=entry.tokens),
         network=network(workers=links),
         timing=gm.Timing(step_time=STEP_S, speeds=condition.speeds),
         faults=gm.Faults(crashes=crashes),
-    ).summary
-    if method.workers_agree:
-        return rounds["goodput"]
-    # Loops whose models differ end with an all-reduce, which a simulation does not need.
-    final_average = simulate(
-        method=gm.DiLoCo(inner_steps=1, outer="auto"),
-        training=gm.Training(workers=SITES, rounds=1),
-        network=network(workers=links[:SITES]),
-        timing=gm.Timing(step_time=1e-6),
-    ).summary
-    return rounds["goodput"] * rounds["time_s"] / (rounds["time_s"] + final_average["time_s"])
+        as_programs=True,
+    ).summary["goodput"]

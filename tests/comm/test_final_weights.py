@@ -56,9 +56,10 @@ def test_healthy_sites_send_no_weights_at_the_end(settings: dict[str, Any], sync
     assert 0.02 < result.summary["time_s"] - last_round["time_s"] < 0.2  # a few round trips
 
 
-def test_a_site_fetches_only_the_fragments_whose_updates_it_has_missed(syncers: Any) -> None:
+def test_a_site_fetches_only_the_fragments_whose_updates_it_has_missed() -> None:
     result = run(
-        {"syncers": 2}, partitions=[{"groups": [[0]], "start": 13, "duration": 9}]
+        {"syncers": 2},
+        broken_paths=[{"source": SYNCER, "destination": 0, "start": 13, "duration": 9}],
     )
     (fetched,) = [entry for entry in result.ledger.entries() if entry.kind == "weights"]
     assert (fetched.sender, fetched.receiver, fetched.num_messages) == (SYNCER, 0, 1)

@@ -15,7 +15,7 @@ from gossamer.measure.settings import Measure
 from gossamer.methods import PAPER_SUBSET, build_method
 from gossamer.plan import rank_costs
 from gossamer.plan.decision import best_for, best_of, choose_sites, decide, faster_without_loss
-from gossamer.plan.estimate import RunEstimate, all_methods, alone, estimate
+from gossamer.plan.estimate import RunEstimate, all_methods, alone, estimate, planned_settings
 from gossamer.plan.evidence import nearest_published
 from gossamer.plan.links import network_of, network_of_pairs, scaled
 from gossamer.plan.model import count, planned_model, shape_for
@@ -114,11 +114,33 @@ def test_a_plan_is_what_a_long_simulation_shows(method: str, rounds: int) -> Non
     planned = estimate(asked, method)
     num_rounds = asked.tokens / (20 * asked.step_tokens)
     round_s = summary["time_s"] / rounds + planned.pause_s  # a simulation has no pause
-    assert planned.time_s == pytest.approx(round_s * num_rounds, rel=0.05)
+    assert planned.time_s == pytest.approx(round_s * num_rounds + planned.end_s, rel=0.05)
     utilization = summary["train_time_s"] / rounds / round_s
     assert planned.utilization == pytest.approx(utilization, abs=0.03)
     num_bytes = summary["bytes_sent"] / rounds * num_rounds
     assert planned.num_bytes == pytest.approx(num_bytes, rel=0.1)  # the first round may have none
+
+
+@pytest.mark.parametrize(
+    ("method", "parameters", "network"),
+    [
+        ("recommended", "8B", "1Gbit/s"),
+        ("recommended", "134M", "50Mbit/s"),
+        ("LocalM1M2", "134M", "50Mbit/s"),
+    ],
+)
+def test_a_plan_counts_the_end_that_a_simulation_shows(
+    method: str, parameters: str, network: str
+) -> None:
+    given = {"inner_steps": 20, "payload_dtype": "fp32", "coordinator_host": "hub"}
+    asked = question(parameters=parameters, network=network, step_time=100, **given)
+    built = build_method(method, planned_settings(asked, method))
+    records = simulate(
+        method=built, task=asked.model(), workers=4, rounds=3, timing=asked.timing(),
+        network=asked.links(built.num_syncers), numerics="none", as_programs=True,
+    ).summary["records"]  # fmt: skip
+    end_s = sum(records[name]["mean"] for name in {"last_merge_s", "final_model_s"} & {*records})
+    assert estimate(asked, method).end_s == pytest.approx(end_s, rel=0.25)
 
 
 def test_without_a_thin_link_the_time_is_that_of_the_operations() -> None:

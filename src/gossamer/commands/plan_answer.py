@@ -274,7 +274,9 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
     ]
     lines = [
         f"Rounds: each takes {format_duration(shown.round_s)}, of which training pauses for "
-        f"{format_duration(shown.pause_s)} of arithmetic and copies.",
+        f"{format_duration(shown.pause_s)} of arithmetic and copies."
+        + f" The final model takes {format_duration(shown.end_s)} more."
+        * (shown.end_s > 0),
         f"Traffic: a site sends {format_bytes(shown.num_bytes)} on average, in an exchange every "
         f"{shown.effective_steps:,.0f} step{'s' * (shown.effective_steps > 1)}.",
         _listed("Host memory, beyond your program's own", memory),

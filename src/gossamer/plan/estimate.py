@@ -7,9 +7,11 @@ ones, so a run of months is known after three of them.
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import permutations
 from statistics import fmean, harmonic_mean
 from typing import Any
 
@@ -42,6 +44,8 @@ from gossamer.runtime.bottlenecks import PERIODS
 from gossamer.runtime.remedies import EACH_STEP, merges_fragments
 from gossamer.sim.compute import PayloadDtype, Timing
 from gossamer.sim.listener import Listener
+from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
+from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.settings import Training
@@ -76,6 +80,7 @@ class RoundCost:
         kept: the share of the training whose work reaches the model.
         rounds_per_merge: below 1 with frequent merges; above 1 where a syncer falls behind.
         fewest_steps: the smallest H with which it does not.
+        end_s, end_bytes: the time and a site's bytes, once, from the last step to the final model.
     """
 
     time_s: float
@@ -85,6 +90,8 @@ class RoundCost:
     kept: float = 1.0
     rounds_per_merge: float = 1.0
     fewest_steps: float = 1.0
+    end_s: float = 0.0
+    end_bytes: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +123,7 @@ class RunEstimate:
         fewest_steps: the smallest H with which no syncer does.
         loss_increase: its estimated loss above data parallel's; None: there is no evidence.
         checkpoints: their interval and disk space.
+        end_s: the part of `time_s` from the last step until all sites have the final model.
     """
 
     method: str
@@ -139,6 +147,7 @@ class RunEstimate:
     fewest_steps: float = 1.0
     loss_increase: float | None = None
     checkpoints: Checkpoints | None = None
+    end_s: float = 0.0
 
     @property
     def token_factors(self) -> Range | None:
@@ -265,16 +274,16 @@ def estimate(
     pause_s += copy_s / saving.every if saving.every else 0.0
     round_s = cost.time_s + simulated * pause_s
     num_rounds = question.tokens / (cost.tokens * cost.kept)
-    time_s = num_rounds * round_s * stretch
+    time_s = num_rounds * round_s * stretch + cost.end_s
     steps = 1 if built.name in EACH_STEP else question.inner_steps
     size = question.model().num_parameters
     return RunEstimate(
         method=method,
         inner_steps=steps,
         time_s=time_s,
-        utilization=cost.train_s / round_s / stretch,
-        goodput=cost.kept * cost.train_s / round_s / stretch,
-        num_bytes=num_rounds * cost.num_bytes,
+        utilization=num_rounds * cost.train_s / time_s,
+        goodput=cost.kept * num_rounds * cost.train_s / time_s,
+        num_bytes=num_rounds * cost.num_bytes + cost.end_bytes,
         cost=_price(question, question.sites, time_s),
         memory=sum(sizes.values()),
         fits=all(gpu_bytes(sizes) <= site.num_gpus * site.gpu.memory for site in question.sites),
@@ -290,6 +299,7 @@ def estimate(
         fewest_steps=cost.fewest_steps,
         loss_increase=planned_loss(question, name, steps * cost.rounds_per_merge),
         checkpoints=saving,
+        end_s=cost.end_s,
     )
 
 
@@ -392,6 +402,8 @@ def _learners_cost(question: Question, method: Method, network: Network) -> Roun
         kept=cycle.kept,
         rounds_per_merge=rounds_per_merge,
         fewest_steps=cycle.time_s / step_s,
+        end_s=cycle.last_s,
+        end_bytes=2 * remote * question.payload_bytes,
     )
 
 
@@ -436,12 +448,24 @@ def _round_cost(question: Question, method: Method, network: Network) -> RoundCo
         if num_rounds > _ROUNDS and num_bytes > 1.5 * before > 0:  # it also sends what is left
             time_s, num_bytes = ends[-2] - ends[-3], before
     tokens_a_step = question.step_tokens / question.num_sites
+    end_s, end_bytes = (0, 0) if method.workers_agree else _final_average(question, network)
     return RoundCost(
         time_s=time_s,
         train_s=summary["train_time_s"] / num_rounds,
         tokens=summary["samples"] / num_rounds / model.units_per_batch * longer * tokens_a_step,
         num_bytes=num_bytes / question.num_sites,
+        end_s=end_s,
+        end_bytes=end_bytes,
     )
+
+
+def _final_average(question: Question, network: Network) -> tuple[float, float]:
+    """Return the seconds and a site's bytes of an all-reduce of the weights in fp32."""
+    sites = question.num_sites
+    paths, pair_bytes = SimPaths(network, sites + 1), 2 * 4 * question.num_trained / sites
+    pairs = Counter(link for pair in permutations(range(sites), 2) for link in paths[pair].links)
+    load = max((count / paths.capacity[link] for link, count in pairs.items()), default=0)
+    return load * pair_bytes * RATE_PER_BYTE_PER_S, (sites - 1) * pair_bytes
 
 
 def _is_unequal(network: Network) -> bool:

@@ -33,10 +33,12 @@ class MergeCycle:
     Args:
         time_s: the shortest duration that the links, the pulls and the syncer's cores allow.
         kept: the share of the tokens from learners whose answers come in time.
+        last_s: the duration of the last merge, for which the sites wait.
     """
 
     time_s: float
     kept: float
+    last_s: float
 
 
 def num_fragments(question: Question, method: Method) -> int:
@@ -89,4 +91,6 @@ def merge_cycle(question: Question, method: Method, network: Network, round_s: f
     return MergeCycle(
         time_s=max(arithmetic_s, pulls_s, *times.values()),
         kept=1 - sum(shares[site] for site, time_s in times.items() if time_s > awaited_s),
+        # The last fragment comes down after all have gone up.
+        last_s=max(arithmetic_s, *times.values()) * (1 + 1 / merges),
     )

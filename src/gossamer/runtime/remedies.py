@@ -105,11 +105,22 @@ def cycle_bytes(method: Method, size: ModelSize, num_workers: int) -> tuple[floa
 
 
 def traffic_line(
-    method: Method, size: ModelSize, num_workers: int, num_rounds: int, interval: float
+    method: Method,
+    size: ModelSize,
+    num_workers: int,
+    num_rounds: float,
+    interval: float,
+    *,
+    start_bytes: float = 0,
 ) -> str:
-    """Return what a run sends if it merges every `interval` steps, and how it can send less."""
+    """Return what a run sends if it merges every `interval` steps, and how it can send less.
+
+    Args:
+        start_bytes: what the syncers have fetched from the sites before the first merge.
+    """
     syncers, cycle = method.num_syncers, cycle_bytes(method, size, num_workers)
     up, down, across = (num_rounds * method.inner_steps / interval * part for part in cycle)
+    up += start_bytes / num_workers / syncers
     if _is_across(method):
         sent = f"each site's syncer about {format_bytes((syncers - 1) * across)}"
     elif method.spreads_syncers:

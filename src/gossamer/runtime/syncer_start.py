@@ -56,10 +56,10 @@ def decode_layout(payload: Tensor) -> ParameterLayout:
 def pieces_of(method: Method, layout: ParameterLayout) -> list[tuple[slice, ...]]:
     """Return the pieces in which a worker's weights are fetched; none spans two syncers' shares."""
     shares = [method.syncer_share(layout, index) for index in range(method.num_syncers)]
-    distinct = {repr(share.slices): share for share in shares if share}.values()
-    if None in shares or not shares:
-        return SyncerShare.whole(layout.numel).pieces(PIECE_VALUES)
-    return [piece for share in distinct for piece in share.pieces(PIECE_VALUES)]
+    whole = SyncerShare.whole(layout.numel)
+    # Syncers that hold copies have equal shares.
+    distinct = {repr(share.slices): share for share in (s or whole for s in shares or [None])}
+    return [piece for share in distinct.values() for piece in share.pieces(PIECE_VALUES)]
 
 
 def serving_syncers(

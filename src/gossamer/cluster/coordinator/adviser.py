@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from gossamer.cluster.coordinator.history import Row
 from gossamer.cluster.coordinator.learning_rates import RateComparison
 from gossamer.cluster.coordinator.same_batches import SameBatches
 from gossamer.measure.site_shares import SiteWork
-from gossamer.membership.protocol import Agreement, EarlyLosses, ModelSize, Report, RoundSums
+from gossamer.membership.protocol import Agreement, EarlyLosses, ModelSize, Report, RoundSums, View
 from gossamer.membership.records import MemberRecord, workers_of
 from gossamer.methods.base import Method
 from gossamer.notices import notify
@@ -36,7 +36,7 @@ class Adviser:
             self._watch = BottleneckWatch(method, num_workers, period_least_s=PERIOD_LEAST_S)
         self._balance = BalanceWatch(method, num_workers)
         self._untold = method if getattr(method, "merge_every", None) == "auto" else None
-        self._first_sums: dict[int, RoundSums] = {}
+        self._first_reports: dict[int, Report] = {}
         self._same_batches = SameBatches()
         self._learning_rates = RateComparison()
         self._sums: dict[int, RoundSums] = {}
@@ -53,19 +53,27 @@ class Adviser:
             self.lines += (line,)
             notify("advice", line)
 
-    def tell_traffic(
-        self, report: Report, records: Sequence[MemberRecord], num_rounds: int
-    ) -> None:
+    def tell_traffic(self, report: Report, view: Callable[[], View], num_rounds: int) -> None:
         """Say once what a run that chooses its merge interval will send, when that is measured."""
         method, size, now = self._untold, report.size, report.sums
         if not (method and size and now.merges[0]):
             return
-        before = self._first_sums.setdefault(report.worker, now)  # the first merges come late
+        first = self._first_reports.setdefault(report.worker, report)  # the first merges come late
+        before = first.sums
         merges, steps = now.merges[0] - before.merges[0], now.merges[1] - before.merges[1]
         if merges >= _MERGES_MEASURED and steps > 0:
             self._untold = None
-            num_workers = sum(record.alive for record in workers_of(records))
-            line = traffic_line(method, size, num_workers, num_rounds, steps / merges)
+            num_workers = max(1, len(view().running_workers()))
+            start = 0 if view().has_one_start else size.num_bytes
+            # Of shared data, a faster site takes more steps than the run counts.
+            here, counted = (
+                (report.steps_here or 0) - (first.steps_here or 0),
+                report.step - first.step,
+            )
+            rounds = num_rounds * (here / counted if min(here, counted) > 0 else 1)
+            line = traffic_line(
+                method, size, num_workers, rounds, steps / merges, start_bytes=start
+            )
             notify("expected_traffic", line, severity="info")
 
     def compare(self, early: EarlyLosses) -> None:

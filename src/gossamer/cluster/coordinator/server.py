@@ -983,7 +983,7 @@ class Coordinator:
             self.membership.revision += 1
         self._tell_interval()
         self._adviser.note(request, self.membership.generation)
-        self._adviser.tell_traffic(request, self.membership.seats, self._plan.num_rounds)
+        self._adviser.tell_traffic(request, self._new_view, self._plan.num_rounds)
         if request.platform:
             self._platforms[request.worker] = request.platform
         self._offsets.note_report(request.worker, request.step_offset)
