@@ -108,13 +108,13 @@ def _hook_class(kind: type, name: str) -> None:
         return
 
     @wraps(method)
-    def hooked(scheduler: Any, *args: Any, **named: Any) -> Any:
+    def _hooked(scheduler: Any, *args: Any, **named: Any) -> Any:
         call = partial(method, scheduler, *args, **named)
         if (watched := _watched.get((id(scheduler), name))) is None:
             return call()
         given = [value for value in (*args, *named.values()) if value is not None]
         return watched.on_call(watched, call, given)
 
-    vars(hooked)["is_watched"] = True
+    vars(_hooked)["is_watched"] = True
     never_compiled: Callable[..., Any] = torch.compiler.disable
-    setattr(kind, name, never_compiled(hooked))
+    setattr(kind, name, never_compiled(_hooked))
