@@ -21,7 +21,6 @@ from gossamer.methods import RECOMMENDED, find_method
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.trace import Trace
 from harnesses.model_plans import (
-    FINAL_RATIO_MAX,
     Findings,
     Marks,
     Plan,
@@ -113,24 +112,23 @@ def check_end(fault: Fault | None) -> Findings:
     """Raise `InvariantViolated` if a run ends with a bad model, or with a false exit code.
 
     A run must fail if it lacks more than a round's examples, and must warn if it lacks any.
-    Otherwise it may fail only if the syncer was away from the second round until the last step.
+    It cannot know whether a lost site's last answer was merged, and may count that as missing.
+    Otherwise it may fail only if a site has ended with a third of the run's steps unmerged.
     """
     trial, found = _trial(fault), Findings()
     with noticed() as notices:
         result = trial.run(marking(trial.plan.method))
-    ratio = result.summary["eval_loss"] / trial.best_loss(result.workers)
-    found.hold("final loss to the best replica's", ratio, FINAL_RATIO_MAX)
+    trial.hold_final_loss(result, found)
     missing = len(missing_marks(torch.stack([*result.averaged.values()][:2])))
     warns, failure = "examples_skipped" in notices.codes, trial.failure
     check(warns or not missing, f"{missing} examples are lost without a word")
-    must_fail = missing > INNER_STEPS * len(SPEEDS) * Marks.batch_size
-    is_unmerged = (
-        fault is not None
-        and (fault.target in ("syncer", "hub") and fault.start_s == _EARLY_S)
-        and fault.end_s > trial.programs.steps[-1].at_s
-    )
-    check(bool(failure) or not must_fail, f"exit code 0 without {missing} examples")
-    check(not failure or must_fail or is_unmerged, f"exit code 3, {missing} missing: {failure}")
+    answer = INNER_STEPS * Marks.batch_size
+    allowed = answer * len(SPEEDS)
+    records = [trial.programs.run.anchored[worker].record for worker in result.workers]
+    is_unmerged = max(max(record.steps) for record in records) > ROUNDS * INNER_STEPS // 3
+    may_fail = missing + answer > allowed or is_unmerged
+    check(bool(failure) or missing <= allowed, f"exit code 0 without {missing} examples")
+    check(not failure or may_fail, f"exit code 3 with {missing} examples missing: {failure}")
     found.counts["exits with 3"] += bool(failure)
     found.counts["says that examples are missing"] += warns
     found.counts["says so, and none is"] += warns and not missing

@@ -213,6 +213,14 @@ class Trial(NullListener):
         rest = run.replicas[0].buffers, run.replicas[0].counters
         return min(run.engine.evaluate(trained[m], *rest).loss for m in {*workers} & {*trained})
 
+    def hold_final_loss(self, result: SimulationResult, found: Findings) -> None:
+        """Raise `InvariantViolated` if the final model is worse than the best replica was."""
+        run = self.programs.run
+        final = run.replicas[result.workers[0]]
+        loss = run.engine.evaluate(final.parameters, final.buffers, final.counters).loss
+        ratio = loss / self.best_loss(result.workers)
+        found.hold("final loss to the best replica's", ratio, FINAL_RATIO_MAX)
+
     def resumes_s(self) -> list[float]:
         return [own["time_s"] for own in self.programs.run.history if own["kind"] == "resumed"]
 
@@ -297,10 +305,7 @@ def check_losses(plan: Plan) -> Findings:
 
     trial.after_step = watch
     result = trial.run(Training(learning_rate=3e-3))
-    final = programs.run.replicas[result.workers[0]]
-    loss = programs.run.engine.evaluate(final.parameters, final.buffers, final.counters).loss
-    ratio = loss / trial.best_loss(result.workers)
-    found.hold("final loss to the best replica's", ratio, FINAL_RATIO_MAX)
+    trial.hold_final_loss(result, found)
     for back_s in returns_s:
         before = [loss for at_s, loss in curve if at_s <= back_s]
         after = [loss for at_s, loss in curve if 0 < at_s - back_s < _ROUNDS_WATCHED * round_s]

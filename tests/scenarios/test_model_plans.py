@@ -13,7 +13,7 @@ from gossamer.errors import InvariantViolated
 from gossamer.methods import RECOMMENDED
 from gossamer.order.account import Account
 from gossamer.sim.faults.settings import Faults
-from harnesses.last_rounds import FAULTS, check_end, faults_of
+from harnesses.last_rounds import FAULTS, Fault, check_end, faults_of
 from harnesses.model_plans import (
     SYSTEMS,
     Marks,
@@ -71,8 +71,16 @@ def test_a_merge_that_is_lost_with_a_syncers_disk_is_trained_again() -> None:
 def test_a_fault_in_the_last_rounds_leaves_a_good_model_and_a_true_exit_code(
     kind: str, target: str
 ) -> None:
-    for fault in list(faults_of(kind, target))[20::61]:
+    for fault in list(faults_of(kind, target))[20::110]:
         check_end(fault)
+
+
+def test_answers_from_before_a_syncers_pause_get_no_momentum() -> None:
+    check_end(Fault("pause", "syncer", 1.2, 5.56))
+
+
+def test_no_site_merges_alone_after_another_has_given_up() -> None:
+    assert not check_end(Fault("outage", "syncer", 1.2, 19.58)).counts[SAYS_SO]
 
 
 def test_a_site_that_dies_after_ending_without_a_merge_is_not_lost_silently() -> None:

@@ -14,6 +14,7 @@ python tests/stress/model_plans.py ends --every 20     # a sample
 from __future__ import annotations
 
 import argparse
+import gc
 import json
 import logging
 import sys
@@ -43,6 +44,7 @@ def main() -> None:
     if given.rule != "marks" and given.method != SYSTEMS[0]:
         parser.error(f"{given.rule} is a rule for {SYSTEMS[0]}: leave out --method")
     torch.set_num_threads(1)
+    gc.freeze()  # or each full collection would walk all of PyTorch
     if given.rule == "ends":
         faults = [fault for kind, target in FAULTS for fault in faults_of(kind, target)]
         rule, plan_of, count = check_end, faults.__getitem__, len(faults)

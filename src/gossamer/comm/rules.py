@@ -36,6 +36,7 @@ class Rules:
         trains_in_turns: without `due_steps`, the learner is a `DefaultLearner`.
         ends_with_merge: its syncer knows the kinds of `MergeKind`.
         drops_stale_steps: a learner drops steps on old weights even if its last answer was merged.
+        averages_after_pause: a merge is overdue if its pull was open during a syncer's long pause.
         trains_on_cpu: merges compete with the steps for cores, and so are rarer.
     """
 
@@ -58,4 +59,5 @@ class Rules:
     trains_in_turns: bool = True
     ends_with_merge: bool = True
     drops_stale_steps: bool = True
+    averages_after_pause: bool = True
     trains_on_cpu: bool = False

@@ -44,6 +44,7 @@ _UNTIL_0_5_0: dict[str, Any] = {
 }
 _UNTIL_0_6_0: dict[str, Any] = {
     "drops_stale_steps": False,
+    "averages_after_pause": False,
 }
 
 

@@ -154,10 +154,12 @@ class DefaultLearner(Learner):
             since_s = now_s if state.tokens.sum() < tokens else since_s
             unmerged, others_train = self._awaited_versions(), False
             is_leaving = boundary < ctx.num_rounds or ctx.ends_at(boundary - 1)  # as at a signal
-            if self._outage and state.tokens.any() and not is_leaving:
-                is_stalled = not unmerged or now_s > since_s + ctx.deadline / 2
-                others_train = is_stalled and self._outage.ask()
-                since_s = max(since_s, self._outage.shared_s)
+            outage = self._outage if state.tokens.any() and not is_leaving else None
+            if outage and (not unmerged or now_s > since_s + ctx.deadline / 2):
+                since_s = max(since_s, outage.shared_s)
+                if outage.gives_up(now_s > since_s + patience_s):
+                    break
+                others_train = outage.ask()
             if not (unmerged or others_train) or now_s > since_s + patience_s:
                 break
             if now_s > since_s + ctx.deadline:

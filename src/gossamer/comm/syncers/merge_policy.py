@@ -182,6 +182,8 @@ class MergePolicy:
         saved: the result of `saved`; empty for a syncer that starts.
     """
 
+    averages_after_pause = True  # see `Rules`
+
     def __init__(self, rule: MergeRule, sizes: Sequence[int], saved: Mapping[str, Any]) -> None:
         self._rule = rule
         self._sizes = sizes
@@ -231,8 +233,9 @@ class MergePolicy:
             case AnswersSeen():
                 return self._close_if_complete(event)
             case AnswersRead():
+                occasion = self._occasion(event)
                 self._count_misses(event)
-                return [self._occasion(event)]
+                return [occasion]
             case LateAnswer(p, learner, step):
                 if self._now - step <= self._round_steps + self._jitter():
                     self._exchanges[p].forgive(learner)
@@ -429,5 +432,8 @@ class MergePolicy:
         # By doubling, so that overloaded links become usual, and a second outage does not.
         exchange.usual_steps = min(steps, most) or exchange.usual_steps
         is_last, exchange.is_last = exchange.is_last, False
-        kind = MergeKind.OVERDUE if steps > most else MergeKind.LAST if is_last else MergeKind.USUAL
+        # The learners have long since gone where momentum would take answers from before a pause.
+        paused = self._gap_ended - (exchange.pulled or 0) if self.averages_after_pause else 0
+        is_overdue = max(steps, paused) > most
+        kind = MergeKind.OVERDUE if is_overdue else MergeKind.LAST if is_last else MergeKind.USUAL
         return Occasion(int(kind), steps, self._pace_of_all().progress)

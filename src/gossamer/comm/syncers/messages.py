@@ -215,6 +215,7 @@ class Activity(Message):
     """A learner tells another whether it still trains; `step` is the time in nanoseconds."""
 
     kind = "activity"
+    gives_up: int = 0  # 1: it ends without its last merge
     version: int | None = None  # the oldest of its fragments'; None: it waits for its last merge
 
 

@@ -1,7 +1,8 @@
 """A learner that ends its data while a syncer is away would lose its steps when the syncer returns.
 
 So the learner waits for its last merge as long as another learner trains without merges too. It
-asks the others directly, as the coordinator is often away together with the syncer.
+asks the others directly, as the coordinator is often away together with the syncer. Waiting
+learners give up together, or a late merge of some would outdate the steps of the others.
 """
 
 from __future__ import annotations
@@ -23,31 +24,42 @@ class OutageWatch:
         self._ctx = ctx
         self._trains: dict[int, bool] = {}  # by learner
         self._first_versions: dict[int, int] = {}  # by learner, in this wait
+        self._has_given_up = False
         self.shared_s = self._ask_at_s = 0.0
 
     def ask(self) -> bool:
         """Tell the other learners that this one waits; return whether any may still train."""
-        others = [learner for learner in self._ctx.connected() if learner != self._ctx.worker]
         if self._ctx.now() >= self._ask_at_s:
             self._ask_at_s = self._ctx.now() + min(_ASK_S, self._ctx.deadline / 8)
-            for learner in others:
-                self._send(learner, None)
-        return any(self._trains.get(learner, True) for learner in others)
+            self._send(self._others())
+        return any(self._trains.get(learner, True) for learner in self._others())
+
+    def gives_up(self, has_timed_out: bool) -> bool:
+        """Return whether this or another learner has waited for too long."""
+        if has_timed_out:
+            self._send(self._others(), gives_up=1)
+        return has_timed_out or self._has_given_up
 
     def read(self, version: int | None) -> None:
         """Read the others' messages, and answer with this learner's `Activity.version`."""
         for message in read_all(self._ctx, Activity):
             sender, theirs = message.sender, message.version
             self._trains[sender] = theirs is not None
+            self._has_given_up |= bool(message.gives_up)
             if theirs is None:
                 if version is not None:
-                    self._send(sender, version)
+                    self._send([sender], version)
             elif theirs == self._first_versions.setdefault(sender, theirs):
                 self.shared_s = self._ctx.now()
                 text = "has no data left, and waits for a syncer while other sites train"
                 self._ctx.warn_once("outage", f"worker {self._ctx.worker} {text}")
         if version is not None:
-            self._first_versions.clear()
+            self._first_versions, self._has_given_up = {}, False
 
-    def _send(self, learner: int, version: int | None) -> None:
-        send(self._ctx, learner, Activity(step=round(self._ctx.now() * 1e9), version=version))
+    def _others(self) -> list[int]:
+        return [learner for learner in self._ctx.connected() if learner != self._ctx.worker]
+
+    def _send(self, learners: list[int], version: int | None = None, gives_up: int = 0) -> None:
+        now_ns = round(self._ctx.now() * 1e9)
+        for learner in learners:
+            send(self._ctx, learner, Activity(step=now_ns, version=version, gives_up=gives_up))

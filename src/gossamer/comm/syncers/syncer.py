@@ -125,6 +125,7 @@ class SyncerFragments:
         self._pulls = None  # under the paper's rule
         if rule.due_steps is None:
             policy = MergePolicy(rule, [part.numel for part in fragments], saved)
+            policy.averages_after_pause = ctx.rules.averages_after_pause
             self._pulls = OverlappedPulls(ctx, policy, self._reports, self.shards, fragments)
 
     async def _meanwhile(self) -> None:
