@@ -119,11 +119,12 @@ def _lambda_like(optimizer: Any, name: str, arguments: dict[str, Any]) -> Any:
     from deepspeed.runtime import lr_schedules
 
     spare = torch.optim.Adam([{"params": [], "lr": rate} for rate in RATES])
-    scheduler, factors = getattr(lr_schedules, name)(spare, **arguments), []
+    scheduler, factors = getattr(lr_schedules, name)(spare, **arguments), [[] for _ in RATES]
     for _ in range(100):
-        factors.append(spare.param_groups[0]["lr"] / RATES[0])
+        for of_group, group, rate in zip(factors, spare.param_groups, RATES, strict=True):
+            of_group.append(group["lr"] / rate)
         scheduler.step()
-    return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: factors[step])
+    return torch.optim.lr_scheduler.LambdaLR(optimizer, [lambda n, f=f: f[n] for f in factors])
 
 
 def train(

@@ -92,7 +92,7 @@ def check_legs(site, folder, legs, optimizer="AdamW"):
     legs = [(size, replace(setup, schedule=schedule)) for size, setup in legs]
     (whole,) = in_legs(site, folder / "whole", legs[-1:], 4 * len(legs))
     for leg in in_legs(site, folder / "legs", legs, 4 * len(legs)):
-        assert all(rates == pytest.approx(whole["rates"][n]) for n, rates in leg["rates"].items())
+        assert leg["rates"] == {n: pytest.approx(whole["rates"][n]) for n in leg["rates"]}
         assert all(counters[0] == step for step, counters in leg["counters"].items())
         assert not leg["problems"]
     assert_same_model(folder / "legs", folder / "whole")

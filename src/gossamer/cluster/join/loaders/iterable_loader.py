@@ -34,6 +34,7 @@ from gossamer.membership.protocol import DataSample, SiteData
 from gossamer.notices import notify, notify_once
 from gossamer.order.queue import QueuedStep, StepQueue
 from gossamer.order.ranges import Ranges
+from gossamer.utils.private import get_private
 from gossamer.utils.seeding import derive_seed
 
 _CHUNK = 32  # examples that a loader process gives in its turn; not the batch, which may differ
@@ -240,6 +241,7 @@ class UnshardedLoader(IterableLoader):
             return super()._copy(keys, seed)
         if self._user.of_library is not None:  # its items are batches
             return keys
+        get_private(self._user.loader, "_dataset_kind")  # raises if PyTorch has renamed it
         settings = {"_dataset_kind": _DatasetKind.Map, "num_workers": 0, "timeout": 0}
         return self._user.copy(_Itself(), keys, seed, settings)
 

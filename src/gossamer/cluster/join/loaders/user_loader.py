@@ -13,6 +13,7 @@ from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampl
 
 from gossamer.cluster.join.loaders.zero_loader import as_data_loader
 from gossamer.errors import ConfigError
+from gossamer.utils.private import set_private
 
 _SETTINGS = ("batch_size", "drop_last", "collate_fn", "num_workers", "pin_memory")
 _MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # which a copy replaces
@@ -48,7 +49,7 @@ def start_on_cpu(loader: DataLoader[Any]) -> None:
         with torch.device("cpu"):
             return type(started)._get_iterator(started)
 
-    vars(loader)["_get_iterator"] = start
+    set_private(loader, "_get_iterator", start)
 
 
 class _DividedSampler(DistributedSampler[Any]):
@@ -191,11 +192,12 @@ class UserLoader:
             dataset=dataset,
             generator=torch.Generator().manual_seed(seed % (1 << 63)),
             in_order=True,
-            _iterator=None,
         )
+        set_private(loader, "_iterator", None)
         start_on_cpu(loader)
         if hasattr(loader, "next_iter_state"):  # a StatefulDataLoader forgets its position
-            vars(loader).update(next_iter_state=None, _initial_iter_for_state_dict=False)
+            loader.next_iter_state = None
+            set_private(loader, "_initial_iter_for_state_dict", False)
         for wrapper in reversed(self._wrappers):
             inner, loader = loader, shallow_copy(wrapper)
             vars(loader)["loader"] = inner
