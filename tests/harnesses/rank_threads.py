@@ -9,6 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
+import torch
+
 
 def on_ranks(count: int, work: Callable[[int, Callable[[Any], list[Any]]], Any]) -> list[Any]:
     """Return each rank's result of `work(rank, of_all_ranks)`; see `LoaderRun.of_all_ranks`.
@@ -18,7 +20,7 @@ def on_ranks(count: int, work: Callable[[int, Callable[[Any], list[Any]]], Any])
     turn, barrier, texts = threading.Lock(), threading.Barrier(count, timeout=300), [""] * count
 
     def of_all_ranks(rank: int, value: Any) -> list[Any]:
-        texts[rank] = json.dumps(value)
+        texts[rank], generator_state = json.dumps(value), torch.get_rng_state()
         turn.release()
         try:
             barrier.wait()
@@ -26,6 +28,7 @@ def on_ranks(count: int, work: Callable[[int, Callable[[Any], list[Any]]], Any])
             barrier.wait()
         finally:
             turn.acquire()
+        torch.set_rng_state(generator_state)
         return values
 
     def run(rank: int) -> Any:

@@ -96,11 +96,10 @@ class LightningCallback:
             loader = make()
             if part.has_started:
                 return loader
-            obstacle = _obstacle(trainer, loader, is_former=run._began_before_0_7())
-            run._compares_ranks = not (
-                isinstance(loader, DataLoader)
-                and trainer._data_connector._requires_distributed_sampler(loader)
-            )
+            obstacle = _obstacle(trainer, loader, is_former=part.data.began_before_0_7)
+            adds_sampler = trainer._data_connector._requires_distributed_sampler
+            if isinstance(loader, DataLoader) and adds_sampler(loader):
+                part.data.divide_over_ranks()
             return part.data.prepare(loader, trainer.accumulate_grad_batches, obstacle) or loader
 
         source = trainer.fit_loop._data_source

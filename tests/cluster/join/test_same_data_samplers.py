@@ -376,3 +376,33 @@ def test_parts_are_found_in_examples_of_any_class():
 def test_examples_without_anything_to_compare_give_a_warning(notices):
     Site(lambda p: p.over([object()] * 8), Program(ranks=2))
     assert notices.codes == ["ranks_not_compared"]
+
+
+class Streamed(data.IterableDataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __iter__(self):
+        yield from self.rows
+
+
+UNSIZED = {
+    "stream": lambda p: p.over(Streamed(p.part)),
+    "same beginning": lambda p: p.over(Streamed([*range(40), *p.part])),
+    "read once": lambda p: p.over(Streamed(iter(p.part))),
+    "sampler": lambda p: p.loader(Streamed(p.part)),
+    "generator as sampler": lambda p: p.loader(row for row in p.part),
+    "shards": lambda p: p.over(table().to_iterable_dataset(8).shard(p.ranks, p.rank)),
+    "filter": lambda p: p.over(table().to_iterable_dataset(8).filter(lambda x: x["row"] in p.part)),
+    "accelerate": lambda p: accelerate().prepare_data_loader(
+        p.over(table().to_iterable_dataset(8)), None, p.ranks, p.rank, dispatch_batches=False
+    ),
+}
+
+
+@pytest.mark.parametrize("kind", UNSIZED)
+def test_all_parts_of_data_without_a_length_are_trained(kind):
+    alone = steps_alone(UNSIZED[kind], Program(ranks=2))
+    assert trained(UNSIZED[kind], Program(ranks=2), last_step=len(alone) // 2) == sorted(
+        flat(alone)
+    )

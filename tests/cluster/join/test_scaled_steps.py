@@ -120,7 +120,16 @@ def test_a_compiled_step_with_a_tensor_follows_the_cut_without_compiling_again()
 
 
 def factors_of(
-    folder, method, *, is_sgd=False, shard=True, steps=None, lost_after=None, ranks=1, examples=160
+    folder,
+    method,
+    *,
+    is_sgd=False,
+    shard=True,
+    steps=None,
+    lost_after=None,
+    ranks=1,
+    examples=160,
+    given_loader=None,
 ):
     """Return the factors of the steps on each rank of the first of two sites."""
 
@@ -130,7 +139,9 @@ def factors_of(
         given = {"model": model, "optimizer": optimizer}
         given["folder"] = folder / "run" if ranks == 1 else None
         run = gm.join(address, worker=worker, site=site, **given)
-        loader = run.prepare(DataLoader(range(examples), 4 // site.size), shard=shard)
+        loader = run.prepare(
+            given_loader or DataLoader(range(examples), 4 // site.size), shard=shard
+        )
         batches = iter(loader) if steps else None
         try:
             for _ in run.steps(steps) if steps else run.epochs(1):
@@ -193,3 +204,10 @@ def test_the_default_gives_all_ranks_the_same_factor(tmp_path):
     method = build_method(RECOMMENDED, {"inner_steps": H})
     first, second = factors_of(tmp_path, method, ranks=2, examples=800)
     assert first == second and 1 < max(first) <= 2
+
+
+def test_the_opening_line_counts_the_examples_of_a_batch_sampler(tmp_path, notices):
+    batches = torch.arange(60).view(20, 3).tolist()
+    factors_of(tmp_path, DILOCO, given_loader=DataLoader(range(60), batch_sampler=batches))
+    expected = "global batch of 6 (the program alone: 20 steps, with a batch of 3)"
+    assert expected in notices.texts("steps_and_batch")[0]

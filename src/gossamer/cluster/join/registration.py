@@ -109,7 +109,7 @@ class Registration(Run):
             loaders = saved if self._unprepared is None else [self._unprepared]
             examples = own_data.examples_in(loaders, ranks=self._data_rank()[1])
         else:
-            examples = data.examples and data.examples * self._loader._run.num_parts
+            examples = data.examples and data.examples * self._loader.parts_per_place
         is_implied = self._implies_size and not (weights or (data and data.is_shared))
         described, warning = own_data.described(
             examples, weights, self._method, is_implied=is_implied

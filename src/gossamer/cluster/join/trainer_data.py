@@ -82,6 +82,15 @@ class TrainerData:
         self.epoch_steps = None if length_of(prepared) is None else steps
         return prepared
 
+    def divide_over_ranks(self) -> None:
+        """Make `prepare` divide a loader even if the ranks' data differs, as the Trainer would."""
+        self._run._compares_ranks = False
+
+    @property
+    def began_before_0_7(self) -> bool:
+        """Return whether the run keeps an earlier release's division of the data."""
+        return self._run._began_before_0_7()
+
     def warn_of_own_order(self, obstacle: str) -> None:
         """Tell the user that the run does not divide the Trainer's data."""
         if is_site(self._run) and self._run.num_workers > 1:

@@ -2,7 +2,8 @@
 
 `prepared` counts the loop's batches against the site's queue of steps. `map_loader` fetches them by
 the keys of `sampling`, and `stream_loader` from `streams`; both read copies of the `user_loader`.
-`iterable_loader` reads any other iterable, whose items are `numbered`.
+`iterable_loader` reads any other iterable, whose items are `numbered`. `rank_parts` finds out
+whether the program has divided its data over the ranks.
 """
 
 from __future__ import annotations

@@ -64,7 +64,8 @@ def sample_of_loader(user: UserLoader) -> DataSample:
         return sample_of_keys(user, keys[::SAMPLED], zlib.crc32(repr(_parts_of(keys)).encode()))
     if (shards := shards_in(user)) and not shards.obstacle():  # one shard is the least to read
         order = shards.count
-        sample = sample_or_warn(lambda: sample_of(lambda: shards.open(0, 0), _KEYS_COMPARED))
+        read = partial(shards.open, shards.count // 2, 0)  # parts may begin with the same shard
+        sample = sample_or_warn(lambda: sample_of(read, _KEYS_COMPARED))
     else:
         order = length_of(user.dataset) or 0
         sample = sample_or_warn(lambda: sample_of_stream(spare_copy(user), _KEYS_COMPARED))

@@ -195,7 +195,7 @@ class MapLoader(KeyedLoader):
         parts = [(sampling.length, sampling.examples_per_item())]
         if run.has_rank_parts:
             self.site_batch, self._share = sampling.batch, (0, 1)
-            parts = run.of_all_ranks(parts[0])
+            parts, self.parts_per_place = run.of_all_ranks(parts[0]), run.num_parts
         self._examples = self._longest = max(length for length, _ in parts)
         self._drops_last = sampling.drops_last
         self.examples_per_place = round(fmean(size for _, size in parts) * run.num_parts)

@@ -72,10 +72,11 @@ class PreparedLoader(DataLoader[Any], ABC):
         has_told_length: the program has asked for `len`.
         shown_length: what `len` gives for now, in place of the site's share.
         cursor: of examples that only this site reads; None if any site can train them.
+        parts_per_place: the ranks' parts of which each place stands for one item.
         former_cursor, dealt_shards, counts_batches, examples_per_place: see `DataPlan`.
     """
 
-    accumulate = optimizer_steps = site_batch = examples_per_place = 1
+    accumulate = optimizer_steps = site_batch = examples_per_place = parts_per_place = 1
     has_ended = counts_batches = has_told_length = False
     shown_length: int | None = None
     cursor: Cursor | None = None

@@ -146,7 +146,8 @@ def draws_share(user: UserLoader, ranks: int) -> bool:
     sampler = getattr(user.loader.batch_sampler, "sampler", None)
     if stock_name(sampler) not in _RANDOM or not isinstance(user.dataset, Sized):
         return False
-    return abs(getattr(sampler, "num_samples", 0) * ranks - len(user.dataset)) < ranks
+    draws: int = getattr(sampler, "num_samples", 0)
+    return abs(draws * ranks - len(user.dataset)) < ranks
 
 
 def spare_copy(source: Any) -> Any:
