@@ -46,6 +46,21 @@ def test_the_steps_of_an_outage_get_no_momentum(settings: dict[str, Any]) -> Non
         torch.testing.assert_close(marks[2 * 3 * H : 2 * 6 * H], torch.full((2 * 3 * H,), 1 / 2))
 
 
+def test_an_outage_clears_the_momentum() -> None:
+    away = Faults(crashes=[CrashAt(worker=2, start=1.5 * H, return_after=3 * H)])
+    case = LoadedLinks(workers=2, inner_steps=H, rounds=9, tensors=1, busy=0.1)
+    (marks,) = case.run(AVERAGING | {"outer_momentum": 0.5}, faults=away).averaged.values()
+    # The first step was in one Nesterov step before the outage, and no later one carries it on.
+    assert float(marks[1]) == pytest.approx((1 + 0.5) / 2)
+
+
+def test_the_last_learner_counts_no_more_than_before() -> None:
+    late = Faults(hangs=(Hang(worker=1, start=3 * H + 3.5, duration=3),))
+    case = LoadedLinks(workers=2, inner_steps=H, rounds=4, tensors=1, busy=0.01)
+    (marks,) = case.run(AVERAGING, faults=late).averaged.values()
+    assert float(marks[2 * 4 * H]) == pytest.approx(1 / 2)  # a step that it has merged alone
+
+
 def test_replicas_that_have_moved_apart_are_not_averaged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossamer.comm.syncers.syncer.APART_STEPS", 4 * H)
     away, heard = Faults(crashes=[CrashAt(worker=2, start=2, return_after=5 * H)]), Warnings()
@@ -110,3 +125,30 @@ def test_changing_buffers_are_merged_in_each_round() -> None:
     mean = (H + (rounds - 2) * (H - 1)) / 2
     assert task.seen == {0: (mean, rounds * H), 1: (mean + H - 1, rounds * H)}
     assert result.summary["bytes_by_kind"]["buffers"] < 4 << 20
+
+
+def test_counters_take_the_maximum() -> None:
+    class Counting(Drifting):
+        def build(self) -> nn.Module:
+            model = nn.Linear(1, 1)
+            model.register_buffer("count", torch.zeros(1, dtype=torch.int64))
+            return model
+
+        def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
+            if model.training:
+                counts[int(batch)] = int(model.count.add_(1 + int(batch)))
+            return model(batch).square().sum()
+
+    counts: dict[int, int] = {}
+    method, timing = DecoupledDiLoCo(inner_steps=H), Timing(step_time=1.0)
+    simulate(
+        method=method,
+        task=Counting(),
+        workers=2,
+        rounds=2,
+        network=FAST,
+        timing=timing,
+        measure=QUIET,
+    )
+    # Worker 0 takes the other's count of the first round, one step into the second.
+    assert counts == {0: 2 * H + H - 1, 1: 4 * H}

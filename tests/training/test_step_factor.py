@@ -56,6 +56,11 @@ def test_adapters_go_by_the_frozen_weights_even_if_those_are_quantised(size, dty
     assert safe_rate(model) == pytest.approx(5 * safe_rate(nn.ParameterList([matrix(1, 0.01)])))
 
 
+def test_a_tiny_adapter_gains_at_most_tenfold():
+    model = nn.ParameterList([matrix(9999, 0.01, is_trained=False), matrix(1, 0.01)])
+    assert safe_rate(model) == pytest.approx(10 * safe_rate(nn.ParameterList([matrix(1, 0.01)])))
+
+
 def simulated_factors(monkeypatch, settings, tokens, train=None, **more):
     """Return the factors of all workers' steps, in order."""
     factors = []

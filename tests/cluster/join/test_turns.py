@@ -67,6 +67,14 @@ def test_a_lowered_limit_ends_the_turn_and_each_loss_comes_once() -> None:
     assert [own[:2] for own in network.losses] == [(1 + 2 + 3 + 4, 4), (5 + 6, 2)]
 
 
+def test_the_losses_of_earlier_turns_reach_the_boundary() -> None:
+    with looping(vectors()) as network:
+        for _ in range(3):
+            network.take(Turn(limit=2, tell_at=9))
+        network.boundary()
+    assert [losses[:2] for losses in network.losses] == [(1 + 2 + 3 + 4 + 5 + 6, 6)]
+
+
 def test_ranks_end_a_turn_together_and_meet_in_no_step_before() -> None:
     def step(model: nn.ParameterList) -> None:
         add_one(model)

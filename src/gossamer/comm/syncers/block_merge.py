@@ -54,9 +54,9 @@ def payload_readers(payloads: Sequence[Tensor], codec: str, like: Tensor) -> lis
 
 
 def difference_readers(
-    point: Tensor, slices: Sequence[slice], vectors: Sequence[Tensor]
+    weights: Tensor, slices: Sequence[slice], vectors: Sequence[Tensor]
 ) -> list[SpanReader]:
-    """Return readers of `gather(point, slices) - vector`."""
+    """Return readers of `gather(weights, slices) - vector`."""
     room = new_like(vectors[0][:_BLOCK])
     starts = [0, *accumulate(piece.stop - piece.start for piece in slices)]
 
@@ -65,8 +65,8 @@ def difference_readers(
         touched = slices[first : bisect(starts, span.stop)]
         _, pieces = cut_slices(touched, [span.start - starts[first], size])
         out = room[:size]
-        own = point[pieces[0]] if len(pieces) == 1 else gather(point, pieces, out)
-        return torch.sub(own, vector[span], out=out)
+        base = weights[pieces[0]] if len(pieces) == 1 else gather(weights, pieces, out)
+        return torch.sub(base, vector[span], out=out)
 
     return [partial(read, vector) for vector in vectors]
 

@@ -1,4 +1,4 @@
-"""Merges of a model's buffers through a syncer, once in a round; see `gossamer.comm.buffers`.
+"""Buffers, such as BatchNorm's statistics, would drift apart, so a syncer merges them too.
 
 At a boundary a learner sends the chunks of its buffers that have changed. The syncer answers with
 their mean, or for integers their maximum, and keeps nothing. That replaces the learner's values as
@@ -50,11 +50,12 @@ class LearnerBuffers:
         """Send the chunks that have changed; at a round's start."""
         ctx, state, step = self._ctx, self._state, self._state.step
         for index, chunk in enumerate(self._chunks):
-            mark = await ctx.compute(checksum, chunk)
-            first = {"mark": mark, "counts": 1, "step": -1, "next": 0}
+            digest = await ctx.compute(checksum, chunk)
+            first = {"mark": digest, "counts": 1, "step": -1, "next": 0}
             known = state.buffers_sent.setdefault(str(index), first)
-            if mark != known["mark"] and step >= known["next"]:
-                known.update(mark=mark, step=step, next=step + _ROUNDS_AWAITED * self._round_steps)
+            if digest != known["mark"] and step >= known["next"]:
+                lost_at = step + _ROUNDS_AWAITED * self._round_steps
+                known.update(mark=digest, step=step, next=lost_at)
                 sent = state.residuals[f"{_SENT}{index}"] = await ctx.compute(chunk.clone)
                 message = Buffers(step=step, part=index, payload=sent, is_current=known["counts"])
                 send(ctx, in_charge(ctx, 0), message)

@@ -34,9 +34,9 @@ OPEN_VALUES_MAX = 2**27
 """Values in the answers that a syncer awaits at once, beyond those of one fragment: 512 MiB."""
 
 _OPEN_SHARE = 1 / 3  # of a syncer's values, where merges are frequent
-_ROUNDS_MOVING = 2
-_ROUNDS_MOVING_MAX = 4
-_ROUNDS_SILENT = 0.5
+_ROUNDS_MOVING = 2  # for which an answer that has begun is awaited
+_ROUNDS_MOVING_MAX = 4  # the same, where earlier answers took long
+_ROUNDS_SILENT = 0.5  # for which a report, or the beginning of an answer, is awaited
 _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
 _OVERDUE_RATIO = 2  # to the usual steps in a merge
@@ -84,6 +84,7 @@ class Merged(NamedTuple):
 class Reason(StrEnum):
     """Why a pull is closed without a learner's answer."""
 
+    LEFT = "has left the run"
     SILENT = "has stopped reporting"
     STRAGGLER = "was too slow for earlier merges"
     NOT_BEGUN = "has not begun its answer in time"
@@ -369,11 +370,12 @@ class MergePolicy:
         if len(came) > exchange.answers:
             exchange.answers, exchange.last_took = len(came), age
         has_quorum = len(came) >= max(1, min(self._rule.quorum, len(self._connected)))
-        missing = {m: Reason.STRAGGLER for m in self._reached if self.skips(m, seen.fragment)}
+        unasked = self._reached.keys() - exchange.asked
+        missing = {m: Reason.STRAGGLER for m in unasked if exchange.missed(m)}
         awaited = []
         for learner in (m for m in exchange.asked if m not in came):
             if not self._is_reporting(learner):
-                missing[learner] = Reason.SILENT
+                missing[learner] = Reason.SILENT if learner in self._connected else Reason.LEFT
             elif has_quorum and exchange.missed(learner) >= _STRAGGLER_MISSES:
                 missing[learner] = Reason.STRAGGLER
             else:
@@ -395,6 +397,7 @@ class MergePolicy:
         round_steps = self._round_steps
         to_begin = _ROUNDS_SILENT * round_steps + 3 * exchange.took
         if exchange.half_took is None:
+            # Each timeout sends the update anew, so a slow one would never arrive without doubling.
             return (round_steps + to_begin) * 2**exchange.timeouts, math.inf
         # A slow link that has delivered before now has the update to carry as well.
         measured = min(3 * max(e.took for e in self._exchanges), _ROUNDS_MOVING_MAX * round_steps)

@@ -1,4 +1,4 @@
-"""The outer step that a syncer takes in a merge."""
+"""No one outer optimizer suits frequent, rare and last merges, so a syncer chooses its step."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class OuterStep:
         portable: see `nesterov_step_`.
     """
 
-    point: Tensor
+    weights: Tensor
     momentum: Tensor
     values: OuterValues
     run_steps: int | None
@@ -64,22 +64,22 @@ class OuterStep:
     occasion: Occasion = field(default_factory=Occasion)
 
     def __call__(self, slices: Sequence[slice], delta: Tensor) -> None:
-        if self.point.is_meta:
+        if self.weights.is_meta:
             return
         if self.occasion.kind != MergeKind.USUAL:
             self._average(slices, delta)
         elif self.run_steps is not None:
             self._follow_trend(slices, delta, self.run_steps)
         else:
-            rate, momentum = self.values
-            vectors = self.point, self.momentum, slices, delta
+            learning_rate, momentum = self.values
+            vectors = self.weights, self.momentum, slices, delta
             nesterov_step_on_(
-                *vectors, learning_rate=rate, momentum=momentum, portable=self.portable
+                *vectors, learning_rate=learning_rate, momentum=momentum, portable=self.portable
             )
 
     def _average(self, slices: Sequence[slice], delta: Tensor) -> None:
         for piece, part in pieces_in(slices, delta):
-            self.point[piece].sub_(part)
+            self.weights[piece].sub_(part)
             if self.occasion.kind == MergeKind.OVERDUE:
                 self.momentum[piece].zero_()
 
@@ -93,7 +93,7 @@ class OuterStep:
         rate, new, gain = (a + share * (b - a) for a, b in zip(frequent, nesterov, strict=True))
         rate, ahead = rate * self.values.outer_learning_rate, steps * gain
         for piece, part in pieces_in(slices, delta):
-            for point, trend, block in blocks_of(self.point[piece], self.momentum[piece], part):
+            for weights, trend, block in blocks_of(self.weights[piece], self.momentum[piece], part):
                 fused_add_(trend.mul_(1 - new), block, new / steps)
-                fused_add_(point, block, -rate)
-                fused_add_(point, trend, -rate * ahead)
+                fused_add_(weights, block, -rate)
+                fused_add_(weights, trend, -rate * ahead)

@@ -1,4 +1,4 @@
-"""Several syncers of one run: what they divide among them, and how they keep one state.
+"""One syncer's link and memory limit a run, so several can divide the fragments or the learners.
 
 `ByFragment`: each merges fragments of its own, of which it alone has the state, from all learners.
 A single syncer merges all of them.

@@ -1,4 +1,4 @@
-"""Rounds that all learners share: equal parts of the tokens that a run is to train on.
+"""Learners differ in speed, so a run that ends after a number of tokens needs a common count.
 
 With `[train] tokens` a run ends when its learners have trained on so many tokens together, however
 many learners there are and however many steps each does. Learners report to the syncers
@@ -115,7 +115,7 @@ class SharedRounds:
         self._told = told
         self._inner_steps = inner_steps
         if len(told) < len(_Reported._fields):
-            self._note_total_received()
+            self._record_total()
         self._update_schedule()
 
     def add(self, num_steps: int, tokens: int) -> None:
@@ -130,7 +130,7 @@ class SharedRounds:
             send(ctx, syncer, TokensTrained(step=steps, tokens=tokens))
             if total := read(ctx, TokensTotal, syncer):
                 self.trained = max(self.trained, total.tokens)
-                self._note_total_received()
+                self._record_total()
         if self._estimate() > self.trained:
             ctx.warn_once(
                 "untold",
@@ -140,7 +140,7 @@ class SharedRounds:
             )
         self._update_schedule()
 
-    def _note_total_received(self) -> None:
+    def _record_total(self) -> None:
         if self._ctx.rules.estimates_tokens:
             reported = _Reported(*self._told)
             self._told[:] = reported._replace(

@@ -1,0 +1,82 @@
+"""The merge policy alone: events in, actions out."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+
+from gossamer.comm.syncers.merge_policy import (
+    Action,
+    AnswersRead,
+    AnswersSeen,
+    MergePolicy,
+    Reason,
+    Tick,
+)
+from gossamer.comm.syncers.messages import LastMergeRequest, Report
+from gossamer.comm.syncers.outer_step import MergeKind
+from gossamer.comm.syncers.reports import Joined
+from gossamer.comm.syncers.rule import MergeRule
+from gossamer.mixing.schedule import Schedule
+
+H, JITTER = 20, 3
+RULE = MergeRule(
+    schedule=Schedule(1, H),
+    due_steps=None,
+    quorum=1,
+    grace=0,
+    blend=0,
+    in_step=False,
+    beside=False,
+    is_frequent=True,
+)
+
+
+@pytest.fixture
+def policy() -> MergePolicy:
+    policy = MergePolicy(RULE, [100], {})
+    for learner in range(2):
+        policy.handle(Joined(learner))
+    return policy
+
+
+def report(policy: MergePolicy, step: int, intervals: Sequence[int] = (H, H)) -> Sequence[Action]:
+    """Let a learner for each of the `intervals` report a step."""
+    for m, interval in enumerate(intervals):
+        policy.handle(Report(sender=m, step=step, step_ns=10**9, interval=interval, progress=0))
+    return policy.handle(Tick([0]))
+
+
+@pytest.mark.parametrize("intervals", [(3, 10), (10, 3)])
+def test_the_longest_interval_wins(policy: MergePolicy, intervals: tuple[int, int]) -> None:
+    pulls = [pull for step in range(1, H) for pull in report(policy, step, intervals)]
+    assert [(pull.step, pull.learners) for pull in pulls] == [(10, (0, 1))]
+
+
+@pytest.mark.parametrize(
+    ("reporters", "begun", "waited", "reason"),
+    [
+        (1, [], H // 2, Reason.SILENT),
+        (2, [], H // 2, Reason.NOT_BEGUN),
+        (2, [1], 2 * H, Reason.UNFINISHED),
+    ],
+)
+def test_a_pull_is_closed_with_its_reason(
+    policy: MergePolicy, reporters: int, begun: list[int], waited: int, reason: Reason
+) -> None:
+    report(policy, step := H)
+    while not (actions := policy.handle(AnswersSeen(0, begun, arrived=[0]))) and step < 9 * H:
+        report(policy, step := step + 1, [H] * reporters)
+    assert [close.missing for close in actions] == [{1: reason}]
+    assert step == H + waited + JITTER + 1
+
+
+def test_a_last_merge_is_pulled_at_once(policy: MergePolicy) -> None:
+    assert not report(policy, 5)
+    policy.handle(LastMergeRequest(step=5, version=0))
+    assert [pull.step for pull in policy.handle(Tick([0]))] == [6]
+    (close,) = policy.handle(AnswersSeen(0, [], arrived=[0, 1]))
+    assert close.reason == "all workers have answered"
+    (occasion,) = policy.handle(AnswersRead(0, {0: 5, 1: 4}, []))
+    assert (occasion.kind, occasion.steps) == (MergeKind.LAST, 5)
