@@ -61,6 +61,10 @@ def test_a_hopeless_link_is_awaited_once_for_all_fragments() -> None:
     assert len(outcome.merges[0]) > 0.6 * undisturbed
 
 
+def test_a_link_that_has_delivered_before_is_awaited_for_four_rounds_at_most() -> None:
+    assert len(run_sites([FAST, Link(2.2, 4)], rounds=20).merges[0]) > 20 / 2
+
+
 def test_a_pause_with_data_weights_does_not_lengthen_later_timeouts() -> None:
     frozen = Hang(worker=1, start=10, duration=60)
     outcome = run_sites([FAST, FAST], data_weights=(1, 1), hangs=[frozen], lost_answers=[1, 2])
@@ -68,6 +72,10 @@ def test_a_pause_with_data_weights_does_not_lengthen_later_timeouts() -> None:
 
 
 # ----------------------------------------------------------------------------- no work is left out
+
+
+def test_a_site_that_is_half_as_fast_loses_nothing() -> None:
+    assert sum(run_sites([FAST, FAST], rounds=12, timing={"speeds": (1, 0.5)}).merges[1]) == 12 * H
 
 
 def test_a_link_that_takes_rounds_in_each_direction_loses_nothing() -> None:
@@ -112,8 +120,8 @@ def test_a_site_with_a_data_weight_is_awaited_however_long_its_steps() -> None:
 
 
 def test_a_straggler_that_answers_within_a_round_is_merged_again() -> None:
-    outcome = run_sites([FAST, Link(up=0.7)], rounds=24, lost_answers=[1, 2])
-    assert sum(outcome.merges[1]) > 24 * H / 2
+    outcome = run_sites([FAST, Link(up=0.4)], rounds=24, lost_answers=[1, 2, 3, 4])
+    assert sum(outcome.merges[1]) > 24 * H / 3
 
 
 def test_a_straggler_receives_the_model_while_it_trains() -> None:

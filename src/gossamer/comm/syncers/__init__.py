@@ -6,6 +6,7 @@
   which decides when a syncer pulls and stops waiting, and `overlap`, which carries that out.
 - The paper's rule: `paper_learner` and `background`; `quorum` for the syncer.
 - `reports`: what a syncer knows of its learners; `merge_watch`: warnings when merges stop.
+- `outage`: how a learner that has no data left waits for a syncer that is away.
 - `block_merge`: the mean of the answers; `downlink`: updates under a codec.
 - `outer_step`: a merge's step on the weights; `buffer_merges`: the same for buffers.
 - `shards`: several syncers that divide the fragments or the learners.

@@ -14,11 +14,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from gossamer.codec import encoded
 from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import Digest, checksum
-from gossamer.comm.coding import AS_IS, Coding
+from gossamer.comm.coding import Coding
 from gossamer.comm.syncers.fragment_record import FragmentRecord
 from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.messages import (
@@ -28,6 +27,7 @@ from gossamer.comm.syncers.messages import (
     Update,
     WeightsRequest,
     decode,
+    encode,
     read,
     read_all,
     send,
@@ -150,10 +150,10 @@ class UpdateSender:
 
     async def payload(self, part: Fragment) -> Tensor | None:
         """Return the payload of a fragment's update; None if only its version is to be sent."""
-        ctx, state, codec = self._ctx, self._state, self._ctx.encoding.codec_down
+        ctx, state = self._ctx, self._state
         if self._sends_steps:
             return state.residuals.pop(_UNSENT, None)
-        return await ctx.compute(lambda: encoded(gather(state.point, part.slices), codec))
+        return await ctx.compute(lambda: encode(ctx, gather(state.point, part.slices)))
 
     def post(self, learner: int, p: int, payload: Tensor | None, step: int) -> None:
         """Send a learner the update of fragment p, as of a global step."""
@@ -214,7 +214,7 @@ class StepReceiver:
             return await decode(ctx, read(ctx, Update, syncer, p), like)
         if kind == ExactUpdate.kind:
             ctx.record("exact_updates", 1.0)
-            return await decode(ctx, read(ctx, ExactUpdate, syncer, p), like, AS_IS)
+            return await decode(ctx, read(ctx, ExactUpdate, syncer, p), like)
         earlier = {ExactUpdate.kind, StepUpdate.kind} - {kind}
         if {(syncer, other, p) for other in earlier} & set(ctx.arriving()):
             return None  # this update has overtaken the weights that it follows from

@@ -11,12 +11,14 @@ its last merge. Kinds and the order of fields are in tapes and checkpoints, so t
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, fields, replace
+from dataclasses import Field, dataclass, fields, replace
+from functools import cache
 from typing import Any, ClassVar, Self, TypeVar
 
 from torch import Tensor
 
-from gossamer.comm.coding import Coding
+from gossamer.codec import encoded
+from gossamer.comm.coding import AS_IS, Coding
 from gossamer.comm.syncers.letters import LOST, NOTHING, Letter, LetterContext, Mail
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import PayloadCorrupt
@@ -36,6 +38,7 @@ class Message:
 
     kind: ClassVar[str]
     traffic: ClassVar[Traffic] = CONTROL
+    is_exact: ClassVar[bool] = False  # the payload never has a codec
     minimum: ClassVar[int] = 0  # of the numbers in a valid header
 
     step: int  # larger is newer; a global step, unless the subclass says otherwise
@@ -46,7 +49,7 @@ class Message:
     def header(self) -> tuple[int, ...]:
         """Return the subclass's fields as they are sent."""
         numbers: list[int] = []
-        for field in fields(self)[_COMMON_FIELDS:]:
+        for field in _header_fields(self.__class__):
             if (value := getattr(self, field.name)) is not None:
                 numbers += value if isinstance(value, tuple) else [value]
         return tuple(numbers)
@@ -54,7 +57,7 @@ class Message:
     @classmethod
     def of(cls, letter: Letter, part: int = 0) -> Self:
         """Return the message in a letter. Raises `PayloadCorrupt` if the header does not fit."""
-        declared, header = fields(cls)[_COMMON_FIELDS:], letter.note
+        declared, header = _header_fields(cls), letter.note
         singles = [field.name for field in declared if field.default != ()]
         values: dict[str, Any] = dict(zip(singles, header, strict=False))
         rest, tuples = header[len(singles) :], declared[len(singles) :]
@@ -67,7 +70,11 @@ class Message:
         return cls(step=letter.step, part=part, payload=letter.payload, sender=letter.src, **values)
 
 
-_COMMON_FIELDS = len(fields(Message))
+@cache
+def _header_fields(kind: type[Message]) -> tuple[Field[Any], ...]:
+    return fields(kind)[len(fields(Message)) :]
+
+
 M = TypeVar("M", bound=Message)
 
 
@@ -96,6 +103,15 @@ def read_all(mail: Mail, expected: type[M]) -> Iterator[M]:
             yield message
 
 
+def encode(ctx: LetterContext, values: Tensor) -> Tensor:
+    """Return `values` as the payload of a message from this process."""
+    return encoded(values, _codec_of(ctx, ctx.worker))
+
+
+def _codec_of(ctx: LetterContext, sender: int) -> str:
+    return ctx.encoding.codec_down if sender in ctx.syncers else ctx.encoding.codec
+
+
 async def decode(
     ctx: LetterContext,
     message: M | None,
@@ -113,10 +129,10 @@ async def decode(
     """
     if message is None:
         return None
-    codec = ctx.encoding.codec_down if message.sender in ctx.syncers else ctx.encoding.codec
+    usual = AS_IS if message.is_exact else Coding(_codec_of(ctx, message.sender))
 
     def decoded(payload: Tensor) -> Tensor:
-        vector = (coding or Coding(codec)).of(like)
+        vector = (coding or usual).of(like)
         return vector.accept(payload) if lazily and vector.goes_by_blocks else vector.read(payload)
 
     try:
@@ -263,7 +279,7 @@ class WeightsRequest(Message):
 class ExactUpdate(Update):
     """A syncer answers a `WeightsRequest` without a codec. No `StepUpdate` replaces this one."""
 
-    kind = "exact"
+    kind, is_exact = "exact", True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -278,7 +294,7 @@ class RestoreRequest(Message):
 class RestoredWeights(Message):
     """A learner answers the `RestoreRequest` of `step`, without a codec."""
 
-    kind, traffic = "received", PAYLOAD
+    kind, traffic, is_exact = "received", PAYLOAD, True
     version: int
     total_tokens: int  # in its newest `TokensTotal`
 
@@ -327,7 +343,7 @@ class CopyRequest(Message):
 class Copy(Message):
     """A syncer answers a `CopyRequest` with the weights and momentum of version `step`."""
 
-    kind, traffic = "whole", PAYLOAD
+    kind, traffic, is_exact = "whole", PAYLOAD, True
     merged_in: tuple[int, ...] = ()  # by learner, as in `Update`
     merged_tokens: tuple[int, ...] = ()
 

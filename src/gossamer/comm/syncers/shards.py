@@ -30,7 +30,7 @@ import torch
 from torch import Tensor
 
 from gossamer.comm.checks import checksum
-from gossamer.comm.coding import AS_IS, Coding
+from gossamer.comm.coding import Coding
 from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.messages import (
     Answer,
@@ -157,7 +157,7 @@ class ByFragment:
     async def received(self, learner: int, part: Fragment) -> RestoredWeights | None:
         """Take a learner's newest answer to a `RestoreRequest`, if one has come."""
         weights = read(self._ctx, RestoredWeights, learner, part.index)
-        return await decode(self._ctx, weights, self._like(part), AS_IS)
+        return await decode(self._ctx, weights, self._like(part))
 
     def restore(self, part: Fragment, received: RestoredWeights) -> None:
         """Take a learner's values of a fragment if they are newer; the momentum begins at zero."""
@@ -441,7 +441,7 @@ class ByLearner(ByFragment):
         state = self._state
         p = part.index
         like = state.point.new_empty(2 * part.numel)
-        copy = await decode(self._ctx, read(self._ctx, Copy, syncer, p), like, AS_IS)
+        copy = await decode(self._ctx, read(self._ctx, Copy, syncer, p), like)
         if copy is None or not self._is_usable(copy, copy.merged_in):
             return
         weights, momentum = copy.payload.chunk(2)

@@ -62,14 +62,12 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
-from gossamer.codec import encoded
-from gossamer.comm.coding import AS_IS
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.news import Row, steps_by_speed
 from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.letters import LOST, LetterContext, next_doublings, with_letters
 from gossamer.comm.syncers.merge_watch import MergeWatch
-from gossamer.comm.syncers.messages import Message, decode, read, send
+from gossamer.comm.syncers.messages import Message, decode, encode, read, send
 from gossamer.comm.syncers.reports import warn_of_restoring
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.comm.traffic import PAYLOAD
@@ -111,7 +109,7 @@ class _Restore(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class _Restored(Message):
-    kind, traffic = "received", PAYLOAD
+    kind, traffic, is_exact = "received", PAYLOAD, True
     version: int
 
 
@@ -314,7 +312,7 @@ class AsyncDiLoCo(Method):
         until_s = ctx.now() + ctx.deadline
 
         async def take() -> _Restored | None:
-            return await decode(ctx, read(ctx, _Restored, worker), state.point, AS_IS)
+            return await decode(ctx, read(ctx, _Restored, worker), state.point)
 
         # On a slow link the answer to an earlier request may have come since.
         if (received := await take()) is None:
@@ -385,7 +383,7 @@ class AsyncDiLoCo(Method):
             steps=self._steps_of(ctx, state, worker),
         )
         weights = await ctx.compute(state.point.clone)  # Theta may change meanwhile
-        payload = await ctx.compute(encoded, weights, ctx.encoding.codec_down)
+        payload = await ctx.compute(encode, ctx, weights)
         send(ctx, worker, replace(model, payload=payload))
 
     def _steps_of(self, ctx: LetterContext, state: AsyncServerState, worker: int) -> int:
