@@ -25,7 +25,7 @@ from gossamer.cluster.join.loaders.numbered import NumberedItems, map_leaves
 from gossamer.cluster.join.loaders.prepared import LoaderRun
 from gossamer.cluster.join.loaders.sampling import replicas_of, sampler_at, stock_name
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
-from gossamer.cluster.join.loaders.streams import in_turn, length_of, nodes_of, set_pass
+from gossamer.cluster.join.loaders.streams import in_turn, length_of, set_pass
 from gossamer.cluster.join.loaders.swapped_generators import SwappedGenerators, generator_checksums
 from gossamer.cluster.join.loaders.user_loader import UserLoader, start_on_cpu
 from gossamer.cluster.join.loaders.web_shards import repeatable
@@ -206,8 +206,6 @@ class UnshardedLoader(IterableLoader):
         if not (queue.settings.division.version or self._is_former):
             self._is_former, self._first = True, None
             self._items.close()
-        if self._is_former and nodes_of(self._user.dataset) > 1 and not self._run.has_rank_parts:
-            self._parts = 1
         if not queue.settings.has_cursor:
             return super()._fetch(queue, epoch, first)
         ahead = self._ahead(queue, epoch, first)

@@ -26,6 +26,7 @@ class StreamLoader(PreparedLoader):
         is_split = shards is not None and shards.is_split
         if nodes_of(user.dataset) == run.ranks > 1:  # the nodes may also be the sites
             is_split = len(set(run.of_all_ranks(user.dataset._distributed.rank))) > 1
+        is_split &= not run.began_before_0_7  # such a run has replaced the library's division
         self._has_parts = run.has_rank_parts or is_split
         self._stream = Stream(user, run, shard=shard)
         self._stream.has_rank_parts = self._has_parts
@@ -66,8 +67,7 @@ class StreamLoader(PreparedLoader):
 
     def batch_at(self, queue: StepQueue, number: int) -> Any:
         """Return a batch by its number since the queue's beginning."""
-        if not queue.settings.division.version:
-            self._stream.use_former_parts()
+        self._stream.has_safe_shards |= not queue.settings.division.version  # as up to 0.6.0
         return self._stream.batch(queue.settings.read // self._cursor_batch + number)
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:

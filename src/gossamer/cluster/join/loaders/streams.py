@@ -91,11 +91,6 @@ class Stream:
         is_plain = not (user.is_wrapped or isinstance(self._part(), _Strided))
         return is_stateful and is_reached and is_plain
 
-    def use_former_parts(self) -> None:
-        """Divide the stream as runs do that began up to 0.6.0."""
-        self.has_safe_shards = True
-        self.has_rank_parts &= nodes_of(self._user.dataset) == 1
-
     def state_dict(self) -> dict[str, Any]:
         """Return the bookmarks."""
         return {self._layout: list(self._bookmarks.items())}
