@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 from torch.utils.data import IterableDataset
@@ -38,6 +39,7 @@ class StreamLoader(PreparedLoader):
         is_per_rank = is_split and length_of(user.dataset) is None  # as `with_epoch` is
         if self._examples and (run.has_rank_parts or is_per_rank):
             self._examples = max(run.of_all_ranks(self._examples)) * run.ranks
+            self._run = replace(run, num_parts=1)  # this length counts all parts already
         self._cursor_batch = user.batch * run.ranks if user.of_library is None else self.site_batch
         self._drops_last = user.loader.drop_last
         readers = run.ranks * max(1, user.loader.num_workers * is_of_dataset)
