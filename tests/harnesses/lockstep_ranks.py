@@ -8,7 +8,6 @@ import itertools
 import os
 import threading
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace
 from unittest import mock
@@ -30,22 +29,27 @@ class LockstepRun:
         self._all = [(site, rank) for site, count in enumerate(ranks) for rank in range(count)]
         self._waiting, self._turn = list(self._all), threading.Condition()
         self._posted, self._taken, self._reading = defaultdict(list), NONE, {}
-        self._errors = []
+        self._errors, self._batches = [], {}
         self.dealt_shards = 0
 
     def batches(self, steps):
         """Return the batches of all ranks in each step."""
-        with mock.patch.dict(os.environ), ThreadPoolExecutor(len(self._all)) as pool:
-            by_rank = list(pool.map(partial(self._run_rank, steps), self._all))
+        # No thread pool: a loader process that one of its threads has forked fails as it exits.
+        threads = [threading.Thread(target=self._run_rank, args=(steps, m)) for m in self._all]
+        with mock.patch.dict(os.environ):
+            for thread in threads:
+                thread.start()
+            for thread in threads:
+                thread.join()
         if self._errors:
             raise self._errors[0]
-        return list(zip(*by_rank, strict=True))
+        return list(zip(*map(self._batches.get, self._all), strict=True))
 
     def _run_rank(self, steps, member):
         with self._turn:
             try:
                 self._await_turn(member)
-                return self._read(steps, member)
+                self._batches[member] = self._read(steps, member)
             except Exception as error:  # noqa: BLE001  `batches` raises the first one
                 self._errors.append(error)
             finally:
