@@ -59,7 +59,7 @@ def test_healthy_sites_send_no_weights_at_the_end(settings: dict[str, Any], sync
 def test_a_site_fetches_only_the_fragments_whose_updates_it_has_missed() -> None:
     result = run(
         {"syncers": 2},
-        broken_paths=[{"source": SYNCER, "destination": 0, "start": 13, "duration": 9}],
+        broken_paths=[{"source": SYNCER, "destination": 0, "start": 16, "duration": 6}],
     )
     (fetched,) = [entry for entry in result.ledger.entries() if entry.kind == "weights"]
     assert (fetched.sender, fetched.receiver, fetched.num_messages) == (SYNCER, 0, 1)

@@ -335,9 +335,8 @@ def test_a_learner_of_which_nothing_is_merged_says_so_once() -> None:
         on_slow_links(fragment_s, rounds=50, faults=faults, listener=heard)
         advice = [line for line in heard.said if "links cannot carry" in line]
         assert len(advice) == (fragment_s == 300)
-        heard.said = [
-            line for line in heard.said if line not in advice and "last merge" not in line
-        ]
+        at_end = [line for line in heard.said if "last merge" in line or "an average takes" in line]
+        heard.said = [line for line in heard.said if line not in advice + at_end]
         said = [line for line in heard.said if "without a merge from" not in line]
         assert len(said) == warnings
         assert not warnings or "nothing of worker 1 was merged" in said[-1]

@@ -91,6 +91,6 @@ def merge_cycle(question: Question, method: Method, network: Network, round_s: f
     return MergeCycle(
         time_s=max(arithmetic_s, pulls_s, *times.values()),
         kept=1 - sum(shares[site] for site, time_s in times.items() if time_s > awaited_s),
-        # The last fragment comes down after all have gone up.
-        last_s=max(arithmetic_s, *times.values()) * (1 + 1 / merges),
+        # The last open fragments come down after all have gone up.
+        last_s=max(arithmetic_s, *times.values()) * (1 + min(1, at_once / merges)),
     )
