@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Callable
 from fractions import Fraction
 from pathlib import Path
@@ -203,3 +204,14 @@ def test_a_joiner_follows_a_donor_whose_wrapper_steps_for_two_ranks() -> None:
     loop.paced.after_step()
     loop.paced.move_to(9)
     assert [*rates, loop.step()] == rates_at("one_cycle", [6, 9])
+
+
+def test_the_programs_own_warnings_are_not_shown_again_at_each_step() -> None:
+    loop = Loop("cosine")
+    with warnings.catch_warnings(record=True, action="default") as shown:
+        for position in range(0, STEPS, 2):
+            loop.paced.move_to(position)
+            warnings.warn("a library's deprecation", FutureWarning, stacklevel=1)
+            loop.step()
+            loop.paced.after_step()
+    assert len(shown) == 1

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import asdict
 from fractions import Fraction
 from functools import partial
@@ -19,6 +20,7 @@ from gossamer.cluster.join.schedule.scheduler_kinds import (
     count_of,
     is_at_end,
     needs_metric,
+    parts_of,
     schedulers_in,
 )
 from gossamer.cluster.join.schedule.watched_scheduler import WatchedScheduler
@@ -243,8 +245,12 @@ class PacedSchedule:
             turns += [(first + (last - first) * (n + 1) / number, watched) for n in range(number)]
         try:
             for _, watched in sorted(turns, key=lambda turn: turn[0]):
-                with warnings.catch_warnings(action="ignore", category=UserWarning):
-                    self._call(watched, watched.step)  # PyTorch warns before the optimizer's step
+                # PyTorch warns of a first call before the optimizer's. Later calls get no filter,
+                # as each change of the filters makes Python repeat the program's own warnings.
+                counts = [getattr(p, "_step_count", 0) for _, p in parts_of(watched.scheduler)]
+                quiet = warnings.catch_warnings(action="ignore", category=UserWarning)
+                with quiet if 1 in counts else nullcontext():
+                    self._call(watched, watched.step)
         except ValueError as error:
             raise ConfigError(
                 f"scheduler: it cannot reach the run's step {self.now.time}; make it for all "
