@@ -109,6 +109,8 @@ def test_a_run_resumes_with_another_stage_and_number_of_ranks(site, tmp_path, pr
     # Not stage 0 first: in 16 bits DeepSpeed begins that with a step of its own.
     each = [(3, 1, {}), (2, 0, {}), (1, 2, {}), (3, 3, {"sub_group_size": 1})]
     each += [(2, 2, OFFLOAD), (2, 3, OFFLOAD), (1, 3, {}), (3, 0, {})]
+    if (version("deepspeed"), precision) == ("0.18.4", "bf16"):  # stage 0 never clears gradients
+        each = [(size, stage, zero) for size, stage, zero in each if stage]
     check_legs(site, tmp_path, [(n, Setup(stage, precision, zero=z)) for n, stage, z in each])
 
 
