@@ -38,6 +38,7 @@ def run(settings: dict[str, Any] | None = None, **faults: Any) -> SimulationResu
         network=gm.Network(latency=0.01, deadline=20, keepalive=1),
         timing=gm.Timing(step_time=1.0, speeds=(1, 0.5)),
         faults=gm.Faults(**faults),
+        as_programs=True,
     )
     assert result.workers == (0, 1) and torch.equal(*result.parameters)
     return result
@@ -51,7 +52,8 @@ def test_healthy_sites_send_no_weights_at_the_end(settings: dict[str, Any], sync
     result = run(settings)
     matches = torch.stack([state.point == result.parameters[0] for state in syncers])
     assert matches.any(0).all()
-    assert not {"weights", "final"} & result.ledger.by_kind().keys()
+    received = {entry.kind for entry in result.ledger.entries() if entry.receiver < SYNCER}
+    assert not {"weights", "final"} & received
     last_round = [event for event in result.history if event["kind"] == "round"][-1]
     assert 0.02 < result.summary["time_s"] - last_round["time_s"] < 0.2  # a few round trips
 
@@ -61,7 +63,7 @@ def test_a_site_fetches_only_the_fragments_whose_updates_it_has_missed() -> None
         {"syncers": 2},
         broken_paths=[{"source": SYNCER, "destination": 0, "start": 16, "duration": 6}],
     )
-    (fetched,) = [entry for entry in result.ledger.entries() if entry.kind == "weights"]
+    (fetched,) = [e for e in result.ledger.entries() if e.kind == "weights" and e.receiver < SYNCER]
     assert (fetched.sender, fetched.receiver, fetched.num_messages) == (SYNCER, 0, 1)
     assert "final" not in result.ledger.by_kind()
 

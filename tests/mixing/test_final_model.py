@@ -11,9 +11,12 @@ import torch
 from gossamer.cluster.export import read_average
 from gossamer.cluster.storage.results import write_final
 from gossamer.comm.final_average import average_replicas
+from gossamer.methods import DecoupledDiLoCo
 from gossamer.mixing.final_model import final_model
+from gossamer.sim.faults.settings import Faults, SlowPhase
 from gossamer.testing import run_workers
 from harnesses.final_models import CASES, Case
+from harnesses.goodput_cases import LoadedLinks
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
@@ -82,3 +85,17 @@ def test_workers_that_never_joined_add_nothing_to_the_final_traffic() -> None:
         return run_workers(2, work, task=TwoValues()).ledger.total()
 
     assert sent(1000) == sent(2) > 0
+
+
+def test_a_simulation_ends_with_the_syncers_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    states, run_syncer = [], DecoupledDiLoCo.run_syncer
+
+    def watched(method, ctx, state):
+        states.append(state)
+        return run_syncer(method, ctx, state)
+
+    monkeypatch.setattr(DecoupledDiLoCo, "run_syncer", watched)
+    faults = Faults(slow=(SlowPhase(worker=1, start=1, duration=1000, factor=3),))
+    result = LoadedLinks(workers=2, rounds=3, tensors=2).run(faults=faults)
+    assert not torch.allclose(result.parameters[0], states[0].point)
+    assert torch.equal(torch.cat([t.flatten() for t in result.averaged.values()]), states[0].point)

@@ -23,7 +23,7 @@ _TIMEOUT_SHARE = 1 / 8  # of the deadline: the other sites wait, and can stand i
 
 
 class FinalUpdates:
-    """Keeps the weights of a learner that has done its rounds as new as the syncers'."""
+    """Keeps the anchor of a learner that has done its rounds as new as the syncers' weights."""
 
     def __init__(
         self,
@@ -69,8 +69,7 @@ class FinalUpdates:
         state = self._state
         if weights is None or weights.version <= state.versions[p := weights.part]:
             return
-        for vector in (state.anchor, self._ctx.replica.parameters):
-            await self._ctx.compute(put_weights, vector, self._merged[p].slices, weights)
+        await self._ctx.compute(put_weights, state.anchor, self._merged[p].slices, weights)
         state.versions[p] = weights.version
         if weights.version - state.heard.max() > ROUNDS_KEPT_MAX * self._round_steps:
             state.stale_steps = self._round_steps  # its buffers belong to far older weights

@@ -256,8 +256,8 @@ class Boundaries:
                 )
                 boundary.copies[worker] = (first, second, third)
         for name in [name for name in tensors if name.startswith("inner.")]:
-            _, index, worker_index = name.split(".")
-            self._inner.setdefault(int(index), {})[int(worker_index)] = tensors[name].to(
+            _, number, worker_index = name.split(".")
+            self._inner.setdefault(int(number), {})[int(worker_index)] = tensors[name].to(
                 self._run.replicas[int(worker_index)].parameters.device
             )
         # In an extended run, a learner that was waiting for its last merge has gone on instead.

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from gossamer.comm.context import MethodState, Outgoing
 from gossamer.comm.final_average import BUFFERS
@@ -211,6 +212,7 @@ class RunState:
         self.in_method: set[int] = set()  # workers that take part
         self.waiting: dict[int, MethodState] = {}  # of workers that wait for the final model
         self.agreed_ns: dict[int, int] = {}  # when each worker had it
+        self.own_parameters: dict[int, Tensor] = {}  # of a recipe's workers, from before that
         self.finished: set[int] = set()  # workers that have done the last round
         self.finishing: set[int] = set()  # those of them whose result has no verdict yet
         self.absences: dict[int, Absence] = {}  # of workers without a process

@@ -64,8 +64,7 @@ class SimulationResult:
 
     Args:
         parameters: [M, P], every worker's parameters after its last outer step (of a worker that
-            was lost, as they were then), in host memory; on the meta device without numerics. Under
-            the default method, those that finish have the final model. Where
+            was lost, as they were then), in host memory; on the meta device without numerics. Where
             workers have joined, a row for each peer id: theirs follow those of the syncers.
         workers: indices of the workers that did the last round.
         summary: the run in numbers; the keys that every run folder's `summary.json` has.
@@ -407,7 +406,13 @@ def _result(run: RunState) -> SimulationResult:
         weights = shares_among(run.engine.data_weights, finished)
         agreed = [own for w, own in zip(finished, vectors, strict=True) if w in run.agreed_ns]
         anchored = [run.anchored.get(w) for w in finished]
-        model = agreed[0] if agreed else final_model(vectors, anchored, weights)
+        model = (
+            (agreed[0][0].clone(), *agreed[0][1:])
+            if agreed
+            else final_model(vectors, anchored, weights)
+        )
+        for worker, parameters in run.own_parameters.items():  # as a recipe's workers save them
+            run.replicas[worker].parameters.copy_(parameters)
         averaged = averaged_state(run.engine, vectors, weights, model)
         measured = {event["round"] for event in run.history if event["kind"] == "measure"}
         if run.num_rounds not in measured:  # a run that was resumed only to end where it was

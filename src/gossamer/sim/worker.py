@@ -8,6 +8,7 @@ from typing import Any
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state, settle
+from gossamer.comm.syncers.learner import LearnerState
 from gossamer.errors import OutOfSync
 from gossamer.measure.site_shares import SiteWork
 from gossamer.membership.protocol import (
@@ -38,6 +39,7 @@ from gossamer.sim.coordinator import SimCoordinator
 from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.norm_board import SimNormBoard
 from gossamer.sim.run_state import RunState
+from gossamer.training.layout import gather, scatter
 from gossamer.utils.seeding import derive_seed
 
 
@@ -261,6 +263,8 @@ class SimWorker(Worker):
             if ctx.continues and stats.finished_ns and state.rounds_completed >= run.num_rounds:
                 self._resume_waiting(ctx, state)
             else:
+                if ctx.continues and stats.finished_ns:
+                    self._catch_up(state)
                 run.entered(self.peer_id)
                 await super()._run_method(state)
                 stats.finished_ns = run.loop.time_ns()
@@ -268,6 +272,16 @@ class SimWorker(Worker):
             # In a checkpoint of an earlier release, learners have finished one by one.
             if agrees and all(peer.phase != "finished" for peer in self._newest_view().peers):
                 await self._run_as_member(self._agree_on_model(ctx, state))
+
+    def _catch_up(self, state: MethodState) -> None:
+        """Give a learner the merges that came while it waited for a run that is now extended."""
+        if isinstance(state, LearnerState):
+            settle(state, self._replica)
+            for part in self._method.lent_fragments(self._replica.layout):
+                if not state.tokens[part.index]:
+                    scatter(
+                        self._replica.parameters, part.slices, gather(state.anchor, part.slices)
+                    )
 
     def _resume_waiting(self, ctx: WorkerContext, state: MethodState) -> None:
         """Continue a learner that was saved after its rounds, while it waited for the others."""
@@ -291,6 +305,7 @@ class SimWorker(Worker):
         run.in_method.discard(worker)
         run.waiting[worker] = state
         run.notify_syncers()
+        own = {} if run.settings.as_programs else {worker: self._replica.parameters.clone()}
         try:
             workers = await agree_on_model(
                 ctx,
@@ -303,6 +318,7 @@ class SimWorker(Worker):
         finally:
             del run.waiting[worker]
         run.agreed_ns[worker] = run.loop.time_ns()
+        run.own_parameters |= own
         return workers
 
     async def _begin(self) -> MethodState:
