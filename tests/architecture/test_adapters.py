@@ -23,6 +23,9 @@ def private_uses(source: str) -> set[str]:
         match node:
             case ast.Attribute(value=owner) if _NOT_OF_CLUSTER.fullmatch(ast.unparse(owner)):
                 pass
+            case ast.Call(ast.Name("set_private"), [owner, ast.Constant() as attribute, _]):
+                if _NOT_OF_CLUSTER.fullmatch(ast.unparse(owner)):
+                    attribute.value = None  # which the walk reaches later
             case ast.Attribute(attr=name) | ast.alias(name=name) | ast.Constant(value=str(name)):
                 names.add(name)
     return {name for name in names if name.startswith("_")}
@@ -42,7 +45,13 @@ def test_no_adapter_uses_a_private_name_of_cluster() -> None:
 
 
 @pytest.mark.parametrize(
-    "source", ["self._run._site.size", "getattr(run, '_site')", "from a import _site as site"]
+    "source",
+    [
+        "self._run._site.size",
+        "getattr(run, '_site')",
+        "set_private(run, '_site', 1)",
+        "from a import _site as site",
+    ],
 )
 def test_a_private_use_is_seen(source: str) -> None:
     assert private_uses(source) == {"_site"}
