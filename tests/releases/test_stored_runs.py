@@ -32,6 +32,7 @@ from gossamer.replay import stepwise_learners
 from gossamer.replay.tapes import read_tapes
 from gossamer.report.followed import stored_history
 from gossamer.runtime.context import WorkerContext
+from gossamer.sim.run_state import RunState
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
 from harnesses.notices import Notices
@@ -69,6 +70,8 @@ def test_a_simulation_goes_on(
         # Today's learner goes on from the state too, but only the release's ends with its bits.
         today = copy(release, name, tmp_path / "today")
         assert cli.run(["train", "--resume", str(today), "--set", "train.rounds=5"]) == 0
+        # Its syncer sent no updates to learners that were done, which now share the link.
+        monkeypatch.setattr(RunState, "listeners", lambda _: ())
         learner = {True: stepwise_learners._SmallLearner, False: PaperLearner}
         monkeypatch.setattr(
             DecoupledDiLoCo,

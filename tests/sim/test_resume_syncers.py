@@ -116,6 +116,14 @@ def test_resumed_is_uninterrupted(name: str, after: int, tmp_path: Path) -> None
     assert_same(run(METHODS[name], tmp_path, resume=tmp_path), undisturbed(name))
 
 
+def test_a_learner_that_waits_for_the_final_model_is_saved(tmp_path: Path) -> None:
+    method = METHODS["default"]
+    interrupted(method, tmp_path, 5, every=0)
+    fastest = read_sealed(max(tmp_path.iterdir()))["places"]["2"]
+    assert fastest["state"]["rounds_completed"] == ROUNDS and fastest["stats"]["finished_ns"]
+    assert_same(run(method, tmp_path, resume=tmp_path), undisturbed("default"))
+
+
 PLANS = {
     "syncer away at a boundary": Faults(crashes=[CrashAt(worker=M, start=14, return_after=12)]),
     "syncer gone": Faults(crashes=[CrashAt(worker=M, start=9)]),
