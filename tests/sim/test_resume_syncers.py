@@ -73,8 +73,9 @@ class Hears(NullListener):
 
 def run(method: Method, folder: Path | None = None, every: int = 2, **given: Any) -> Any:
     given.setdefault("network", NETWORK)
+    given.setdefault("timing", TIMING)
     return simulate(
-        method=method, task=TinyMLP(), workers=M, rounds=ROUNDS, seed=5, timing=TIMING,
+        method=method, task=TinyMLP(), workers=M, rounds=ROUNDS, seed=5,
         training=Training(learning_rate=0.02),
         checkpoint_every=every, checkpoint_dir=folder, **given,
     )  # fmt: skip
@@ -117,11 +118,12 @@ def test_resumed_is_uninterrupted(name: str, after: int, tmp_path: Path) -> None
 
 
 def test_a_learner_that_waits_for_the_final_model_is_saved(tmp_path: Path) -> None:
-    method = METHODS["default"]
-    interrupted(method, tmp_path, 5, every=0)
+    method, timing = METHODS["default"], Timing(step_time=1.0, speeds=[1.0, 0.8, 3.0, 0.5])
+    given = {"every": 0, "timing": timing, "network": Network(latency="70ms")}
+    interrupted(method, tmp_path, 4, **given)
     fastest = read_sealed(max(tmp_path.iterdir()))["places"]["2"]
     assert fastest["state"]["rounds_completed"] == ROUNDS and fastest["stats"]["finished_ns"]
-    assert_same(run(method, tmp_path, resume=tmp_path), undisturbed("default"))
+    assert_same(run(method, tmp_path, resume=tmp_path, **given), run(method, **given))
 
 
 PLANS = {
