@@ -52,7 +52,9 @@ def _marked(row, mark):
 
 
 def _folded(stream):
-    return stream.map(lambda row: _marked(row, row["m"] or 0), remove_columns="m", features=TYPED)
+    return stream.map(
+        lambda row: _marked(row, row.get("m") or 0), remove_columns="m", features=TYPED
+    )
 
 
 def _second(files):

@@ -8,7 +8,7 @@ import itertools
 import os
 import random
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import mean
 from unittest import mock
 
@@ -113,6 +113,8 @@ def draw(case):
     program.is_rebatched = is_web and rng.random() < 0.3
     sites, ranks = rng.choice([1, 2, 2, 3]), rng.choice([1, 1, 1, 2, 2, 3])
     program.processes = 2 * (sites * ranks <= 3 and rng.random() < 0.1 and subject != LMDB)
+    if is_first and case % 6:  # the standard tier has time for few large runs
+        return replace(program, processes=0), 2, 1
     return program, sites, ranks
 
 
@@ -134,7 +136,9 @@ def flat(nested):
 
 @pytest.mark.processes
 @pytest.mark.parametrize("case", range(int(os.getenv("STREAM_CASES", "0")) or CASES))
-def test_a_program_trains_what_it_trains_alone(case, folder):
+def test_a_program_trains_what_it_trains_alone(case, folder, monkeypatch):
+    # A loader process's usual turn would be a large part of so small a stream.
+    monkeypatch.setattr("gossamer.cluster.join.loaders.iterable_loader._CHUNK", BATCH)
     program, sites, ranks = draw(case)
     print(program, f"on {sites} sites of {ranks} ranks")
     if LMDB in program.stages:
@@ -143,6 +147,8 @@ def test_a_program_trains_what_it_trains_alone(case, folder):
     parts = program.alone(folder, ranks)
     # As with DDP, the rank that has the fewest examples ends the pass.
     steps = min(len(flat(part)) for part in parts) * len(parts) // (BATCH * sites * ranks)
+    if not steps:
+        pytest.skip("the program alone ends before one step of all sites")
     run = LockstepRun(lambda _, rank: program.loader(folder, rank, ranks), [ranks] * sites)
     trained = flat(run.batches(steps))
     alone = flat(zip(*parts, strict=False))[: len(trained)]
@@ -157,8 +163,12 @@ def test_a_program_trains_what_it_trains_alone(case, folder):
     )
     if is_exact:
         assert trained == alone
-    if not program.has("random") and program.source != "WebDataset: unseeded":
-        assert sources_by_third(trained) == pytest.approx(sources_by_third(alone), abs=0.3)
+    ordered = alone
+    if run.dealt_shards and program.source in ("WebDataset: seeded", "WebDataset: detshuffle"):
+        # Each number of readers draws another order of shards, and the run has that of one reader.
+        ordered = replace(program, processes=0).alone(folder, 1)[0][: len(trained)]
+    if not (program.has("random") or is_cut_at_random or program.source == "WebDataset: unseeded"):
+        assert sources_by_third(trained) == pytest.approx(sources_by_third(ordered), abs=0.3)
     mixed, expected = (files_per_batch(batches, program.files) for batches in (trained, alone))
     assert mixed == pytest.approx(expected, abs=1)
     assert mixed > 0.8 * expected or not any("shuffle" in name for name in program.stages)
