@@ -69,7 +69,7 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
     weights: dict[str, Any] = {}  # of the best checkpoint, whose file only unpickling could read
     is_agreed = False
 
-    def keep_weights(call: Callable[..., None], checkpoint: Any, path: str, **more: Any) -> None:
+    def _keep_weights(call: Callable[..., None], checkpoint: Any, path: str, **more: Any) -> None:
         """Note the best checkpoint's weights, for which a callback may have put in its average."""
         if is_agreed and path == saving.best_model_path:
             agreed = trainer.strategy.lightning_module_state_dict()
@@ -103,6 +103,6 @@ def share_lightning_best(part: TrainerRun, trainer: Any) -> None:
         part.share_best(load, save, (saving.monitor, sign), keeps=False)
         call()
 
-    part.hooks.enter_context(wrapped(trainer.strategy, "save_checkpoint", keep_weights))
+    part.hooks.enter_context(wrapped(trainer.strategy, "save_checkpoint", _keep_weights))
     _save_as_evaluated(part, saving)
     part.hooks.enter_context(wrapped(trainer.fit_loop, "on_run_end", on_run_end))

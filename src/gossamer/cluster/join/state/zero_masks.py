@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from itertools import count
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -31,7 +32,7 @@ class ZeroMasks:
         self._sparse_slots: list[int] = []
         self._next_search = 0
         self._found: Tensor | None = None  # by slot; a search's result on its way from the device
-        self._arrival: torch.cuda.Event | None = None
+        self._arrival: Any = None  # the device's event for that
 
     @as_one_call
     def renew(self, weights: Mapping[int, Tensor], step: int) -> None:
