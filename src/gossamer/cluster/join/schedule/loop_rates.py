@@ -139,9 +139,9 @@ class LoopRates:
 
     def _plan(self) -> list[int | None] | None:
         """Return the numbers that a program derives its schedule from, and a resume may change."""
-        data_plan = None if self._position is None else self._position.data_plan
-        if data_plan is None:
+        if self._position is None:
             return None
+        data_plan = self._position.data_plan
         return [data_plan.steps, data_plan.batching.epoch_steps if data_plan.is_by_epochs else None]
 
     def _load(self, given: dict[str, Any], command: SiteCommand, step: int) -> Changes:

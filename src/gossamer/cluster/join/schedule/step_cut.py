@@ -25,6 +25,9 @@ class StepCut:
     Args:
         has_whole_data: the program alone would read all sites' data; None without a loader.
         always: see `Method.always_scales`.
+
+    Attributes:
+        steps_alone: the program's steps alone for each step of the planned sites, at equal speeds.
     """
 
     def __init__(
@@ -41,22 +44,17 @@ class StepCut:
         self._has_whole_data = has_whole_data
         self._steps = ScaledSteps(() if optimizer is None else optimizer.stepping())
         self._steps.always = always
-        self._planned = 1.0  # the cut with the planned sites, at equal speeds
+        self.steps_alone = 1.0
         self._data_plan: DataPlan | None = None  # if the program's own length ends the run
         if position is not None and position.data_plan.steps not in (None, ENDLESS):
             plan = self._data_plan = position.data_plan
             if plan.is_by_epochs and has_whole_data:
                 largest = max(plan.batching.sizes)
-                self._planned = _epoch_steps_alone(plan, largest) / plan.batching.epoch_steps
+                self.steps_alone = _epoch_steps_alone(plan, largest) / plan.batching.epoch_steps
         self._speedup: float | None = None  # None: no factor
         self._has_optimizer = optimizer is not None
         self._has_begun = self._knows_safe = False
         self._num_cut_steps = 0
-
-    @property
-    def steps_alone(self) -> float:
-        """The steps that the program has alone for each step of the run."""
-        return self._planned
 
     def follow(self, command: SiteCommand) -> None:
         """Take a command's speedup and state; the model has the run's weights."""
@@ -82,9 +80,9 @@ class StepCut:
         if self._speedup is None or plan is None or position is None or position.queue is None:
             return
         if plan.is_asynchronous:
-            self._steps.cut = self._planned * self._speedup / len(plan.batching.sizes)
+            self._steps.cut = self.steps_alone * self._speedup / len(plan.batching.sizes)
         else:
-            self._steps.cut = self._planned * position.queue.stride
+            self._steps.cut = self.steps_alone * position.queue.stride
 
     def stepped(self) -> float:
         """Count a step, and return its factor."""
@@ -133,9 +131,9 @@ class StepCut:
             return "no step factor" if self._data_plan else None
         if self._data_plan is None:
             return "no step factor, as --rounds or train.tokens give the run's length"
-        if self._planned <= 1:
+        if self.steps_alone <= 1:
             return "no step factor, as these sites take no steps away"
-        return self._steps.describe(self._planned)
+        return self._steps.describe(self.steps_alone)
 
 
 def _epoch_steps_alone(plan: DataPlan, size: int) -> int:
