@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch.utils import data
@@ -406,3 +407,28 @@ def test_all_parts_of_data_without_a_length_are_trained(kind):
     assert trained(UNSIZED[kind], Program(ranks=2), last_step=len(alone) // 2) == sorted(
         flat(alone)
     )
+
+
+class Endless:
+    """A sampler without a length that divides by the attributes of a `DistributedSampler`."""
+
+    def __init__(self, program):
+        self.rank, self.num_replicas = program.rank, program.ranks
+
+    def __iter__(self):
+        return itertools.cycle(range(self.rank, SIZE, self.num_replicas))
+
+
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_an_endless_sampler_of_a_rank_is_not_divided_again(is_alone):
+    site = Site(lambda p: p.loader(Endless(p)), Program(ranks=2), is_alone=is_alone)
+    assert sorted(flat(site.steps(last_step=SIZE // 8))) == list(range(SIZE))
+
+
+def test_a_failed_comparison_leaves_the_programs_generators_as_they_were(notices):
+    random.seed(5)
+    np.random.seed(5)
+    Site(lambda p: p.over(Streamed(None)), Program())
+    assert "data_not_compared" in notices.codes
+    assert random.random() == random.Random(5).random()
+    assert np.random.random() == np.random.RandomState(5).random()

@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
-from torch.utils.data import IterableDataset
-
 from gossamer.cluster.join.loaders.iterable_loader import (
     BatchesLoader,
     IteratorLoader,
@@ -47,7 +45,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
         run = with_rank_parts(run, user)
     is_divided = shard and not run.is_alone
     shards = shards_in(user)
-    if is_divided and isinstance(user.dataset, IterableDataset) and not user.is_plain:
+    if is_divided and not user.is_map_style and not user.is_plain:
         obstacle = group_shards(shards, user, run)
         if shards and not obstacle:
             return ShardLoader(user, run, shards)
@@ -62,7 +60,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     if user.is_plain or (is_divided and user.of_library is user.loader):  # litdata's own loader
         kind = IteratorLoader if isinstance(user.given, Iterator) else BatchesLoader
         return kind(user, run, shard=shard)
-    if not isinstance(user.dataset, IterableDataset) and length_of(user.keys) is not None:
+    if user.is_map_style and length_of(user.keys) is not None:
         with suppress(EndlessSampler):
             return MapLoader(user, run, shard=shard)
     fixed = StreamLoader(user, run, shards, shard=shard)

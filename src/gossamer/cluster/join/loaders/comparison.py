@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from gossamer.cluster.join.loaders.sampling import (
     EndlessSampler,
@@ -54,13 +54,15 @@ def sample_or_warn(read: Callable[[], DataSample | None]) -> DataSample | None:
 
 def sample_of_loader(user: UserLoader) -> DataSample:
     """Return the sample of any `DataLoader`, without a change of its position."""
-    if not isinstance(user.dataset, IterableDataset):
+    if user.is_map_style:
         with suppress(EndlessSampler):
             if length_of(user.keys) is not None:
                 return sample_of_map(user, Sampling(spare_copy(user), 0))
         with generators_kept():
             sampler = seeded(sampler_at(spare_copy(user).keys, 0, 0, rank=0), 0)
-            keys = list(itertools.islice(_unbatched(user, sampler), _KEYS_COMPARED))
+            if user.loader.batch_sampler is not None:
+                sampler = itertools.chain.from_iterable(sampler)
+            keys = list(itertools.islice(sampler, _KEYS_COMPARED))
         return sample_of_keys(user, keys[::SAMPLED], zlib.crc32(repr(_parts_of(keys)).encode()))
     if (shards := shards_in(user)) and not shards.obstacle():  # one shard is the least to read
         order = shards.count
@@ -70,10 +72,6 @@ def sample_of_loader(user: UserLoader) -> DataSample:
         order = length_of(user.dataset) or 0
         sample = sample_or_warn(lambda: sample_of_stream(spare_copy(user), _KEYS_COMPARED))
     return DataSample(order=order, parts=sample.parts if sample else {})
-
-
-def _unbatched(user: UserLoader, keys: Iterable[Any]) -> Iterable[Any]:
-    return keys if user.loader.batch_sampler is None else itertools.chain.from_iterable(keys)
 
 
 def sample_of(read: Callable[[], Iterable[Any]], among: int = SAMPLED) -> DataSample:

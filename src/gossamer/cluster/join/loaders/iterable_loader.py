@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader
 from torch.utils.data.dataloader import _DatasetKind
 
 from gossamer.cluster.join.loaders.comparison import sample_of, sample_of_loader
@@ -171,14 +171,13 @@ class UnshardedLoader(IterableLoader):
     _is_former = False  # the run began up to 0.6.0
 
     def __init__(self, user: UserLoader, run: LoaderRun, fixed: StreamLoader) -> None:
-        self._is_of_sampler = not isinstance(user.dataset, IterableDataset)
         self._is_batched = stock_name(user.keys) == BatchSampler.__name__ and not user.of_library
         super().__init__(user, run, user.batch if self._is_batched else 1, shard=True)
         self._fixed, self.former_cursor = fixed, fixed.cursor
         self.examples_per_place = fixed.site_batch // self.site_batch
         self._examples = fixed._examples and -(-fixed._examples // self.examples_per_place)
         self._drops_last, self._processes = fixed._drops_last, user.loader.num_workers
-        self._has_key_processes &= self._is_of_sampler
+        self._has_key_processes &= user.is_map_style
         self._sample = sample_of_loader(user)  # on every rank, as it may advance a hidden shuffle
 
     def sample(self) -> DataSample:
@@ -192,7 +191,7 @@ class UnshardedLoader(IterableLoader):
                 f"{sorted(ranks)} ranks; give all sites as many, or give each rank the whole stream"
             )
         self._parts = self._run.ranks if self._fixed._has_parts and len(ranks) == 1 else 1
-        self._processes = 0 if self._is_of_sampler else max(site.processes for site in sites)
+        self._processes = 0 if self._user.is_map_style else max(site.processes for site in sites)
         return self._parts, self._processes
 
     def saved_objects(self) -> dict[str, Any]:
@@ -235,7 +234,7 @@ class UnshardedLoader(IterableLoader):
         return items if self._is_batched else items[0]
 
     def _copy(self, keys: Iterable[Any], seed: int) -> Any:
-        if self._is_of_sampler:
+        if self._user.is_map_style:
             return super()._copy(keys, seed)
         if self._user.of_library is not None:  # its items are batches
             return keys
@@ -244,7 +243,7 @@ class UnshardedLoader(IterableLoader):
         return self._user.copy(_Itself(), keys, seed, settings)
 
     def _passes(self) -> Iterator[Iterable[Any]]:
-        return self._sampler_passes() if self._is_of_sampler else self._stream_passes()
+        return self._sampler_passes() if self._user.is_map_style else self._stream_passes()
 
     def _sampler_passes(self) -> Iterator[Iterable[Any]]:
         sampler = self._user.keys.sampler if self._is_batched else self._user.keys

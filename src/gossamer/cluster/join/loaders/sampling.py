@@ -6,7 +6,7 @@ import itertools
 import random
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence, Sized
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from copy import deepcopy
 from io import IOBase
 from types import GeneratorType, ModuleType
@@ -38,12 +38,11 @@ def seeded(value: Any, seed: int) -> Any:
 
 @contextmanager
 def generators_kept() -> Iterator[None]:
-    """Put the global generators of the CPU back afterwards."""
-    of_python, of_numpy = random.getstate(), np.random.get_state()
-    with torch.random.fork_rng(devices=[]):
+    """Put the global generators of the CPU back afterwards, also after an error."""
+    with torch.random.fork_rng(devices=[]), ExitStack() as stack:
+        stack.callback(random.setstate, random.getstate())
+        stack.callback(np.random.set_state, np.random.get_state())
         yield
-    random.setstate(of_python)
-    np.random.set_state(of_numpy)
 
 
 def stock_name(sampler: object) -> str | None:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Any
 
-from torch.utils.data import IterableDataset
-
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
+from gossamer.cluster.join.loaders.sampling import replicas_of
 from gossamer.cluster.join.loaders.shards import Shards
 from gossamer.cluster.join.loaders.streams import Stream, declared_length, length_of, nodes_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
@@ -30,19 +28,18 @@ class StreamLoader(PreparedLoader):
         is_split &= not run.began_before_0_7  # such a run has replaced the library's division
         self._has_parts = run.has_rank_parts or is_split
         self._stream = Stream(user, run, shard=shard)
-        self._stream.has_rank_parts = self._has_parts
+        sampler_divides = replicas_of(user.keys) == run.ranks > 1 and not run.began_before_0_7
+        self._stream.has_rank_parts = self._has_parts or sampler_divides
         self._stream.has_safe_shards = shards is not None and not shards.obstacle()
-        is_of_dataset = isinstance(user.dataset, IterableDataset)
-        self._examples = length_of(user.dataset) if is_of_dataset else None
+        self._examples = None if user.is_map_style else length_of(user.dataset)
         if shards and (shard or user.of_library is not None):
             self._examples, self.site_batch = shards.examples, shards.batch * run.ranks
         is_per_rank = is_split and length_of(user.dataset) is None  # as `with_epoch` is
         if self._examples and (run.has_rank_parts or is_per_rank):
             self._examples = max(run.of_all_ranks(self._examples)) * run.ranks
-            self._run = replace(run, num_parts=1)  # this length counts all parts already
         self._cursor_batch = user.batch * run.ranks if user.of_library is None else self.site_batch
         self._drops_last = user.loader.drop_last
-        readers = run.ranks * max(1, user.loader.num_workers * is_of_dataset)
+        readers = run.ranks * (1 if user.is_map_style else max(1, user.loader.num_workers))
         self.cursor = Cursor(run.site, run.sites * shard, readers)
 
     def saved_objects(self) -> dict[str, Any]:
@@ -54,7 +51,7 @@ class StreamLoader(PreparedLoader):
 
     def use_epochs(self) -> None:
         super().use_epochs()
-        if self._examples is None and isinstance(self._user.dataset, IterableDataset):
+        if self._examples is None and not self._user.is_map_style:
             self._examples = declared_length(self._user.dataset)
             if self._examples and not self._run.rank:
                 notify(

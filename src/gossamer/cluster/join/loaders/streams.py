@@ -22,7 +22,6 @@ from gossamer.notices import notify, notify_once
 from gossamer.utils.private import set_private
 
 BOOKMARK_EVERY = 1000  # batches
-SEEKS = "a stream with `state_dict` and enough shards, in a StatefulDataLoader, need not be"
 _UNEVEN_SHARDS_MIN = 8  # for each reader; with fewer, one more shard is too unequal a part
 _KEPT = 4  # batches that a loop may look at and draw again
 
@@ -75,7 +74,6 @@ class Stream:
         self._parts = [(run.site, run.sites if shard else 1), (run.rank, run.ranks)]
         # A newcomer reads a planned site's part, so it takes the shuffles of far later passes.
         self._first_epoch = shard * (run.site // run.sites) << 16
-        self._is_of_sampler = not isinstance(user.dataset, IterableDataset)
         self._layout = str((self._parts, user.batch, user.loader.num_workers))
         self._batches: Iterator[Any] | None = None
         self._next = 0  # the number of the batch that `_batches` yields next
@@ -86,7 +84,7 @@ class Stream:
     def has_bookmarks(self) -> bool:
         """Return whether the stream's state can be read in this process."""
         user = self._user
-        is_stateful = hasattr(user.dataset, "state_dict") and not self._is_of_sampler
+        is_stateful = hasattr(user.dataset, "state_dict") and not user.is_map_style
         is_reached = not user.loader.num_workers or hasattr(user.loader, "state_dict")
         is_plain = not (user.is_wrapped or isinstance(self._part(), _Strided))
         return is_stateful and is_reached and is_plain
@@ -108,7 +106,8 @@ class Stream:
         if number - self._next > BOOKMARK_EVERY:
             notify(
                 "stream_read_again",
-                f"{number - self._next} batches of the stream are read again; {SEEKS}",
+                f"{number - self._next} batches of the stream are read again; a stream with "
+                f"`state_dict` and enough shards, in a StatefulDataLoader, need not be",
                 severity="info",
             )
         if number > self._next:
@@ -169,7 +168,7 @@ class Stream:
         user = self._user
         if user.of_library is not None:
             return _Strided(user.of_library, *self._parts[0])
-        if self._is_of_sampler:
+        if user.is_map_style:
             part = sampler_at(user.keys, 0, self._seed)
         else:
             part = (shallow_copy if self.has_rank_parts else unsplit)(user.dataset)
@@ -186,10 +185,10 @@ class Stream:
         user, seed = self._user, self._seed
         if user.of_library is not None:
             return part
-        if self._is_of_sampler or not isinstance(part, _Strided):  # or readers shuffle alike
+        if user.is_map_style or not isinstance(part, _Strided):  # or readers shuffle alike
             for index, _ in self._parts[: 1 if self.has_rank_parts else 2]:
                 seed = seed << 16 | index
-        if self._is_of_sampler:
+        if user.is_map_style:
             return user.copy(user.dataset, part, seed)
         keys = user.keys
         if isinstance(keys, BatchSampler):

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 
 import torch
-from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampler
+from torch.utils.data import ChainDataset, DataLoader, Dataset, DistributedSampler, IterableDataset
 
 from gossamer.cluster.join.loaders.zero_loader import as_data_loader
 from gossamer.errors import ConfigError
@@ -143,6 +143,7 @@ class UserLoader:
         self.keys_name = "sampler" if self.loader.batch_sampler is None else "batch_sampler"
         self.keys: Any = getattr(self.loader, self.keys_name)
         splits = self._undo_accelerate()
+        self.is_map_style = not isinstance(self.dataset, IterableDataset)
         self.batch: int = max(1, (getattr(self.keys, "batch_size", None) or 1) // splits)
 
     def _check_not_begun(self) -> None:
