@@ -28,6 +28,7 @@ from gossamer.integrations.lightning_steps import LoopFollower, set_global_step
 from gossamer.integrations.lightning_weights import (
     averages_of,
     leave_after_last_hooks,
+    skip_statistics_epoch,
     validate_shared_model,
 )
 from gossamer.integrations.trainer_schedules import setup_optimizers
@@ -138,6 +139,8 @@ class LightningCallback:
         for average in averages_of(trainer):
             part.add_ema(average)
         leave_after_last_hooks(part, trainer)
+        if not (run.is_alone or part.data.began_before_0_7):  # a stored run keeps its length
+            skip_statistics_epoch(trainer)
         last_step, epochs = self._length(trainer)
         part.start(last_step, epochs, tokenizer=getattr(pl_module, "tokenizer", None))
         if not run.is_alone:

@@ -24,6 +24,17 @@ def averages_of(trainer: Any) -> list[AveragedModel]:
     return [value for value in held if isinstance(value, AveragedModel)]
 
 
+def skip_statistics_epoch(trainer: Any) -> None:
+    """Remove the epoch that `StochasticWeightAveraging` adds to renew batch normalisation.
+
+    That epoch has no optimizer steps, so a run would never get through it. The callback then sets
+    its average when training ends, and the run's usual warning says how to renew the statistics.
+    """
+    for callback in trainer.callbacks:
+        if hasattr(callback, "pl_module_contains_batch_norm"):
+            trainer.fit_loop.max_epochs = min(trainer.max_epochs, callback.swa_end + 1)
+
+
 def validate_shared_model(part: TrainerRun, trainer: Any) -> None:
     """Let validations see the run's shared model, unless a hook swaps other weights in."""
     swapped = part.hooks.enter_context(ExitStack())

@@ -94,6 +94,14 @@ class Ramp(pl.LightningModule):
         return torch.optim.SGD(self.parameters(), 1.0)
 
 
+class NormalisedRamp(Ramp):
+    """A module for which stochastic weight averaging adds an epoch without steps."""
+
+    def __init__(self, slope):
+        super().__init__(slope)
+        self.norm = nn.BatchNorm1d(1, affine=False)
+
+
 class Shift(pl.Callback):
     """Leaves each site with other weights."""
 
@@ -110,12 +118,12 @@ def fit(module, *callbacks):
     return module
 
 
-def at_two_sites(folder, callbacks, method=None):
+def at_two_sites(folder, callbacks, method=None, kind=Ramp):
     """Return the sites' modules and the exported weight; a step rises as far as two alone."""
 
     def train(worker):
         run = gm.join(address, worker=worker, folder=folder / "run")
-        return fit(Ramp([1.5, 2.5][worker]), *callbacks(LightningCallback(run), worker))
+        return fit(kind([1.5, 2.5][worker]), *callbacks(LightningCallback(run), worker))
 
     with (
         coordinator_and_syncers(
@@ -140,6 +148,17 @@ def test_lightnings_average_is_validated_and_saved_as_alone(order, tmp_path):
     for module in modules:
         assert module.weight.item() == saved
         assert module.validated == pytest.approx(alone.validated, abs=2)
+
+
+@pytest.mark.parametrize("kind", [Ramp, NormalisedRamp])
+def test_the_stochastic_weight_average_is_saved_as_alone(kind, tmp_path):
+    def swa():
+        return pl.callbacks.StochasticWeightAveraging(0.5, swa_epoch_start=2)
+
+    alone = fit(kind(1), swa())
+    modules, saved = at_two_sites(tmp_path, lambda ours, _: [swa(), ours], kind=kind)
+    assert saved == pytest.approx(alone.weight.item(), abs=1)  # 30; the last weight is near 60
+    assert [module.weight.item() for module in modules] == [saved] * 2
 
 
 def test_weights_that_the_last_hooks_change_are_averaged(tmp_path):
