@@ -67,3 +67,15 @@ def test_one_pruned_column_of_a_large_matrix_is_found() -> None:
     masks.renew(weights, step=2)
     ((slot, mask),) = masks.collect(weights, ALONE).items()
     assert slot == 1 and torch.equal(mask.bool(), weights[1] == 0)
+
+
+def test_layers_that_are_pruned_later_in_the_run_are_found() -> None:
+    weights, masks = {0: torch.ones(4), 1: torch.ones(4)}, ZeroMasks()
+    for step in range(10, 200, 10):
+        if step == 50:
+            weights[0][1] = 0
+        if step == 150:
+            weights[1][2] = 0
+        masks.renew(weights, step)
+    found = {slot: mask.tolist() for slot, mask in masks.collect(weights, ALONE).items()}
+    assert found == {0: [0, 1, 0, 0], 1: [0, 0, 1, 0]}

@@ -206,6 +206,20 @@ def test_a_joiner_follows_a_donor_whose_wrapper_steps_for_two_ranks() -> None:
     assert [*rates, loop.step()] == rates_at("one_cycle", [6, 9])
 
 
+def test_a_replay_steps_a_warm_up_before_the_decay_that_followed_it() -> None:
+    optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=1.0)
+    decay = schedulers.ExponentialLR(optimizer, 0.5)
+    warm_up = schedulers.LambdaLR(optimizer, lambda step: step / 4)
+    paced = PacedSchedule(UserSchedule([warm_up, decay], UserOptimizer(optimizer)))
+    for scheduler in [warm_up] * 4 + [decay] * 3:
+        paced.before_step()
+        optimizer.step()
+        scheduler.step()
+        paced.after_step()
+    assert paced.replay()
+    assert optimizer.param_groups[0]["lr"] == 0.5**3
+
+
 def test_the_programs_own_warnings_are_not_shown_again_at_each_step() -> None:
     loop = Loop("cosine")
     with warnings.catch_warnings(record=True, action="default") as shown:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 import pytorch_lightning as pl
@@ -17,6 +18,7 @@ from gossamer.cluster.join.ranks.site import ALONE
 from gossamer.cluster.join.state.ema import Ema
 from gossamer.exporting import export_run
 from gossamer.integrations import LightningCallback
+from harnesses import joining
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning's advice
@@ -159,6 +161,22 @@ def test_the_stochastic_weight_average_is_saved_as_alone(kind, tmp_path):
     modules, saved = at_two_sites(tmp_path, lambda ours, _: [swa(), ours], kind=kind)
     assert saved == pytest.approx(alone.weight.item(), abs=1)  # 30; the last weight is near 60
     assert [module.weight.item() for module in modules] == [saved] * 2
+
+
+def test_with_data_weights_the_average_is_validated_and_not_the_shared_model(tmp_path, monkeypatch):
+    swapped_in = {}
+
+    class Averaging(pl.callbacks.EMAWeightAveraging):
+        def on_validation_epoch_start(self, trainer, module):
+            super().on_validation_epoch_start(trainer, module)
+            swapped_in.setdefault(module, []).append(module.weight.item())
+
+    monkeypatch.setattr(joining, "Training", partial(gm.Training, data_weights="equal"))
+    modules, _ = at_two_sites(
+        tmp_path, lambda ours, _: [Averaging(decay=0.9), ours], gm.DiLoCo(inner_steps=3)
+    )
+    for module in modules:
+        assert len(module.validated) == 3 and module.validated == swapped_in[module]
 
 
 def test_weights_that_the_last_hooks_change_are_averaged(tmp_path):
