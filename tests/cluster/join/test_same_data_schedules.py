@@ -276,6 +276,14 @@ def test_a_site_has_the_learning_rates_of_the_program_alone(way, monkeypatch, no
     assert not notices.problems
 
 
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("way", ["phases by count", "phases by epoch", "every fifth step"])
+def test_a_phase_that_begins_within_an_epoch_is_reported(way, is_late, notices):
+    program = Program(Case(way, next(iter(kinds.counting())), is_late, 36, 2, None, range(0), None))
+    program.train(Site(program, []))
+    assert ("schedule_phase" in notices.codes) == (way == "phases by count")
+
+
 def test_the_cases_have_every_public_scheduler():
     names = {case_of(seed).kind for seed in range(CASES)}
     assert names >= {*lr.__all__, *kinds.counting(), *kinds.BY_METRIC} - {"LRScheduler"}

@@ -589,7 +589,7 @@ class SiteRun(Registration):
 
     @property
     def progress(self) -> float:
-        self._engine.rates.drift.is_over = True
+        self._engine.rates.drift.is_over = self._engine.rates.reads_progress = True
         share = self._engine.share_of_run
         return self.steps_completed / self.num_steps if share is None else share
 

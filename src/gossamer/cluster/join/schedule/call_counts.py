@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-_OVERFLOWS_MAX = 16  # first steps that a `GradScaler` may leave out
+OVERFLOWS_MAX = 16  # first steps that a `GradScaler` may leave out
 
 
 @dataclass
@@ -57,7 +57,7 @@ class CallCount:
     def is_steady(self) -> bool:
         """Whether the scheduler counts each step, from the start of the run on."""
         counts_steps = self.is_by_steps and self.period <= 1 and self.unit in (None, self.usual)
-        return counts_steps and self.first_step <= _OVERFLOWS_MAX
+        return counts_steps and self.first_step <= OVERFLOWS_MAX
 
     def add(self, calls: int, *, is_late: bool) -> None:
         """Count calls of the loop's newest step."""

@@ -27,6 +27,7 @@ from gossamer.cluster.join.schedule.schedules import EpochPlan
 from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.process.position import Position
 from gossamer.membership.protocol import RATES_REPORTED, UsedRate
+from gossamer.notices import notify
 
 _STEPS_SEEN = 3  # that show how a loop steps its schedulers
 RATES_APART = 2.0
@@ -45,9 +46,10 @@ class LoopRates:
     Attributes:
         used: the first rate of each recent round, which the coordinator compares.
         is_former: see `has_former_schedule`.
+        reads_progress: the program uses `Run.progress`.
     """
 
-    is_former = False
+    is_former = reads_progress = False
     _position: Position | None = None
     _length: RunLength | None = None
     _hooks: Sequence[RemovableHandle] = ()
@@ -82,7 +84,9 @@ class LoopRates:
             unit = 1 / float(clock.epoch_steps if clock else steps)  # as in `epoch + i / batches`
             self.schedule.time_units = {1 / steps: unit, unit: unit}
             lengths = (stated_length(each) or 0 for each in self.schedule.schedulers)
-            self._may_have_phases = min(lengths) < self._time(plan.epochs * steps - 1)
+            is_short = min(lengths) < self._time(plan.epochs * steps - 1)
+            # A lone `scheduler=` was made for the run's steps, and follows them exactly.
+            self._may_have_phases = is_short and bool(clock or self.schedule.schedulers[1:])
 
     def begin(self, inner_steps: int, position: Position | None) -> None:
         """Start to watch the loop."""
@@ -202,6 +206,20 @@ class LoopRates:
             self.schedule.after_step()
             if self._unchecked and self._steps_here >= _STEPS_SEEN:
                 self._check_length(self._unchecked, self.schedule)
+            if self.schedule.has_begun_phase and not self.reads_progress:
+                self._report_phase(self.schedule)
+
+    def _report_phase(self, schedule: PacedSchedule) -> None:
+        """Report a phase that the loop may have begun by its own count, which no run can see."""
+        steps, time = schedule.now.steps - 2, schedule.now.from_time
+        if schedule.has_clock and time > 1.2 * (steps + 1) and self._site.is_leader:
+            notify(
+                "schedule_phase",
+                f"the loop has begun to step another scheduler after {steps} steps of this site, "
+                f"which stand for about {time} of the program alone. If the loop's own count of "
+                f"steps decides that, the phase begins too late: decide it by `run.progress`",
+                severity="info",
+            )
 
     def _check_length(self, plan: EpochPlan, schedule: PacedSchedule) -> None:
         for scheduler, calls in schedule.by_steps():

@@ -15,7 +15,7 @@ from fractions import Fraction
 from functools import partial
 from typing import Any
 
-from gossamer.cluster.join.schedule.call_counts import CallCount, Progress
+from gossamer.cluster.join.schedule.call_counts import OVERFLOWS_MAX, CallCount, Progress
 from gossamer.cluster.join.schedule.scheduler_kinds import (
     count_of,
     is_at_end,
@@ -159,6 +159,13 @@ class PacedSchedule:
     def is_by_steps(self) -> bool:
         """Whether the loop calls any scheduler within its epochs."""
         return any(watched.count.is_by_steps for watched in self._watched)
+
+    @property
+    def has_begun_phase(self) -> bool:
+        """Whether the step before the newest has called a scheduler first, within an epoch."""
+        step, counts = self.now.steps - 1, [watched.count for watched in self._watched]
+        is_new = any(count.first_step == step and count.in_step + count.is_late for count in counts)
+        return is_new and step > self.now.epoch_began + OVERFLOWS_MAX * (len(counts) == 1) + 1
 
     def by_steps(self) -> list[tuple[Any, int]]:
         """Return the schedulers that the loop calls in each step, with the number of calls."""
