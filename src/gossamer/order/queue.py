@@ -55,6 +55,7 @@ class QueueSettings:
     prefetched: int = 0
     read: int = 0
     has_cursor: bool = False
+    shards: int = 0  # of a stream that the run hands out
     keeps_steps: bool = False
 
 

@@ -27,6 +27,11 @@ def first_place(shards: int) -> int:
     return -(shards + 1) * STREAM
 
 
+def shards_of(done: Ranges) -> int:
+    """Return the number of shards into which these places divide a stream; 0 if they do not."""
+    return max(0, -(done.spans[0][0] // STREAM) - 1) if done else 0
+
+
 def slot_of(place: int) -> int:
     """Return the slot of a place: `pass * shards + n`."""
     return place % STREAM // SLOT

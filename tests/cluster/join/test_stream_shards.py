@@ -5,6 +5,7 @@ import gc
 import os
 import threading
 from collections import Counter
+from dataclasses import replace
 from statistics import mean
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ from torch.utils.data import DataLoader, default_collate
 import gossamer as gm
 from gossamer.cluster.join.loaders import LoaderRun, prepared_loader
 from gossamer.cluster.process.position import DataPlan, Position, reads_by_cursor
+from gossamer.order.division import Division
 from gossamer.order.ledger import DataLedger, Sites
 from harnesses import sharded_streams
 from harnesses.lockstep_ranks import LockstepRun
@@ -43,7 +45,8 @@ class Site:
             batching=loader.batching(), size=loader.site_batch, prefetched=loader.prefetched_steps,
             steps=run.steps, rounds=run.steps // H, inner_steps=H, is_by_epochs=False,
             is_asynchronous=True, shares_data=True, shards=loader.dealt_shards,
-            former_cursor=loader.former_cursor,
+            former_cursor=loader.former_cursor, former_shards_max=loader.former_shards_max,
+            examples_per_place=loader.examples_per_place,
         )  # fmt: skip
         self.position = Position(
             data_plan.by_cursor() if is_of_0_5 else data_plan, lambda told: told()
@@ -86,7 +89,7 @@ class Site:
         position.follow(position.take_entry(), self.replica.steps_completed)
         if position.begin_turn(1, self.round):
             batch = next(self.batches)["n"].tolist()
-            assert len(batch) == BATCH and self.loader.count_step() == self.loader.site_batch
+            assert len(batch) == BATCH and self.loader.count_step() == position.data_plan.size
             self.unmerged += batch
             self.num_steps += 1
             position.advance()
@@ -184,6 +187,20 @@ def test_a_resumed_run_says_so_if_its_stream_is_now_read_whole(make, notices, mo
     monkeypatch.setattr("datasets.__version__", "99.0")
     resumed = Run(make, 5 * STEPS // 2, run.sites[0].save())
     assert resumed.train().keys() == ALL.keys() and "data_changed" in notices.codes
+
+
+@pytest.mark.parametrize("make", ["datasets", "webdataset"], indirect=True)
+@pytest.mark.parametrize("in_group", [4, 100], ids=["larger groups", "read whole"])
+def test_a_run_of_0_6_keeps_its_groups_of_shards(make, in_group, notices, monkeypatch):
+    measure, first = "gossamer.cluster.join.loaders.shard_loader.measure_group_size", Division.of
+    with monkeypatch.context() as former:
+        former.setattr(Division, "of", lambda *given: replace(first(*given), version=0))
+        former.setattr(measure, lambda *_: 2)
+        run = Run(make)
+        kept, state = run.train(25).copy(), run.sites[0].save()
+    monkeypatch.setattr(measure, lambda *_: in_group)
+    assert kept + Run(make, state=state).train() == ALL
+    assert "former_shards" in notices.codes and "data_changed" not in notices.codes
 
 
 def test_sites_of_unequal_speed_keep_the_order_of_an_unshuffled_stream():

@@ -236,6 +236,7 @@ class Registration(Run):
             shares_data=loader is not None and loader.cursor is None,
             cursor=None if loader is None else loader.cursor,
             former_cursor=None if loader is None else loader.former_cursor,
+            former_shards_max=0 if loader is None else loader.former_shards_max,
             shards=0 if loader is None else loader.dealt_shards,
             has_ranks=self._site.size > 1,
             keeps_steps=self._method.makes_own_steps or self._method.num_syncers > 0,

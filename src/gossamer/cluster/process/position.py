@@ -22,7 +22,7 @@ from gossamer.order.messages import Claim, DataRequest, Grant
 from gossamer.order.queue import AsynchronousQueue, QueueSettings, StepQueue
 from gossamer.order.ranges import NONE, Ranges, Spans
 from gossamer.order.shares import share
-from gossamer.order.stream_places import STREAM, StreamRequest, first_place
+from gossamer.order.stream_places import STREAM, StreamRequest, first_place, shards_of
 from gossamer.training.replica import Replica
 
 ENDLESS = 1 << 40  # more steps or examples than any run has
@@ -40,6 +40,7 @@ class DataPlan:
         cursor: of a loader whose examples only this site reads.
         former_cursor: takes its place in a run that has begun with cursors, as up to 0.5.0.
         shards: of a stream that the run hands out.
+        former_shards_max: the most groups of shards with which a run of 0.6.0 can go on.
         counts_batches: a place is a batch of unknown size.
         examples_per_place: more than 1 if a place is a batch, or an item of each rank's part.
         has_ranks: the site has several processes.
@@ -57,10 +58,24 @@ class DataPlan:
     cursor: Cursor | None = None
     former_cursor: Cursor | None = None
     shards: int = 0
+    former_shards_max: int = 0
     keeps_steps: bool = False
     counts_batches: bool = False
     examples_per_place: int = 1
     has_ranks: bool = False
+
+    def by_shards(self, count: int) -> DataPlan:
+        """Return the plan of a run that has begun with so many groups of shards."""
+        unit = self.examples_per_place  # a place in a shard is always one example
+        batching = replace(
+            self.batching,
+            examples=min(ENDLESS, unit * self.batching.examples),
+            sizes=tuple(unit * size for size in self.batching.sizes),
+            is_interleaved=False,
+            readers=(),
+        )
+        size = unit * self.size
+        return replace(self, batching=batching, size=size, shards=count, examples_per_place=1)
 
     def by_cursor(self) -> DataPlan:
         """Return the plan of a run that has begun with cursors."""
@@ -70,6 +85,22 @@ class DataPlan:
         return replace(
             self, batching=batching, cursor=self.former_cursor, shares_data=False, shards=0
         )
+
+
+def _as_begun(plan: DataPlan, saved: Mapping[str, Any]) -> DataPlan:
+    """Return the plan with the division of a stream that an earlier release has stored."""
+    done = Ranges.of(saved["done"])
+    if has_cursors(done):
+        return plan.by_cursor()
+    count = 0 if saved["division"].get("version") else shards_of(done)
+    if count in (0, plan.shards) or count > plan.former_shards_max:
+        return plan
+    notify(
+        "former_shards",
+        f"this run began before 0.7.0, and keeps reading its stream in {count} separate parts; "
+        f"to mix the data as the program does alone, start a new run from its weights",
+    )
+    return plan.by_shards(count)
 
 
 def reads_by_cursor(label: Mapping[str, Any]) -> bool:
@@ -116,9 +147,8 @@ class Position:
         self, replica: Replica, round_index: int, connect: Callable[[Account], DataClaims]
     ) -> None:
         """Continue from the state that the replica has. Raises `ConfigError` for other data."""
-        plan, saved = self.data_plan, replica.schedule.get(ORDER)
-        if saved and has_cursors(Ranges.of(saved["done"])):
-            plan = self.data_plan = plan.by_cursor()
+        saved = replica.schedule.get(ORDER)
+        plan = self.data_plan = _as_begun(self.data_plan, saved) if saved else self.data_plan
         old = division_from_json(saved["division"]).batching if saved else plan.batching
         is_same = saved and old.examples == plan.batching.examples
         if plan.is_by_epochs and not is_same and old.examples < ENDLESS:
@@ -178,6 +208,7 @@ class Position:
             "last_step": last_step,
             "read": self._read_at_entry(claim.division.skipped_steps, division.skipped_steps),
             "has_cursor": plan.cursor is not None,
+            "shards": plan.shards,
         }
         is_regular = ends_at_multiples(round_index, claim.step, plan.inner_steps)
         self._origin = (0, 0) if is_regular else (round_index, claim.step)
@@ -344,6 +375,8 @@ class Position:
         run_step = entry.pop("run_step", None)
         if entry:
             self._origin = tuple(entry.pop("origin"))
+            if entry["shards"]:
+                plan = self.data_plan = plan.by_shards(entry["shards"])
             settings = QueueSettings(
                 **entry | {"division": division_from_json(entry["division"])},
                 size=plan.size,
@@ -355,7 +388,7 @@ class Position:
             self.queue, self._round = kind(settings, self._ask), None
             if settings.has_cursor:
                 self.data_plan = plan.by_cursor()
-            elif shards := plan.shards:
+            elif shards := settings.shards:
                 sites = settings.division.stride
                 # A calm synchronous run is repeatable. Sites of unequal speed keep the order.
                 lanes = range(sites) if plan.is_asynchronous else [settings.site % sites]

@@ -67,7 +67,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     # A lone reader of a stream without shards resumes from its bookmarks.
     seeks = run.sites == 1 and not (shards and shards.count > 1) and fixed.saved_objects()
     if is_divided and not seeks:
-        return UnshardedLoader(user, run, fixed)
+        return UnshardedLoader(user, run, ShardLoader(user, run, shards) if shards else fixed)
     if is_divided and run.site:
         notify(
             "stream_repeated",

@@ -165,7 +165,7 @@ class UnshardedLoader(IterableLoader):
     """The loader of a stream that each site reads whole, or of an endless sampler.
 
     Args:
-        fixed: reads a fixed part for each rank, as runs that began before 0.6.0 do.
+        fixed: reads as a stored run does: by fixed parts before 0.6.0, and then by shards.
     """
 
     _is_former = False  # the run began up to 0.6.0
@@ -173,8 +173,9 @@ class UnshardedLoader(IterableLoader):
     def __init__(self, user: UserLoader, run: LoaderRun, fixed: StreamLoader) -> None:
         self._is_batched = stock_name(user.keys) == BatchSampler.__name__ and not user.of_library
         super().__init__(user, run, user.batch if self._is_batched else 1, shard=True)
-        self._fixed, self.former_cursor = fixed, fixed.cursor
+        self._fixed, self.former_cursor = fixed, fixed.cursor or fixed.former_cursor
         self.examples_per_place = fixed.site_batch // self.site_batch
+        self.former_shards_max = fixed.former_shards_max
         self._examples = fixed._examples and -(-fixed._examples // self.examples_per_place)
         self._drops_last, self._processes = fixed._drops_last, user.loader.num_workers
         self._has_key_processes &= user.is_map_style
@@ -205,14 +206,20 @@ class UnshardedLoader(IterableLoader):
         if not (queue.settings.division.version or self._is_former):
             self._is_former, self._first = True, None
             self._items.close()
-        if not queue.settings.has_cursor:
-            return super()._fetch(queue, epoch, first)
-        ahead = self._ahead(queue, epoch, first)
-        return ((step, self._fixed.batch_at(queue, number)) for number, step in ahead)
+        return (self._former_reader(queue) or super())._fetch(queue, epoch, first)
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
-        self._fixed.accumulate = self.accumulate
-        return (self._fixed._count if queue.settings.has_cursor else super()._count)(queue, step)
+        return (self._former_reader(queue) or super())._count(queue, step)
+
+    def _beyond_end(self) -> Iterator[Any]:
+        assert self._queue is not None
+        return (self._former_reader(self._queue) or super())._beyond_end()
+
+    def _former_reader(self, queue: StepQueue) -> StreamLoader | None:
+        """Return `fixed` at the loop's position, if the run began with its way of reading."""
+        fixed = self._fixed
+        fixed.accumulate, fixed._num_trained = self.accumulate, self._num_trained
+        return fixed if queue.settings.has_cursor or queue.settings.shards else None
 
     def use_epochs(self) -> None:
         super().use_epochs()

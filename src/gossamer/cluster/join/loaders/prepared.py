@@ -73,7 +73,8 @@ class PreparedLoader(DataLoader[Any], ABC):
         shown_length: what `len` gives for now, in place of the site's share.
         cursor: of examples that only this site reads; None if any site can train them.
         parts_per_place: the ranks' parts of which each place stands for one item.
-        former_cursor, dealt_shards, counts_batches, examples_per_place: see `DataPlan`.
+        former_cursor, former_shards_max, dealt_shards, counts_batches, examples_per_place: see
+            `DataPlan`.
     """
 
     accumulate = optimizer_steps = site_batch = examples_per_place = parts_per_place = 1
@@ -81,7 +82,7 @@ class PreparedLoader(DataLoader[Any], ABC):
     shown_length: int | None = None
     cursor: Cursor | None = None
     former_cursor: Cursor | None = None
-    dealt_shards = 0
+    dealt_shards = former_shards_max = 0
     _examples: int | None
     _drops_last: bool
     _is_by_epochs = _is_closed = _is_interleaved = _has_run = False

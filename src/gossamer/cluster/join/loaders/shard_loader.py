@@ -42,7 +42,7 @@ def group_shards(shards: Shards | None, user: UserLoader, run: LoaderRun) -> str
     size = measure_group_size(shards, user.loader)
     if shards.count < (needed := size * (_SHUFFLED_LEAST if shards.is_shuffled else _SHARDS_LEAST)):
         return f"it mixes {size} of its {shards.count} shards, so dividing it would take {needed}"
-    shards.count //= size
+    shards.in_group = size
     return None
 
 
@@ -62,7 +62,9 @@ class ShardLoader(StreamLoader):
 
     def __init__(self, user: UserLoader, run: LoaderRun, shards: Shards) -> None:
         super().__init__(user, run, shards, shard=True)
-        self._shards, self._groups = shards, shards.count
+        self._shards, self._groups = shards, shards.count // shards.in_group
+        # litdata's chunks were never grouped, and those of its mixtures cannot be opened.
+        self.former_shards_max = 0 if shards.library == "litdata" else shards.count
         self.cursor, self.former_cursor = None, self.cursor
         self._supply: StreamSupply | None = None  # that the readers and batches are of
         self._readers: ShardReaders | None = None
@@ -97,6 +99,7 @@ class ShardLoader(StreamLoader):
         run, shards = self._run, self._shards
         if not queue.settings.division.version:
             shards.use_former_order()
+            shards.form_groups(queue.settings.shards, processes=1)
         choose = partial(_choose, shards, run.seed, queue.settings.division.stride)
         seed = hash((run.seed, run.site, run.rank, queue.settings.step))
         self._supply, self._batches = supply, {}

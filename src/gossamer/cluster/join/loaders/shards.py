@@ -35,7 +35,7 @@ class Shards(ABC):
     library: str
     tested: tuple[str, ...]  # the library's versions
     examples: int | None
-    count, buffer, interleaved = 0, 0, 1
+    count, in_group, buffer, interleaved = 0, 1, 0, 1
     is_shuffled = is_in_order = is_split = False
 
     def __init__(self, user: UserLoader) -> None:
