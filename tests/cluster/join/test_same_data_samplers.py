@@ -374,8 +374,9 @@ def test_parts_are_found_in_examples_of_any_class():
     assert trained(make, Program(ranks=2)) == list(range(SIZE))
 
 
-def test_examples_without_anything_to_compare_give_a_warning(notices):
-    Site(lambda p: p.over([object()] * 8), Program(ranks=2))
+@pytest.mark.parametrize("example", [object(), {"image": object(), "mask": 1}])
+def test_examples_without_anything_to_compare_give_a_warning(example, notices):
+    Site(lambda p: p.over([example] * 8), Program(ranks=2))
     assert notices.codes == ["ranks_not_compared"]
 
 

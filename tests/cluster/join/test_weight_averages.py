@@ -78,6 +78,13 @@ def test_a_decay_that_cannot_be_set_is_printed_once(notices):
     assert all("`decay ** 4`, such as 0.9960 for 0.999" in text for text in notices.problems)
 
 
+def test_an_ema_that_stores_the_complement_keeps_its_decay(notices):
+    average = Shadow(nn.Linear(1, 1))
+    average.share = 1 - average.decay
+    Ema(average).keep_horizon(1, 4, ALONE)
+    assert average.decay == DECAY and notices.codes == ["ema_decay"]
+
+
 class Ramp(pl.LightningModule):
     """A weight that rises by `slope` in each step, and notes where it was validated."""
 

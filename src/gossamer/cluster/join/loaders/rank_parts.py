@@ -36,7 +36,7 @@ def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
             "this run began before 0.7.0 and keeps its division of the data, in which each rank "
             "skips some of its own part; to train all examples, start a new run from its weights",
         )
-    elif not sample.parts and not run.rank:
+    elif all(len(set(values)) == 1 for values in sample.parts.values()) and not run.rank:
         notify(
             "ranks_not_compared",
             "the ranks' examples cannot be compared, so the run assumes that each rank has the "

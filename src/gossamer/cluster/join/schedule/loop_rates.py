@@ -24,10 +24,11 @@ from gossamer.cluster.join.schedule.schedule_clock import ScheduleClock
 from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
 from gossamer.cluster.join.schedule.scheduler_kinds import stated_length
 from gossamer.cluster.join.schedule.schedules import EpochPlan
+from gossamer.cluster.join.schedule.watched_scheduler import take_new_scheduler
 from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.process.position import Position
 from gossamer.membership.protocol import RATES_REPORTED, UsedRate
-from gossamer.notices import notify
+from gossamer.notices import notify, notify_once
 
 _STEPS_SEEN = 3  # that show how a loop steps its schedulers
 RATES_APART = 2.0
@@ -201,6 +202,7 @@ class LoopRates:
         if not self._sees_optimizer:  # this may be the next step's rate: compare it with its like
             self._note_rate(0.5)
         self._step += 1
+        self._check_new_schedulers()
         self._steps_here += 1
         if self.schedule is not None:
             self.schedule.after_step()
@@ -208,6 +210,17 @@ class LoopRates:
                 self._check_length(self._unchecked, self.schedule)
             if self.schedule.has_begun_phase and not self.reads_progress:
                 self._report_phase(self.schedule)
+
+    def _check_new_schedulers(self) -> None:
+        """Warn of a scheduler that the loop has made after its first step."""
+        for optimizer in self._optimizer.optimizers if self._optimizer and self._position else ():
+            name = take_new_scheduler(optimizer)
+            if name and self._steps_here and self._site.is_leader:
+                notify_once(
+                    "scheduler_made_late",
+                    f"the loop has made a {name} during the run, which counts only this site's "
+                    f"calls and is not restored; make it before, and give it to `run.prepare`",
+                )
 
     def _report_phase(self, schedule: PacedSchedule) -> None:
         """Report a phase that the loop may have begun by its own count, which no run can see."""

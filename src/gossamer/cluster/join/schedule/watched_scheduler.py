@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from numbers import Real
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
+from torch.optim.lr_scheduler import LRScheduler
 
 from gossamer.cluster.join.schedule.call_counts import CallCount, Progress
 from gossamer.cluster.join.schedule.scheduler_kinds import accepts, needs_metric, stepping_method
 
 _watched: WeakValueDictionary[tuple[int, str], WatchedScheduler] = WeakValueDictionary()
+_newest: WeakKeyDictionary[object, str] = WeakKeyDictionary()  # a scheduler's class, by optimizer
 
 
 class WatchedScheduler:
@@ -99,6 +101,24 @@ class WatchedScheduler:
         count.offset = counted - now.steps
         if abs(count.offset) > 1:  # the loop's count has begun with a phase, or before this site
             count.offset = 0 if has_clock and counted > 2 else counted - now.from_time - 1
+
+
+def take_new_scheduler(optimizer: object) -> str | None:
+    """Return the class of a PyTorch scheduler that an optimizer has got since the last call."""
+    _hook_constructor()
+    return _newest.pop(optimizer) if optimizer in _newest else None
+
+
+@cache
+def _hook_constructor() -> None:
+    construct = LRScheduler.__init__
+
+    @wraps(construct)
+    def _hooked(self: Any, optimizer: Any, *args: Any, **named: Any) -> None:
+        construct(self, optimizer, *args, **named)
+        _newest[optimizer] = type(self).__name__
+
+    LRScheduler.__init__ = _hooked  # type: ignore[method-assign]
 
 
 def _hook_class(kind: type, name: str) -> None:

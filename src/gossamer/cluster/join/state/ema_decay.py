@@ -54,8 +54,12 @@ def decay_of(ema: object) -> Decay | None:
     """Return an EMA's decay; None if it is out of reach, as in the code of the loop."""
     held = getattr(ema, "__dict__", {})
     if not isinstance(ema, AveragedModel):
-        found = [name for name in _ATTRIBUTES if type(held.get(name)) is float]
-        return Decay(ema, found[0], held[found[0]]) if found and 0 < held[found[0]] < 1 else None
+        numbers = {name: value for name, value in held.items() if type(value) is float}
+        found = next((name for name in _ATTRIBUTES if 0 < numbers.get(name, 0) < 1), None)
+        # An EMA that has stored `1 - decay` would not follow the attribute.
+        if found is None or any(1 - held[found] == numbers[n] for n in numbers.keys() - {found}):
+            return None
+        return Decay(ema, found, held[found])
     for name, make in _FUNCTIONS.items():
         if getattr(held[name], "__qualname__", "").startswith(f"{make.__name__}."):
             decay = inspect.getclosurevars(inspect.unwrap(held[name])).nonlocals.get("decay")
