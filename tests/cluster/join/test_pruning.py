@@ -33,7 +33,9 @@ def test_exactly_the_weights_that_all_sites_prune_are_zero(
                 optimizer.zero_grad()
                 (model(torch.eye(WIDTH)) - worker).square().mean().backward()
                 optimizer.step()
-                if run.steps_completed >= 3:
+                if run.steps_completed >= (
+                    26 if ranks > 1 else 3
+                ):  # late: after the regular searches
                     model.weight.data[list(second_rows if worker else range(6))] = 0
                 run.step(1.0)
         return model.weight.detach()

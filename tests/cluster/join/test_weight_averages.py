@@ -85,6 +85,30 @@ def test_an_ema_that_stores_the_complement_keeps_its_decay(notices):
     assert average.decay == DECAY and notices.codes == ["ema_decay"]
 
 
+class SavesDecay:
+    """An EMA whose state has its decay, as diffusers' does."""
+
+    def __init__(self):
+        self.decay = DECAY
+
+    def state_dict(self):
+        return dict(vars(self))
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def test_a_program_saves_its_own_decay(notices):
+    ema = Ema(average := SavesDecay())
+    for step in range(2):
+        ema.keep_horizon(step, 4, ALONE)
+        with ema.writing():
+            assert average.state_dict() == {"decay": DECAY}
+        assert average.decay == DECAY**4
+    ema.restore_decays()
+    assert vars(average) == {"decay": DECAY} and not notices.problems
+
+
 class Ramp(pl.LightningModule):
     """A weight that rises by `slope` in each step, and notes where it was validated."""
 

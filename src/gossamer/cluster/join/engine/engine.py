@@ -510,7 +510,7 @@ class UserEngine:
             ends = self._is_stopped or self._turns.outcome is not None or self._is_overwritten
             if self.site.size > 1 or not ends:
                 return True
-        self._zeros.renew(self.values.tensors(), self.steps_here)
+        self._note_zeros()
         self._end_turn()
         return self.wait()
 
@@ -533,11 +533,18 @@ class UserEngine:
         """End the turn without its remaining steps, and wait as `step` does."""
         self._turn_goes_on = False
         if self._num_done:
-            self._zeros.renew(self.values.tensors(), self.steps_here)
+            self._note_zeros()
         if self.replica.rounds_passed is not None:
             self.replica.rounds_passed = self.rounds_completed + 1
         self._end_turn()
         return self.wait()
+
+    def _note_zeros(self) -> None:
+        last_step = math.inf if self.length is None else self.length.num_steps
+        if self.position is not None and self.position.queue is not None:
+            last_step = self.position.queue.settings.last_step
+        steps_left = last_step - self.replica.steps_completed
+        self._zeros.renew(self.values.tensors(), self.steps_here, steps_left)
 
     def _advance(self) -> None:
         """Advance the run's step after one of the loop's, and the schedule with it."""

@@ -117,7 +117,8 @@ class Ema:
             stride = max(1.0, self._stride) if name in self._of_trainer else self._stride
             if decay is not None and decay.raise_to(steps_alone * stride):
                 continue
-            del self._decays[name]
+            if decay := self._decays.pop(name):
+                decay.restore()
             if steps_alone > 1:
                 notify_of_site(
                     site,
@@ -130,7 +131,8 @@ class Ema:
     def restore_decays(self) -> None:
         """Give the EMAs the program's own decays again."""
         for decay in filter(None, self._decays.values()):
-            decay.raise_to(1)
+            decay.restore()
+        self._decays.clear()
 
     def end(self) -> None:
         """Remember the run's result for `undo_updates`."""
@@ -162,6 +164,8 @@ class Ema:
         self.steps = int(tensors.get(EMA_STEPS, 0))
         for name, held in self._objects.items():
             held.load_state_dict(_mapped(written, name, held.state_dict()))
+            if self._run_step is not None and (decay := self._decays.get(name)):
+                decay.write()
 
 
 def _mapped(change: Callable[[str, Any], object], name: str, value: Any) -> Any:

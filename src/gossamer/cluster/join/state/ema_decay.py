@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 from torch.optim.swa_utils import AveragedModel, get_ema_avg_fn, get_ema_multi_avg_fn
 
@@ -28,21 +29,41 @@ class Decay:
         make: returns the attribute's value for a decay.
     """
 
-    ema: object
+    ema: Any
     attribute: str
     alone: float
     make: Callable[[float], object] = float
 
     def __post_init__(self) -> None:
         self._written = getattr(self.ema, self.attribute)
+        has_state = hasattr(type(self.ema), "state_dict")
+        self._is_in_state = has_state and self.attribute in self.ema.state_dict()
 
     def raise_to(self, power: float) -> bool:
         """Set the decay to a power of the program's; return False if the program has changed it."""
         if getattr(self.ema, self.attribute) != self._written:
             return False
         self._written = self.make(self.alone**power)
-        setattr(self.ema, self.attribute, self._written)
+        self.write()
         return True
+
+    def write(self) -> None:
+        """Give the EMA the run's decay, as after it has loaded a state."""
+        setattr(self.ema, self.attribute, self._written)
+        if self._is_in_state:
+            self.ema.state_dict = self._state_alone
+
+    def restore(self) -> None:
+        """Leave the EMA as the program has made it."""
+        self.raise_to(1)
+        if self._is_in_state:
+            vars(self.ema).pop("state_dict", None)
+
+    def _state_alone(self) -> dict[str, Any]:
+        """Return the state with the program's decay, as a restart would raise the run's again."""
+        state = dict(type(self.ema).state_dict(self.ema))
+        state.pop("state_dict", None)  # if the state is all attributes
+        return state | {self.attribute: self.alone}
 
 
 def is_uniform(average: object) -> bool:

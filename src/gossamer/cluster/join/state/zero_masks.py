@@ -35,9 +35,10 @@ class ZeroMasks:
         self._arrival: Any = None  # the device's event for that
 
     @as_one_call
-    def renew(self, weights: Mapping[int, Tensor], step: int) -> None:
+    def renew(self, weights: Mapping[int, Tensor], step: int, steps_left: float = math.inf) -> None:
         """Note the zeros of the parameters, by slot, without waiting for their device."""
-        if step >= self._next_search and self._found is None:
+        is_due = step >= self._next_search or steps_left <= _SEARCH_EVERY_STEPS
+        if is_due and self._found is None:
             self._next_search = step + _SEARCH_EVERY_STEPS
             flags = [_sample(weight).all() for weight in weights.values()]
             is_dense = torch.stack([flag.to(flags[0].device) for flag in flags])
