@@ -144,6 +144,13 @@ def _signal_handlers_are_restored() -> Iterator[None]:
             signal.signal(number, handler)
 
 
+@pytest.fixture(autouse=True)
+def _accumulation_is_by_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep Trainers in threads apart: with one shared state, each would skip the other's steps."""
+    if (state := sys.modules.get("accelerate.state")) is not None:
+        monkeypatch.setattr(state.GradientState, "_shared_state", state.ThreadLocalSharedDict())
+
+
 def pytest_runtest_setup() -> None:
     """Give a test that sets no seed the same weights in every run, whatever ran before it."""
     torch.default_generator.manual_seed(0)

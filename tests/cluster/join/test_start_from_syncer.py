@@ -45,6 +45,8 @@ def test_a_run_resumes_with_other_workers_and_inner_steps(tmp_path: Path) -> Non
                 sites.stop()
         sites.end()
         sites.check()
-        summary = json.loads((tmp_path / "run/worker-000/summary.json").read_text())
-        assert sites.trained(2) and summary["train_loss"] < 0.2  # from about 1
+        # One site's last round may have a single batch.
+        summaries = tmp_path.glob("run/worker-*/summary.json")
+        losses = [json.loads(path.read_text())["train_loss"] for path in summaries]
+        assert sites.trained(2) and sum(losses) / len(losses) < 0.2  # from about 1
         assert "starts again from" not in sites.output()  # the syncer has kept its merges

@@ -280,6 +280,7 @@ class SiteRun(Registration):
             self._engine.position = Position(
                 self._data_plan(), self._site.broadcast, self._site.gather
             )
+        self._engine.rates.is_of_trainer = self._concludes
         self._fit_schedules(self._engine.rates)
         data = self._declared_data
         self._engine.has_whole_data = None if data is None else data.is_shared

@@ -47,10 +47,11 @@ class LoopRates:
     Attributes:
         used: the first rate of each recent round, which the coordinator compares.
         is_former: see `has_former_schedule`.
+        is_of_trainer: a Trainer steps the schedulers, which therefore have no phases.
         reads_progress: the program uses `Run.progress`.
     """
 
-    is_former = reads_progress = False
+    is_former = is_of_trainer = reads_progress = False
     _position: Position | None = None
     _length: RunLength | None = None
     _hooks: Sequence[RemovableHandle] = ()
@@ -87,7 +88,8 @@ class LoopRates:
             lengths = (stated_length(each) or 0 for each in self.schedule.schedulers)
             is_short = min(lengths) < self._time(plan.epochs * steps - 1)
             # A lone `scheduler=` was made for the run's steps, and follows them exactly.
-            self._may_have_phases = is_short and bool(clock or self.schedule.schedulers[1:])
+            is_exact = self.is_of_trainer or not (clock or self.schedule.schedulers[1:])
+            self._may_have_phases = is_short and not is_exact
 
     def begin(self, inner_steps: int, position: Position | None) -> None:
         """Start to watch the loop."""
