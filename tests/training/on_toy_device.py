@@ -284,7 +284,9 @@ def test_a_default_device_changes_no_simulation(device: str, tmp_path: Path) -> 
     """With a codec, votes, letters, a donor's state, and a checkpoint that is read again."""
     for method in (gm.DiLoCo(inner_steps=2, codec="int4"), gm.DecoupledDiLoCo(inner_steps=2)):
         saved = {"checkpoint_every": 1, "checkpoint_dir": tmp_path / method.name}
-        expected = run(method, "cpu", task=TinyMLP(), rounds=5, faults=CRASH)
+        # With checkpoints too, as a returning learner keeps the optimizer state on its disk.
+        on_cpu = saved | {"checkpoint_dir": tmp_path / f"{method.name}-cpu"}
+        expected = run(method, "cpu", task=TinyMLP(), rounds=5, faults=CRASH, **on_cpu)
         with default_device("toy"):
             whole = run(method, device, task=TinyMLP(), rounds=5, faults=CRASH, **saved)
             last = max(saved["checkpoint_dir"].glob("round-*"))

@@ -193,7 +193,7 @@ async def test_a_checkpoint_counts_at_a_signal_only_when_it_is_written(tmp_path:
     _, replica, state = trained(job)
     for is_full in (True, False):
         process = WorkerProcess(job, ProcessLink("127.0.0.1:1"))
-        process._syncers = Mock()
+        process._member = Mock(**{"view.return_value.running_syncers.return_value": ()})
         process._saver = process.shutdown.saver = saver_in(tmp_path)
         process._replica, process._in_method = replica, True
         state.rounds_completed = process.progress.rounds_completed = 1
