@@ -57,6 +57,7 @@ from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.migrations.checkpoints import is_unsealed
+from gossamer.migrations.schedules import CALLS
 from gossamer.migrations.states import upgrade_state
 from gossamer.notices import notify
 from gossamer.runtime.identity.description import check_model
@@ -86,7 +87,8 @@ CODEC_VERSION = 5  # of a state with the optional fields of a codec's difference
 ORDER_VERSION = 6  # of a worker's with its account of the data order
 MERGES_VERSION = 7  # of a syncer's with kinds of merges, and of a worker's with these keys:
 _SINCE_MERGES = {"buffers_sent", "stale_steps", "speedup_percent", "step_factor"}
-VERSIONS = tuple(range(SCHEMA_VERSION, MERGES_VERSION + 1))
+CALLS_VERSION = 8  # of a worker's with its schedulers' calls, or a data order that has a version
+VERSIONS = tuple(range(SCHEMA_VERSION, CALLS_VERSION + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.final_model`
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
@@ -127,10 +129,10 @@ class Snapshot(NamedTuple):
             document["schema_version"] = KEPT_VERSION
         if has_optional_fields(state):
             document["schema_version"] = CODEC_VERSION
-        if ORDER in replica.schedule:
-            document["schema_version"] = ORDER_VERSION
         if _SINCE_MERGES & {*document["state"], *replica.schedule}:
             document["schema_version"] = MERGES_VERSION
+        if {ORDER, CALLS} & {*replica.schedule}:
+            document["schema_version"] = CALLS_VERSION
         return cls(state.rounds_completed, tensors, document)
 
     @classmethod
