@@ -200,7 +200,10 @@ def test_a_launched_run_changes_what_it_is_told_and_keeps_its_rule(tmp_path: Pat
     assert event["round"] == 3
     assert set(event["changes"]) == {"method.inner_steps", "train.learning_rate", "train.rounds"}
     assert {part.process["version"] for part in read_tapes(run)} == {1, 2}
-    assert cli.run(["replay", str(run)]) == 0
+    out = tmp_path / "out"
+    cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the processor
+    replayed, ended = (load_file(folder / "workers.safetensors") for folder in (out, run))
+    torch.testing.assert_close(replayed, ended)
 
 
 @each_release

@@ -93,7 +93,7 @@ def tape_simulations(monkeypatch: pytest.MonkeyPatch, taped: Taped) -> None:
             taped.killed(self.peer_id)
             raise
 
-    async def taped_process(self: syncers.Syncers, place: int) -> Crash:
+    async def taped_process(self: syncers.Syncers, place: int, *, is_new: bool) -> Crash:
         def make(*args: Any, boundary: Boundary, **options: Any) -> WorkerContext:
             async def counted(ctx: WorkerContext, state: MethodState) -> None:
                 await boundary(ctx, state)
@@ -107,7 +107,7 @@ def tape_simulations(monkeypatch: pytest.MonkeyPatch, taped: Taped) -> None:
 
         with ExitStack() as process:
             monkeypatch.setattr(syncers, "new_context", make)
-            crash = await run_process(self, place)
+            crash = await run_process(self, place, is_new=is_new)
         taped.killed(place)
         return crash
 

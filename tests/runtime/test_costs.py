@@ -213,7 +213,8 @@ def test_state_that_is_said_to_equal_the_parameters_does(monkeypatch: pytest.Mon
     monkeypatch.setattr(SimWorker, "_boundary", watched)
     for name in METHODS:
         method = build_method(name, {"inner_steps": 2})
-        simulate(method=method, task=TinyMLP(), workers=3, rounds=3, measure=Measure(every=0))
+        workers = 6 if name == "a2cid2" else 3  # with three, only rounding moves its companion
+        simulate(method=method, task=TinyMLP(), workers=workers, rounds=3, measure=Measure(every=0))
     # A worker that its server does not answer in time goes on from elsewhere.
     says["AsyncWorkerState.anchor"] = True
     assert {key: all(equal) for key, equal in seen.items()} == says

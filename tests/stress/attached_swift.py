@@ -1,7 +1,7 @@
 """Unedited `swift sft` with its own ZeRO-2 file, on two sites of two ranks, one of which is killed.
 
     pip install ms-swift 'deepspeed<0.19' '.[deepspeed]'
-    python tests/stress/attached_swift.py [--folder FOLDER]
+    python tests/stress/attached_swift.py --folder runs/swift
 
 ms-swift divides the data over the ranks with a sampler of its own. To show that the run still
 trains every example, each has a word of its own, whose embedding must have moved in the saved
