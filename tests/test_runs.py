@@ -136,6 +136,7 @@ def test_both_forms_of_simulate_take_the_same_arguments() -> None:
     assert public.pop("out") is None and inner.pop("cuts_averages")  # for plans alone
     assert inner.pop("founding") is None  # for recipes alone
     assert inner.pop("best_file") is None  # in the folder `out`
+    assert inner.pop("as_programs") is False  # for comparisons with programs' runs
     assert public == inner
 
 
