@@ -206,14 +206,17 @@ class UnshardedLoader(IterableLoader):
         if not (queue.settings.division.version or self._is_former):
             self._is_former, self._first = True, None
             self._items.close()
-        return (self._former_reader(queue) or super())._fetch(queue, epoch, first)
+        former = self._former_reader(queue)
+        return former._fetch(queue, epoch, first) if former else super()._fetch(queue, epoch, first)
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
-        return (self._former_reader(queue) or super())._count(queue, step)
+        former = self._former_reader(queue)
+        return former._count(queue, step) if former else super()._count(queue, step)
 
     def _beyond_end(self) -> Iterator[Any]:
         assert self._queue is not None
-        return (self._former_reader(self._queue) or super())._beyond_end()
+        former = self._former_reader(self._queue)
+        return former._beyond_end() if former else super()._beyond_end()
 
     def _former_reader(self, queue: StepQueue) -> StreamLoader | None:
         """Return `fixed` at the loop's position, if the run began with its way of reading."""
