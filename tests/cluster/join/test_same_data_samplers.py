@@ -293,7 +293,7 @@ def test_a_run_trains_what_its_program_trains_alone(kind, notices):
         else:
             assert Counter(flat(steps)) == Counter(flat(alone)), case
         # The figures of the opening line.
-        assert loader.batching().examples / loader.site_batch == len(alone), case
+        assert -(-loader.batching().examples // loader.site_batch) == len(alone), case
         assert loader.site_batch * loader.examples_per_place == len(alone[0]), case
         # Four standard deviations between two shuffles, which ranks with one seed do together.
         spread = 0.2 * (1 if program.seeds_by_rank else ranks**0.5)

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 
+from gossamer.cluster.join.loop_exit import keeping_process_group
 from gossamer.cluster.join.ranks import process_group
 from gossamer.cluster.join.ranks.process_group import GroupSite
 from gossamer.errors import RunFailed
@@ -31,6 +32,18 @@ def test_a_failure_names_the_variable(
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "missing0")
     with pytest.raises(RunFailed, match=r"set GLOO_SOCKET_IFNAME .* it is 'missing0' here$"):
         GroupSite(group)
+
+
+def test_runs_that_end_in_any_order_leave_a_group_destroyable(monkeypatch) -> None:
+    destroyed = []
+    monkeypatch.setattr(dist, "destroy_process_group", destroyed.append)
+    runs = [keeping_process_group() for _ in range(2)]
+    for run in runs:
+        run.__enter__()
+    for run in runs:
+        run.__exit__(None, None, None)
+    dist.destroy_process_group()
+    assert destroyed == [None]
 
 
 def test_a_long_wait_names_it_too(

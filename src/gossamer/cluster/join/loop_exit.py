@@ -74,11 +74,11 @@ def _exit_codes() -> list[object]:
 @contextmanager
 def keeping_process_group() -> Iterator[None]:
     """Put off `dist.destroy_process_group()` to the block's end: the run's end needs it."""
-    destroy, later = dist.destroy_process_group, ExitStack()
+    destroy, later, is_inside = dist.destroy_process_group, ExitStack(), True
 
     def put_off(group: dist.ProcessGroup | None = None) -> None:
         is_clean = sys.exception() is None or is_clean_exit(sys.exception())
-        if group is None and is_clean and dist.destroy_process_group is put_off:
+        if group is None and is_clean and is_inside:
             later.pop_all()
             later.callback(destroy)
         else:
@@ -89,7 +89,8 @@ def keeping_process_group() -> Iterator[None]:
         try:
             yield
         finally:
-            dist.destroy_process_group = destroy
+            # A run in another thread may put `put_off` back, which must then destroy at once.
+            dist.destroy_process_group, is_inside = destroy, False
 
 
 class ExitHandler:

@@ -221,7 +221,7 @@ class UnshardedLoader(IterableLoader):
     def _former_reader(self, queue: StepQueue) -> StreamLoader | None:
         """Return `fixed` at the loop's position, if the run began with its way of reading."""
         fixed = self._fixed
-        fixed.accumulate, fixed._num_trained = self.accumulate, self._num_trained
+        fixed.stand_in_for(self)
         return fixed if queue.settings.has_cursor or queue.settings.shards else None
 
     def use_epochs(self) -> None:

@@ -64,6 +64,10 @@ class StreamLoader(PreparedLoader):
         for number, step in self._ahead(queue, epoch, first):
             yield step, self.batch_at(queue, number)
 
+    def stand_in_for(self, loader: PreparedLoader) -> None:
+        """Take over the counts of the loader that the loop iterates."""
+        self.accumulate, self._num_trained = loader.accumulate, loader._num_trained
+
     def batch_at(self, queue: StepQueue, number: int) -> Any:
         """Return a batch by its number since the queue's beginning."""
         self._stream.has_safe_shards |= not queue.settings.division.version  # as up to 0.6.0
