@@ -151,7 +151,7 @@ class TrainerRun:
 
     @property
     def position(self) -> str:
-        """How far the run is, for messages."""
+        """The run's progress in words, for messages."""
         return self.run._position() if is_site(self.run) else f"{self.step} steps"
 
     @property

@@ -18,7 +18,7 @@ from gossamer.training.turn import Write
 
 
 class State(Enum):
-    """Where a fragment is in its cycle of merges. Training goes on in all states."""
+    """The state of a fragment in its cycle of merges. Training goes on in all states."""
 
     TRAINING = "training"  # no merge is under way
     REQUESTED = "requested"  # a pull waits for enough steps, or for the version that it names
@@ -98,7 +98,7 @@ class FragmentRecord:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the learner is working on the fragment, so that pulls and updates must wait."""
+        """Return whether the learner works on the fragment, so that pulls and updates must wait."""
         return self.state in (State.COPYING, State.APPLYING)
 
     def enter(self, state: State) -> None:

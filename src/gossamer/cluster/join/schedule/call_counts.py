@@ -55,7 +55,7 @@ class CallCount:
 
     @property
     def is_steady(self) -> bool:
-        """Whether the scheduler counts each step, from the start of the run on."""
+        """Return whether the scheduler counts each step, from the start of the run on."""
         counts_steps = self.is_by_steps and self.period <= 1 and self.unit in (None, self.usual)
         return counts_steps and self.first_step <= OVERFLOWS_MAX
 

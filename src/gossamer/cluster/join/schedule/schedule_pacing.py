@@ -157,12 +157,12 @@ class PacedSchedule:
 
     @property
     def is_by_steps(self) -> bool:
-        """Whether the loop calls any scheduler within its epochs."""
+        """Return whether the loop calls any scheduler within its epochs."""
         return any(watched.count.is_by_steps for watched in self._watched)
 
     @property
     def has_begun_phase(self) -> bool:
-        """Whether the step before the newest has called a scheduler first, within an epoch."""
+        """Return whether a scheduler got its first call in the previous step, within an epoch."""
         step, counts = self.now.steps - 1, [watched.count for watched in self._watched]
         is_new = any(count.first_step == step and count.in_step + count.is_late for count in counts)
         return is_new and step > self.now.epoch_began + OVERFLOWS_MAX * (len(counts) == 1) + 1
