@@ -114,6 +114,8 @@ class Encoding:
         needs_origin: it does so in gossip.
         origin: `MethodState.codec_origin` [P], from the first round on; pass it to mixes of
             parameters. None without a codec.
+        keeps_error: a learner leaves the rounding error of an answer in its weights.
+        keeps_error_down: a syncer adds the rounding error of an update to its next outer step.
     """
 
     codec: str = PLAIN
@@ -124,6 +126,8 @@ class Encoding:
     has_points: bool = False
     needs_origin: bool = False
     origin: Tensor | None = None
+    keeps_error: bool = False
+    keeps_error_down: bool = False
 
     @property
     def is_exact(self) -> bool:

@@ -139,6 +139,7 @@ class DecoupledDiLoCo(OuterMethod):
     name: ClassVar[str] = "decoupled_diloco"
     since_later: ClassVar[tuple[str, ...]] = (
         *OuterMethod.since_later,
+        "former_rules",
         "merge_every",
         "merge_norm",
         "syncers_at",
@@ -165,6 +166,11 @@ class DecoupledDiLoCo(OuterMethod):
         le=PAPER_FRAGMENTS,
         description="set by a resumed run that was begun before 0.6.0: the number of fragments "
         "that it keeps in place of the one for the model's size; 0: none",
+    )
+    former_rules: bool | None = Field(
+        None,
+        description="set by a resumed run that was begun before 0.7.0: it keeps whole tensors in "
+        "its fragments, and the outer step and step factor that it began with",
     )
     fragmentation: Scheme = Field(
         "balanced",
