@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.syncers.precision import codec_of_payload
 from gossamer.mixing.merge import CANCELLED, relative_weights
 from gossamer.outer.fused import fused_add_
 from gossamer.training.layout import BLOCK_VALUES, cut_slices, gather, merge, new_like, temporary
@@ -45,10 +46,17 @@ _SQUARES_LEAST = 1e-24  # in a smaller sum, squares that have vanished in fp32 m
 
 def payload_readers(payloads: Sequence[Tensor], codec: str, like: Tensor) -> list[SpanReader]:
     """Return readers of vectors such as `like`, of which those in bytes have a block codec."""
-    found = block_codec_of(codec)
-    decode = None if found is None else found.span_decoder(like)
+
+    @cache  # payloads share a decoder's memory
+    def decoder_of(name: str) -> Callable[[Tensor, slice], Tensor]:
+        found = block_codec_of(name)
+        assert found is not None
+        return found.span_decoder(like)
+
     return [
-        partial(decode, given) if decode and given.dtype is torch.uint8 else given.__getitem__
+        partial(decoder_of(codec_of_payload(given, codec, like.numel())), given)
+        if given.dtype is torch.uint8
+        else given.__getitem__
         for given in payloads
     ]
 

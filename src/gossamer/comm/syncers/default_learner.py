@@ -20,8 +20,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
+import torch
 from torch import Tensor
 
+from gossamer.comm.coding import Coding
 from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
 from gossamer.comm.syncers.fragment_record import (
@@ -43,6 +45,7 @@ from gossamer.comm.syncers.messages import (
     send,
 )
 from gossamer.comm.syncers.outage import OutageWatch
+from gossamer.comm.syncers.precision import deserves_precision, is_overdue, precise_codec
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.mixing.final_model import ROUNDS_KEPT_MAX
@@ -71,6 +74,7 @@ class DefaultLearner(Learner):
         self._copying: list[FragmentRecord] = []  # in the order in which their answers began
         self._has_suspect = False
         self._is_idle = False  # it waits for its last merge
+        self._is_last_round = False
         self._steps_here = 0  # since the method began
         self._has_work = asyncio.Event()
         self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
@@ -85,6 +89,7 @@ class DefaultLearner(Learner):
         self._turn_began = 0  # `state.step` at its start
 
     async def train(self, round_index: int) -> None:
+        self._is_last_round = round_index + 1 == self.ctx.num_rounds
         await self._buffers.send()
         await self._train_round()
         await self._merge_rest(round_index + 1)
@@ -357,9 +362,12 @@ class DefaultLearner(Learner):
                     await self._send(record, answer.weights)
 
     async def _send(self, record: FragmentRecord, weights: Tensor) -> None:
-        payload = await self._payload_of(self.fragments[record.index], weights)
-        answer = record.answer
+        answer, part = record.answer, self.fragments[record.index]
         assert answer is not None
+        if self.ctx.encoding.keeps_error:
+            payload = await self.ctx.compute(self._round, part, weights, self._codec_for(answer))
+        else:
+            payload = await self._payload_of(part, weights)
         self._send_answer(answer.pull.sender, answer.message, payload)
         if answer.message.version >= answer.pull.version:  # no merge takes work on an older one
             self.state.residuals[f"{SENT}{record.index}"] = weights
@@ -367,6 +375,29 @@ class DefaultLearner(Learner):
         record.answer = answer.weights = None
         record.enter(State.SENT)
         record.release()
+
+    def _codec_for(self, answer: PendingAnswer) -> str:
+        """Return the run's codec, or the precise one for a last or overdue merge that needs it."""
+        ctx, pull, period = self.ctx, answer.pull, self.rule.schedule.period
+        usual = self.state.merge_gaps.get(str(pull.part), 0)
+        # Only its own steps are many for a straggler, whom more bits would delay further.
+        steps = min(answer.message.steps, pull.step - pull.version)
+        is_last = self._is_idle or (self._is_last_round and not self.length.steps_left())
+        is_special = is_last or is_overdue(steps, usual_steps=usual, round_steps=period)
+        is_precise = is_special and deserves_precision(
+            steps, usual_steps=usual, wanted_steps=self._interval, run_steps=ctx.num_rounds * period
+        )
+        if is_precise and answer.message.tokens:
+            return precise_codec(ctx.encoding.codec, self.fragments[pull.part].numel)
+        return ctx.encoding.codec
+
+    def _round(self, part: Fragment, weights: Tensor, codec: str) -> Tensor:
+        """Return an answer's payload, and change the copied `weights` to what the syncer gets."""
+        vector = Coding(codec).of(weights)
+        if weights.is_meta:
+            return vector.encode(weights)
+        with torch.inference_mode():  # the loop may have made the copy in that mode
+            return vector.round_step(gather(self.state.anchor, part.slices))
 
     # -------------------------------------------------------------------------------------- updates
 
@@ -431,6 +462,8 @@ class DefaultLearner(Learner):
                 state.stale_steps = self.rule.schedule.period
             replaced = update.replaced or self._unmerged_work(p)
             self._settle(self.fragments[p], update.merged_tokens, replaced)
+            if self.ctx.encoding.keeps_error and state.versions[p]:  # first merges come early
+                state.merge_gaps[str(p)] = update.version - int(state.versions[p])
             state.versions[p] = update.version
             record.end_merge(carried_steps=int(state.steps[p]))
             record.release()

@@ -32,6 +32,7 @@ from gossamer.comm.syncers.messages import (
     read_all,
     send,
 )
+from gossamer.comm.syncers.precision import precise_codec
 from gossamer.comm.syncers.shards import Merging
 from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import (
@@ -49,6 +50,7 @@ UPDATES = {update.kind: update for update in (ExactUpdate, StepUpdate, EmptyUpda
 """The messages that `StepReceiver` takes, by kind."""
 
 _UNSENT = "unsent"  # in `residuals`: a step's payload, as a merge is saved before it is sent
+KEPT_ERROR = "error."  # in `residuals`; smaller than one update, so bf16 has digits enough
 _CHECKSUMS = 2**61 - 1  # a prime, so that a header's number depends on all bits
 
 
@@ -73,7 +75,13 @@ def _checksum(values: Tensor) -> int:
 
 
 class UpdateSender:
-    """A syncer's updates to its learners, with a codec or without."""
+    """A syncer's updates to its learners, with a codec or without.
+
+    Attributes:
+        is_precise: the merge under way is precise; see `gossamer.comm.syncers.precision`.
+    """
+
+    is_precise = False
 
     def __init__(
         self,
@@ -97,12 +105,24 @@ class UpdateSender:
             self._step(part.slices, delta)
             return
         state, encoding = self._state, self._ctx.encoding
-        codec = block_codec_of(encoding.codec_down)
+        name = encoding.codec_down
+        if self.is_precise and encoding.keeps_error_down:
+            name = precise_codec(name, part.numel)
+        codec = block_codec_of(name)
         if codec is not None and has_blocks(delta) and not encoding.feeds_back_down:
             state.residuals[_UNSENT], result = self._round_by_blocks(part, delta, codec)
         else:
-            state.residuals[_UNSENT], result = self._round_at_once(part, delta)
+            state.residuals[_UNSENT], result = self._round_at_once(part, delta, name)
         state.unsent = [int(state.versions[part.index]), result]
+
+    def _kept_error(self, part: Fragment, like: Tensor) -> Tensor | None:
+        """Return what rounding has taken from a fragment's steps so far, if the run keeps that."""
+        residuals, name = self._state.residuals, f"{KEPT_ERROR}{part.index}"
+        if not self._ctx.encoding.keeps_error_down or like.is_meta:
+            residuals.pop(name, None)  # as after a resume with another codec
+        elif name not in residuals:
+            residuals[name] = torch.zeros_like(like, dtype=torch.bfloat16)
+        return residuals.get(name)
 
     @as_one_call
     def _round_by_blocks(
@@ -114,22 +134,30 @@ class UpdateSender:
         blocks = codec.pieces_of(delta)
         positions = cut_slices(part.slices, [block.numel() for block in blocks])
         starts, steps = (new_like(blocks[0]) for _ in range(2))
+        kept = self._kept_error(part, delta)
+        errors = [None] * len(blocks) if kept is None else codec.pieces_of(kept)
 
-        def step_of(block: Tensor, slices: Sequence[slice]) -> Tensor:
+        def step_of(block: Tensor, slices: Sequence[slice], error: Tensor | None) -> Tensor:
             views, step = list(views_of(weights, slices)), steps[: block.numel()]
             start = torch.cat(views, out=starts[: block.numel()])
             self._step(slices, block)
-            return torch.sub(start, torch.cat(views, out=step) if views[1:] else views[0], out=step)
+            torch.sub(start, torch.cat(views, out=step) if views[1:] else views[0], out=step)
+            if error is not None:
+                error.copy_(step.add_(error))
+            return step
 
-        rounded = codec.encode_pieces(map(step_of, blocks, positions), delta, payload, rounds=True)
-        for step, slices in zip(rounded, positions, strict=True):
+        exact = map(step_of, blocks, positions, errors)
+        rounded = codec.encode_pieces(exact, delta, payload, rounds=True)
+        for step, slices, error in zip(rounded, positions, errors, strict=True):
+            if error is not None:
+                error.sub_(step)
             values = weights[slices[0]] if len(slices) == 1 else step
             digest.add(torch.sub(starts[: step.numel()], step, out=values))
             if values is step:
                 scatter(weights, slices, values)
         return payload, digest.checksum % _CHECKSUMS
 
-    def _round_at_once(self, part: Fragment, delta: Tensor) -> tuple[Tensor, int]:
+    def _round_at_once(self, part: Fragment, delta: Tensor, codec: str) -> tuple[Tensor, int]:
         """Take the outer step as it is decoded; return its payload, and its result's checksum."""
         state, encoding = self._state, self._ctx.encoding
         before = gather(state.point, part.slices)
@@ -142,7 +170,14 @@ class UpdateSender:
                 state.residuals[name] = torch.zeros_like(values)
             error = state.residuals[name]
             error.copy_(values.add_(error))
-        payload = Coding(encoding.codec_down).of(values).round_step(before)
+        vector = Coding(codec).of(values)
+        if (kept := self._kept_error(part, values)) is None:
+            payload = vector.round_step(before)
+        else:
+            kept.copy_(torch.sub(before, values, out=values).add_(kept))
+            payload = vector.encode(values)
+            kept.sub_(vector.decode(payload, values))
+            torch.sub(before, values, out=values)
         if error is not None:
             error.sub_(values)
         scatter(state.point, part.slices, values)

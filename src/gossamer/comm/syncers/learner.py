@@ -64,6 +64,8 @@ class LearnerState(MethodState):
         stale_steps: steps until its buffers count in a final model, after overwritten work.
         speedup_percent: `Replica.speedup` in the newest pull; 0 before the first.
         buffers_sent: by chunk of the buffers, what `LearnerBuffers` knows of its last message.
+        merge_gaps: by fragment, the global steps between its last two merges; only where the
+            learner keeps its rounding errors.
     """
 
     update_base: ClassVar[str] = "anchor"
@@ -89,6 +91,7 @@ class LearnerState(MethodState):
     stale_steps: int = field(default=0, metadata=OPTIONAL)
     speedup_percent: int = field(default=0, metadata=OPTIONAL)
     buffers_sent: dict[str, dict[str, int]] = field(default_factory=dict, metadata=OPTIONAL)
+    merge_gaps: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
 
     def records(self) -> Iterator[FragmentRecord]:
         """Yield the fragments' records as `store` has left them."""

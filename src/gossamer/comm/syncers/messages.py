@@ -16,9 +16,10 @@ from typing import Any, ClassVar, Self, TypeVar
 
 from torch import Tensor
 
-from gossamer.codec import encoded
-from gossamer.comm.coding import AS_IS, Coding
+from gossamer.codec import PLAIN, encoded
+from gossamer.comm.coding import Coding
 from gossamer.comm.syncers.letters import LOST, NOTHING, Letter, LetterContext, Mail
+from gossamer.comm.syncers.precision import codec_of_payload
 from gossamer.comm.traffic import CONTROL, PAYLOAD, Traffic
 from gossamer.errors import PayloadCorrupt
 from gossamer.notices import notify
@@ -44,6 +45,7 @@ class Message:
     part: int = 0  # usually a fragment's index
     payload: Tensor = NOTHING
     sender: int = -1  # set on receipt
+    is_precise: bool = False  # set by `decode`; see `gossamer.comm.syncers.precision`
 
     def header(self) -> tuple[int, ...]:
         """Return the subclass's fields as they are sent."""
@@ -127,10 +129,13 @@ async def decode(
     """
     if message is None:
         return None
-    usual = AS_IS if message.is_exact else Coding(_codec_of(ctx, message.sender))
+    codec = PLAIN if message.is_exact else _codec_of(ctx, message.sender)
+    if ctx.encoding.keeps_error_down if message.sender in ctx.syncers else ctx.encoding.keeps_error:
+        usual, codec = codec, codec_of_payload(message.payload, codec, like.numel())
+        message = replace(message, is_precise=codec != usual)
 
     def decoded(payload: Tensor) -> Tensor:
-        vector = (coding or usual).of(like)
+        vector = (coding or Coding(codec)).of(like)
         return vector.accept(payload) if lazily and vector.goes_by_blocks else vector.read(payload)
 
     try:

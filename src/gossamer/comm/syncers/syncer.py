@@ -25,6 +25,7 @@ from gossamer.comm.syncers.merge_policy import MergePolicy
 from gossamer.comm.syncers.messages import Answer
 from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
 from gossamer.comm.syncers.overlap import OverlappedPulls
+from gossamer.comm.syncers.precision import codec_of_payload
 from gossamer.comm.syncers.reports import Pulled, Reports, warn_of_restoring
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import ByFragment, ByLearner
@@ -213,6 +214,12 @@ class SyncerFragments:
         has_shared_data = self._ctx.data_weights is None
         self._may_be_apart = steps > APART_STEPS and has_shared_data and kind == MergeKind.OVERDUE
         self._share = self._share_of(given, pulled.part) if kind == MergeKind.LAST else 1.0
+        # Learners that round their answers have weighed the cost of precision already.
+        self._updates.is_precise = (
+            any(answer.is_precise for answer in given)
+            if self._ctx.encoding.keeps_error
+            else kind != MergeKind.USUAL
+        )
         return given
 
     def _share_of(self, answers: Sequence[Answer], part: Fragment) -> float:
@@ -271,7 +278,7 @@ class SyncerFragments:
             delta = new_like(like)
             merge_by_blocks(readers, weights, part.tensors, is_direct, rows, out=delta)
         else:
-            values = [Coding(self._codec).of(like).values_of(given) for given in payloads]
+            values = [self._values_of(given, like) for given in payloads]
             delta = merge_fragment(values, weights, part.tensors, is_direct, rows)
         if self._share != 1 and not delta.is_meta:
             delta = delta * self._share
@@ -281,7 +288,11 @@ class SyncerFragments:
         if self._subtracts_in_merge(part):
             return payload
         values = gather(self._state.point, part.slices)
-        return values.sub_(Coding(self._codec).of(values).values_of(payload))
+        return values.sub_(self._values_of(payload, values))
+
+    def _values_of(self, payload: Tensor, like: Tensor) -> Tensor:
+        codec = codec_of_payload(payload, self._codec, like.numel())
+        return Coding(codec).of(like).values_of(payload)
 
     def conclude(self, pulled: Pulled, merged: list[tuple[int, int]]) -> bool:
         """Record a merge of these tokens and steps; return whether its result is to be sent now."""
