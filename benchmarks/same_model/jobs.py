@@ -1,0 +1,78 @@
+"""A large model merges less often than a small one, so benchmarks are timed as one of five jobs.
+
+Each job has one syncer, which shares the link of site 0.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import gossamer as gm
+from gossamer.tasks.models.llama import SHAPES, LlamaShape
+
+LLAMA_8B = LlamaShape(
+    vocab_size=128_256,
+    dim=4096,
+    num_layers=32,
+    num_heads=32,
+    num_kv_heads=8,
+    ffn_dim=14_336,
+    tie_embeddings=False,
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Job:
+    """A training run of a real size.
+
+    Attributes:
+        ranks: the GPUs of each site.
+        bits_per_s: the bandwidth of each site's link, in each direction.
+        steps: the steps of all sites together.
+        lora: the rank of the adapters; None: all weights are trained.
+    """
+
+    sites: int
+    bits_per_s: float
+    shape: LlamaShape = LLAMA_8B
+    ranks: int = 8
+    steps: int = 2000
+    step_s: float = 4.0
+    lora: int | None = None
+
+    def tensor_shapes(self) -> list[tuple[int, int]]:
+        """Return the shapes of the trained matrices."""
+        model, dim = self.shape, self.shape.dim
+        attention = [(dim, dim), (model.head_dim * model.num_kv_heads, dim)] * 2
+        matrices = (attention + [(model.ffn_dim, dim)] * 3) * model.num_layers
+        if self.lora:
+            return [(self.lora, side) for matrix in matrices for side in matrix]
+        return [(model.vocab_size, dim)] * (1 if model.tie_embeddings else 2) + matrices
+
+    @property
+    def parameters(self) -> int:
+        """The number of trained parameters."""
+        return sum(rows * columns for rows, columns in self.tensor_shapes())
+
+    def method(self, changes: dict[str, Any] | None = None) -> gm.Method:
+        """Return the default method, with its syncer at site 0."""
+        return gm.build_method("recommended", {"syncers_at": "sites", **(changes or {})})
+
+    def network(self) -> gm.Network:
+        """Return the sites' links."""
+        return gm.Network(bandwidth=f"{self.bits_per_s:.0f}bit/s", latency="20ms")
+
+    def timing(self, speeds: tuple[float, ...] | None = None) -> gm.Timing:
+        """Return the timing with which a model of any size merges as this job's model does."""
+        ranks = {"ranks": self.ranks} if "ranks" in gm.Timing.model_fields else {}  # since 0.7.0
+        return gm.Timing(step_time=self.step_s, parameters=self.parameters, speeds=speeds, **ranks)
+
+
+JOBS = {
+    "A": Job(sites=2, bits_per_s=10e9),
+    "B": Job(sites=2, bits_per_s=1e9),
+    "C": Job(sites=4, bits_per_s=1e9),
+    "D": Job(sites=4, bits_per_s=50e6, ranks=1, lora=16),
+    "E": Job(sites=8, bits_per_s=1e9, shape=SHAPES["llama-1.5b"], steps=8 * 60_000, step_s=1.0),
+}
