@@ -18,7 +18,7 @@ import torch
 from gossamer.codec import codec_of
 from gossamer.errors import ConfigError
 
-CODECS = ["bf16", "int8", "int4", "int2", "int1", "e3m0", "topk:0.01"]
+CODECS = ["bf16", "int8", "int4", "int2", "int1", "e3m0", "ternary", "topk:0.01"]
 SHORTEST_S = 0.02  # of a measurement, so that the clock's resolution does not matter
 
 

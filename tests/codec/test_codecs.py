@@ -15,8 +15,8 @@ from gossamer.errors import ConfigError, EncodingError
 from harnesses.tiers import by_tier
 
 NAMES = ["fp32", "bf16", "fp16", "int8", "int4", "int2", "int1", "e3m0", "topk:0.1", "topk:1",
-         "int4:8", "int8:256", "e3m0:16"]  # fmt: skip
-PACKED = [name for name in NAMES if name.startswith(("int", "e3m0"))]
+         "int4:8", "int8:256", "e3m0:16", "ternary", "ternary:15"]  # fmt: skip
+PACKED = [name for name in NAMES if name.startswith(("int", "e3m0", "ternary"))]
 
 numbers = st.floats(width=32, allow_nan=False, allow_infinity=False, min_value=-60000.0,
                     max_value=60000.0)  # fmt: skip
@@ -56,7 +56,7 @@ def test_the_stated_error_bound_and_size_hold(values: torch.Tensor) -> None:
 @given(scale=st.sampled_from([2.0**126, 2.0**100, 2.0**-100, 2.0**-126]), seed=st.integers(0, 99))
 def test_the_bound_holds_at_the_ends_of_the_range(scale: float, seed: int) -> None:
     values = (torch.rand(50, generator=torch.Generator().manual_seed(seed)) * 2 - 1) * scale
-    for codec in map(codec_of, ["int8", "int4", "int2", "int1", "e3m0", "topk:0.2"]):
+    for codec in map(codec_of, ["int8", "int4", "int2", "int1", "e3m0", "ternary", "topk:0.2"]):
         error = (roundtrip(codec, values).double() - values.double()).abs()
         assert bool((error <= codec.error_bound(values).double()).all()), codec
 

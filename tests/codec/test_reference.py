@@ -117,7 +117,7 @@ def test_the_default_type_changes_nothing(kind: str) -> None:
 
 
 def test_only_the_cpu_works_in_pieces() -> None:
-    codec = blocks.IntegerCodec("int8", 8, 1024, torch.bfloat16)
+    codec = blocks.IntegerCodec("int8", 1024, torch.bfloat16, bits=8)
     numel = 3 * blocks._PIECE
     for device, count in (("cpu", 3), ("meta", 1)):
         parts = [torch.empty(size, device=device) for size in (numel, numel // 1024, numel)]

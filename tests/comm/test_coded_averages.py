@@ -28,7 +28,7 @@ from gossamer.testing import run_workers
 from gossamer.training.settings import Training
 from harnesses.tiers import by_tier
 
-CODECS = ("fp32", "bf16", "fp16", "int8", "int4", "int2", "int1", "e3m0", "topk:0.1")
+CODECS = ("fp32", "bf16", "fp16", "int8", "int4", "int2", "int1", "e3m0", "ternary", "topk:0.1")
 WITH_BOUND = {"bf16": 2**-8, "fp16": 2**-11, "int8": 1.01 / 254, "int4": 1.01 / 14, "e3m0": 1 / 3}
 
 

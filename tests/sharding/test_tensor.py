@@ -137,7 +137,8 @@ def test_checksums_do_not_depend_on_the_cuts(group: ShardGroup, dtype: torch.dty
 
 @pytest.mark.matrix
 @pytest.mark.parametrize(
-    "name", ["fp32", "bf16", "int8", "int4", "int4:64", "int2", "e3m0", "topk:0.01", "topk:1"]
+    "name",
+    ["fp32", "bf16", "int8", "int4", "int4:64", "int2", "e3m0", "ternary", "topk:0.01", "topk:1"],
 )
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_codecs_do_not_depend_on_the_cuts(group: ShardGroup, name: str, dtype: torch.dtype) -> None:

@@ -164,7 +164,7 @@ HYPERPARAMETERS: dict[str, dict[str, Any]] = {
     "local_mixvr": {},
     "a2cid2": {},
     "sgp": {"codec": "int8"},
-    "eager_diloco": {},
+    "eager_diloco": {"codec": "ternary:15"},
     "sparseloco": {"overlap": True, "norm_ratio_max": 1.05},
     "async_diloco": {},
     "decoupled_diloco": {"due_steps": 1, "codec_down": "int8"},

@@ -7,13 +7,15 @@
 | `int8`, `int4` | 8, 4; 16 per block of 1024 | 1/254, 1/14 of the block's largest, and 1 % of it |
 | `e3m0` | 4; 32 per block of 256 | a third of the value, or 1/128 of the block's largest |
 | `int2`, `int1` | 2, 1; 16 per block of 1024 | 1/3, 1 of the block's largest: they fail |
+| `ternary` | 1.6; 16 per block of 320 | 0.81 of the block's largest; in norm, below the block's |
 | `topk:SHARE` | 64 per value kept | the values left out |
 
 Blocks of another size are written "int4:256".
 
-`base` has the interface, `floats`, `blocks` and `sparse` the codecs, `registry` and `payloads` find
-them by name, `sharded` applies them to a site's vectors, `logarithm` encodes a joiner's moments,
-and `chunks` SparseLoCo's messages. May import `training`, `sharding` and `errors`.
+`base` has the interface, `floats`, `blocks`, `ternary` and `sparse` the codecs, `registry` and
+`payloads` find them by name, `sharded` applies them to a site's vectors, `logarithm` encodes a
+joiner's moments, and `chunks` SparseLoCo's messages. May import `training`, `sharding` and
+`errors`.
 """
 
 from gossamer.codec.base import Codec

@@ -1,7 +1,6 @@
 """Block codecs: integers or a 4-bit float for each value, and a scale for each block.
 
-A payload is all scales, then all codes; within a byte the first value has the lowest bits. Each
-block is scaled by its largest magnitude, so that one outlier costs precision in its block only.
+A payload is all scales, then all codes. An outlier costs precision in its own block only.
 
 On the CPU a long vector is worked on in pieces that stay in the cache, so that it does not pass
 through main memory for each operation. Comparisons, `where` and indexing are kept away from single
@@ -44,7 +43,7 @@ def _number(value: float, dtype: torch.dtype = torch.int16) -> Tensor:
     return torch.tensor(value, dtype=dtype, device="cpu")
 
 
-class _Scratch:
+class Scratch:
     """Memory for the work on pieces of one shape [blocks, block]; reused, it stays in the cache."""
 
     def __init__(self, device: torch.device, shape: tuple[int, ...]) -> None:
@@ -73,17 +72,17 @@ class _Scratch:
 
 
 @lru_cache(maxsize=16)
-def _host_scratch(thread: int, is_inference: bool, shape: tuple[int, ...]) -> _Scratch:
-    return _Scratch(torch.device("cpu"), shape)
+def _host_scratch(thread: int, is_inference: bool, shape: tuple[int, ...]) -> Scratch:
+    return Scratch(torch.device("cpu"), shape)
 
 
-def _scratches(device: torch.device) -> Callable[[tuple[int, ...]], _Scratch]:
+def _scratches(device: torch.device) -> Callable[[tuple[int, ...]], Scratch]:
     """Return a function from a piece's shape to scratch memory, valid until the next piece.
 
     On the host a thread's payloads share it, as each would push the others' out of the cache.
     """
     if device.type != "cpu":
-        return cache(partial(_Scratch, device))
+        return cache(partial(Scratch, device))
     return lambda shape: _host_scratch(
         threading.get_ident(), torch.is_inference_mode_enabled(), shape
     )
@@ -91,43 +90,27 @@ def _scratches(device: torch.device) -> Callable[[tuple[int, ...]], _Scratch]:
 
 @dataclass(frozen=True)
 class BlockCodec:
-    """Codes of `bits` a value, with one scale for each `block` values.
+    """A short code for each value, with one scale for each `block` values.
 
     Args:
         name: as recipes write it.
-        bits: 1, 2, 4 or 8.
-        block: values that share a scale; a multiple of 8.
+        block: values that share a scale; their codes fill whole bytes.
         scale_dtype: the number type of the scales.
     """
 
     name: str
-    bits: int
     block: int
     scale_dtype: torch.dtype
 
+    @property
     @abstractmethod
-    def scales_of(self, largest: Tensor) -> Tensor:
-        """Return fp32 scales for blocks with these largest magnitudes, exact in `scale_dtype`."""
-
-    def divisors_of(self, scales: Tensor) -> Tensor:
-        """Return what `codes_of` divides the values of blocks with these scales by."""
-        return scales
-
-    @abstractmethod
-    def codes_of(self, rows: Tensor, divisors: Tensor, work: Tensor) -> Tensor:
-        """Codes, uint8 below 2^bits, of `rows` [blocks, block] with `divisors` [blocks, 1].
-
-        `work` is contiguous scratch memory with the shape and type of `rows`.
-        """
-
-    @abstractmethod
-    def levels(self) -> Tensor:
-        """The value of each code at scale 1, fp32 [2^bits]."""
+    def values_per_byte(self) -> int:
+        """The number of codes in a byte."""
 
     def num_bytes(self, numel: int) -> int:
-        """Return a payload's size: `bits` a value, rounded up to a byte, and a scale a block."""
+        """Return a payload's size: the codes, rounded up to a byte, and a scale a block."""
         num_blocks = -(-numel // self.block)
-        return num_blocks * self.scale_dtype.itemsize + -(-numel * self.bits // 8)
+        return num_blocks * self.scale_dtype.itemsize + -(-numel // self.values_per_byte)
 
     @as_one_call
     def encode(self, values: Tensor) -> Tensor:
@@ -165,26 +148,24 @@ class BlockCodec:
             largest = bits.amax(dim=1, keepdim=True).view(torch.float32)
             if not float(largest.max()) < LARGEST:  # NaN where one is
                 check_encodable(piece, self, LARGEST)
-            scales = self.scales_of(largest)
+            scales, levels = self._encode_rows(rows, largest, scratch, codes)
             stored_scales.copy_(scales)
-            levels = self._write_codes(rows, self.divisors_of(scales), scratch, codes)
             is_view = rows.dtype is piece.dtype and rows.numel() == piece.numel()
             if rounds and levels is not None and is_view:
-                torch.mul(levels.add_(_number(0, torch.float32)), scales, out=rows)  # no code is -0
+                rows.copy_(levels).mul_(scales)
             elif rounds:
                 self._read_codes(codes, scales, scratch, piece)
             yield piece
 
-    def _write_codes(
-        self, rows: Tensor, divisors: Tensor, scratch: _Scratch, out: Tensor
-    ) -> Tensor | None:
+    @abstractmethod
+    def _encode_rows(
+        self, rows: Tensor, largest: Tensor, scratch: Scratch, out: Tensor
+    ) -> tuple[Tensor, Tensor | None]:
         """Write the packed codes of `rows` to `out`, without those of a last row's padding.
 
-        Returns their levels in the shape of `rows`, if these were computed on the way.
+        `largest` [blocks, 1] has each row's largest magnitude. Returns the fp32 scales in that
+        shape, and the int8 levels in the shape of `rows` if they were computed on the way.
         """
-        codes = self.codes_of(rows, divisors, scratch.floats)
-        out.copy_(_packed(codes.view(-1), self.bits)[: out.numel()])
-        return None
 
     @as_one_call
     def decode(self, payload: Tensor, out: Tensor) -> None:
@@ -208,7 +189,7 @@ class BlockCodec:
             self._read_codes(codes, scales, scratch_for((scales.numel(), self.block)), out)
             yield out
 
-    def _read_codes(self, codes: Tensor, scales: Tensor, scratch: _Scratch, out: Tensor) -> None:
+    def _read_codes(self, codes: Tensor, scales: Tensor, scratch: Scratch, out: Tensor) -> None:
         """Write the values of packed codes with `scales` [blocks, 1] to `out`."""
         size = out.numel()
         is_direct = out.dtype is torch.float32 and out.is_contiguous()
@@ -230,7 +211,7 @@ class BlockCodec:
             like: has the length and type of the payloads' values.
         """
         room = like.new_empty(0)
-        scratch_for = lru_cache(maxsize=2)(partial(_Scratch, like.device))
+        scratch_for = lru_cache(maxsize=2)(partial(Scratch, like.device))
 
         def decode(payload: Tensor, span: slice) -> Tensor:
             nonlocal room
@@ -241,7 +222,7 @@ class BlockCodec:
             stored, packed = self._sections(payload, like.numel())
             size = self.scale_dtype.itemsize
             scales = from_bytes(stored[first * size : last * size], self.scale_dtype).float()
-            codes = packed[start * self.bits // 8 : -(-stop * self.bits // 8)]
+            codes = packed[start // self.values_per_byte : -(-stop // self.values_per_byte)]
             scratch = scratch_for((last - first, self.block))
             self._read_codes(codes, scales.view(-1, 1), scratch, room[: stop - start])
             return room[span.start - start : span.stop - start]
@@ -254,9 +235,10 @@ class BlockCodec:
         stored, _ = self._sections(payload, numel)
         return largest_of(from_bytes(stored, self.scale_dtype)) * self._largest_level
 
-    @cached_property
+    @property
+    @abstractmethod
     def _largest_level(self) -> float:
-        return largest_of(self.levels())
+        """The largest magnitude of a code at scale 1."""
 
     def _sections(self, payload: Tensor, numel: int) -> tuple[Tensor, Tensor]:
         """Return the bytes of a payload's scales, and those of its codes."""
@@ -290,14 +272,78 @@ class BlockCodec:
         parts = (
             self.pieces_of(values),
             scales.tensor_split(cuts),
-            codes.tensor_split([cut * self.block * self.bits // 8 for cut in cuts]),
+            codes.tensor_split([cut * self.block // self.values_per_byte for cut in cuts]),
         )
         for piece in zip(*parts, strict=True):
             yield piece
             beat()
 
-    def _levels_of(self, packed: Tensor, scratch: _Scratch) -> Tensor:
+    @abstractmethod
+    def _levels_of(self, packed: Tensor, scratch: Scratch) -> Tensor:
         """Return the level of each code in these bytes; flat, of any type that holds them."""
+
+    def error_bound(self, values: Tensor) -> Tensor:
+        """See `Codec`."""
+        rows = self._rows(values)
+        bound = self._bound(rows, rows.abs().amax(dim=1, keepdim=True))
+        return bound.reshape(-1)[: values.numel()].mul(_SLACK).add(SMALLEST).to(values.dtype)
+
+    @abstractmethod
+    def _bound(self, rows: Tensor, largest: Tensor) -> Tensor:
+        """The error bound by value, shape of `rows`, in exact arithmetic."""
+
+    def _rows(self, values: Tensor) -> Tensor:
+        """Return `values` as fp32 [blocks, block], the last row filled up with zeros."""
+        missing = -values.numel() % self.block
+        padded = torch.nn.functional.pad(values, (0, missing)) if missing else values
+        return padded.to(torch.float32).view(-1, self.block)
+
+
+@dataclass(frozen=True)
+class BinaryCodec(BlockCodec):
+    """Codes of 1, 2, 4 or 8 `bits`, scaled by their block's largest magnitude.
+
+    Within a byte the first value has the lowest bits.
+    """
+
+    bits: int
+
+    @property
+    def values_per_byte(self) -> int:
+        return 8 // self.bits
+
+    @abstractmethod
+    def scales_of(self, largest: Tensor) -> Tensor:
+        """Return fp32 scales for blocks with these largest magnitudes, exact in `scale_dtype`."""
+
+    def divisors_of(self, scales: Tensor) -> Tensor:
+        """Return what `codes_of` divides the values of blocks with these scales by."""
+        return scales
+
+    @abstractmethod
+    def codes_of(self, rows: Tensor, divisors: Tensor, work: Tensor) -> Tensor:
+        """Codes, uint8 below 2^bits, of `rows` [blocks, block] with `divisors` [blocks, 1].
+
+        `work` is contiguous scratch memory with the shape and type of `rows`.
+        """
+
+    @abstractmethod
+    def levels(self) -> Tensor:
+        """The value of each code at scale 1, fp32 [2^bits]."""
+
+    @cached_property
+    def _largest_level(self) -> float:
+        return largest_of(self.levels())
+
+    def _encode_rows(
+        self, rows: Tensor, largest: Tensor, scratch: Scratch, out: Tensor
+    ) -> tuple[Tensor, Tensor | None]:
+        scales = self.scales_of(largest)
+        codes = self.codes_of(rows, self.divisors_of(scales), scratch.floats)
+        out.copy_(_packed(codes.view(-1), self.bits)[: out.numel()])
+        return scales, None
+
+    def _levels_of(self, packed: Tensor, scratch: Scratch) -> Tensor:
         table = self._levels_by_byte.to(packed.device)
         return table.index_select(0, packed.int()).view(torch.float32).view(-1)
 
@@ -310,24 +356,8 @@ class BlockCodec:
         # Two levels as one number: looking up numbers is faster than looking up rows.
         return table.view(torch.int64).view(-1) if self.bits == 4 else table
 
-    def error_bound(self, values: Tensor) -> Tensor:
-        """See `Codec`."""
-        rows = self._rows(values)
-        bound = self._bound(rows, self.scales_of(rows.abs().amax(dim=1, keepdim=True)))
-        return bound.reshape(-1)[: values.numel()].mul(_SLACK).add(SMALLEST).to(values.dtype)
 
-    @abstractmethod
-    def _bound(self, rows: Tensor, scales: Tensor) -> Tensor:
-        """The error bound by value, shape of `rows`, in exact arithmetic."""
-
-    def _rows(self, values: Tensor) -> Tensor:
-        """Return `values` as fp32 [blocks, block], the last row filled up with zeros."""
-        missing = -values.numel() % self.block
-        padded = torch.nn.functional.pad(values, (0, missing)) if missing else values
-        return padded.to(torch.float32).view(-1, self.block)
-
-
-class IntegerCodec(BlockCodec):
+class IntegerCodec(BinaryCodec):
     """Evenly spaced levels: -k .. k with 2k + 1 = 255 or 15; without a zero for 2 bits and 1 bit.
 
     A scale is the block's largest magnitude over the largest level, rounded up to bf16. Two bits
@@ -363,22 +393,22 @@ class IntegerCodec(BlockCodec):
         codes = units.add_(self._top).mul_(0.5).add_(0.5).ceil_().sub_(1.0)
         return codes.clamp_(0, self._top).to(torch.int8).view(torch.uint8)  # faster than to uint8
 
-    def _write_codes(
-        self, rows: Tensor, divisors: Tensor, scratch: _Scratch, out: Tensor
-    ) -> Tensor | None:
+    def _encode_rows(
+        self, rows: Tensor, largest: Tensor, scratch: Scratch, out: Tensor
+    ) -> tuple[Tensor, Tensor | None]:
         if not self._has_zero or rows.numel() * self.bits != out.numel() * 8:
-            return super()._write_codes(rows, divisors, scratch, out)
-        levels = torch.div(rows, divisors, out=scratch.floats).round_()
+            return super()._encode_rows(rows, largest, scratch, out)
+        scales = self.scales_of(largest)
+        nearest = torch.div(rows, self.divisors_of(scales), out=scratch.floats).round_()
         if self.bits == 8:
-            out.view(torch.int8).copy_(levels.view(-1))
-            return levels
-        scratch.bytes.copy_(levels.view(-1))
+            return scales, out.view(torch.int8).view_as(rows).copy_(nearest)
+        scratch.bytes.copy_(nearest.view(-1))
         pairs = scratch.pairs.bitwise_and_(_number(0x0F0F))
         shifted = torch.bitwise_right_shift(pairs, _number(4), out=scratch.other_pairs)
         out.copy_(shifted.bitwise_or_(pairs))
-        return levels
+        return scales, None
 
-    def _levels_of(self, packed: Tensor, scratch: _Scratch) -> Tensor:
+    def _levels_of(self, packed: Tensor, scratch: Scratch) -> Tensor:
         if self.bits == 8:
             return packed.view(torch.int8)
         if self.bits != 4 or packed.numel() != scratch.pairs.numel():
@@ -395,12 +425,12 @@ class IntegerCodec(BlockCodec):
             return (2 * codes - self._top).float()
         return torch.where(codes <= self._top, codes, codes - (1 << self.bits)).float()
 
-    def _bound(self, rows: Tensor, scales: Tensor) -> Tensor:
+    def _bound(self, rows: Tensor, largest: Tensor) -> Tensor:
         step = 0.5 if self._has_zero else 1.0
-        return (scales * step).expand_as(rows)
+        return (self.scales_of(largest) * step).expand_as(rows)
 
 
-class E3M0Codec(BlockCodec):
+class E3M0Codec(BinaryCodec):
     """The 4-bit float E3M0: a sign and 7 powers of two, 2^-6 .. 1 of the block's largest magnitude.
 
     Level 0 is zero and level L is 2^(L - 7); each value takes the nearest. Scales are fp32: 4.125
@@ -430,8 +460,8 @@ class E3M0Codec(BlockCodec):
         )
         return torch.cat([positive, -positive]).float()  # whatever the default type is
 
-    def _bound(self, rows: Tensor, scales: Tensor) -> Tensor:
-        return torch.maximum(rows.abs() / 3, scales * 2.0**-7)
+    def _bound(self, rows: Tensor, largest: Tensor) -> Tensor:
+        return torch.maximum(rows.abs() / 3, largest * 2.0**-7)
 
 
 def _packed(codes: Tensor, bits: int) -> Tensor:

@@ -10,14 +10,16 @@ from gossamer.codec.base import Codec
 from gossamer.codec.blocks import E3M0Codec, IntegerCodec
 from gossamer.codec.floats import FloatCodec
 from gossamer.codec.sparse import TopKCodec
+from gossamer.codec.ternary import DIGITS, TernaryCodec
 from gossamer.errors import ConfigError, nearest
 
 _FLOATS = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 _INTEGERS = {"int8": 8, "int4": 4, "int2": 2, "int1": 1}
 _BLOCK = 1024
 _BLOCK_E3M0 = 256
+_BLOCK_TERNARY = 320
 
-CODECS = (*_FLOATS, *_INTEGERS, "e3m0", "topk")
+CODECS = (*_FLOATS, *_INTEGERS, "e3m0", "ternary", "topk")
 
 
 @functools.lru_cache(maxsize=64)
@@ -35,10 +37,13 @@ def codec_of(text: str) -> Codec:
         return FloatCodec(name, _FLOATS[name])
     if name == "topk":
         return TopKCodec(text, _share(text, argument))
-    block = _block(text, argument) if colon else (_BLOCK_E3M0 if name == "e3m0" else _BLOCK)
+    if name == "ternary":
+        block = _block(text, argument, DIGITS) if colon else _BLOCK_TERNARY
+        return TernaryCodec(text, block, torch.bfloat16)
+    block = _block(text, argument, 8) if colon else (_BLOCK_E3M0 if name == "e3m0" else _BLOCK)
     if name == "e3m0":
-        return E3M0Codec(text, 4, block, torch.float32)
-    return IntegerCodec(text, _INTEGERS[name], block, torch.bfloat16)
+        return E3M0Codec(text, block, torch.float32, 4)
+    return IntegerCodec(text, block, torch.bfloat16, _INTEGERS[name])
 
 
 def _share(text: str, argument: str) -> float:
@@ -54,11 +59,11 @@ def _share(text: str, argument: str) -> float:
     return share
 
 
-def _block(text: str, argument: str) -> int:
+def _block(text: str, argument: str, multiple: int) -> int:
     block = int(argument) if argument.isascii() and argument.isdigit() else 0
-    if block < 8 or block % 8:
+    if block < multiple or block % multiple:
         raise ConfigError(
-            f"codec {text!r}: values per block are a positive multiple of 8, as in "
-            f'"{text.partition(":")[0]}:256"'
+            f"codec {text!r}: values per block are a positive multiple of {multiple}, as in "
+            f'"{text.partition(":")[0]}:{32 * multiple}"'
         )
     return block

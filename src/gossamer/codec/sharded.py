@@ -78,7 +78,7 @@ def _of_blocks(blocks: Placement, name: str) -> Placement:
         return _sections(blocks, lengths * codec.dtype.itemsize)
     assert isinstance(codec, BlockCodec)
     scales = -(-lengths // codec.block) * codec.scale_dtype.itemsize
-    return _sections(blocks, scales, -(-lengths * codec.bits // 8))
+    return _sections(blocks, scales, -(-lengths // codec.values_per_byte))
 
 
 @on_ranks

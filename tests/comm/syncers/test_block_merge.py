@@ -68,7 +68,7 @@ def test_one_contributor_and_equal_weights_keep_their_bits() -> None:
     assert torch.equal(merged(given, [0.3] * 3, is_direct=True), mean_of(list(given)))
 
 
-@pytest.mark.parametrize("name", ["int8", "int4", "int2", "int1:8", "e3m0"])
+@pytest.mark.parametrize("name", ["int8", "int4", "int2", "int1:8", "e3m0", "ternary"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_any_span_of_a_payload_is_decoded_as_in_the_whole(name: str, dtype: torch.dtype) -> None:
     values, codec = noise(5001).to(dtype), block_codec_of(name)
