@@ -93,8 +93,8 @@ PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
         "decoupled_diloco",
         {
             "inner_steps": 30,
-            "codec": "int8",
-            "codec_down": "int8",
+            "codec": "auto",
+            "codec_down": "auto",
             "outer": "auto",
             "merge": "average",
             "merge_every": "auto",

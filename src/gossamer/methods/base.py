@@ -87,7 +87,8 @@ class Method(Settings):
     codec: Annotated[str, Scope.CHANGEABLE] = Field(
         PLAIN,
         description='compression of the data that is sent, such as "bf16", "int8" or "topk:0.01" '
-        '(the largest 1 % of the values); "none": no compression',
+        '(the largest 1 % of the values); "none": no compression; "auto" (decoupled_diloco): '
+        "as few bits as the other settings allow",
         json_schema_extra=SHARED,
     )
     error_feedback: Annotated[bool | None, Scope.CHANGEABLE] = Field(
@@ -129,7 +130,9 @@ class Method(Settings):
 
     @model_validator(mode="after")
     def _codec_fits(self) -> Method:
-        check_codec(self.codec)
+        if self.codec_in_use == "auto":
+            raise ValueError('codec: only decoupled_diloco takes "auto"; name one, such as "int8"')
+        check_codec(self.codec_in_use)
         if not isinstance(self.sends, Sends | None):
             raise ValueError(f"sends: {_HOW_TO_DECLARE}; got a {type(self.sends).__name__}")
         if self.sends is not None:
@@ -148,7 +151,7 @@ class Method(Settings):
                 f"codec: {self.name} sends nothing that could be encoded, and {self.codec!r} would "
                 f'be ignored; leave it out, or set "none"'
             )
-        if self.sends.points and is_sparse(self.codec):
+        if self.sends.points and self.sparsifies:
             raise ValueError(
                 f"codec: {self.codec!r} leaves values out, and {self.name} sends parameters "
                 f"themselves, of which the small ones would never be mixed; take a codec that "
@@ -165,6 +168,11 @@ class Method(Settings):
     def sends(self) -> Sends | None:
         """Return which payloads a codec encodes; None: none."""
         return None
+
+    @property
+    def codec_in_use(self) -> str:
+        """Return `codec`, or the codec that "auto" stands for; `sends` has that of syncers."""
+        return self.codec
 
     @property
     def is_built_in(self) -> bool:
@@ -207,9 +215,9 @@ class Method(Settings):
 
     def encoding(self, state: MethodState) -> Encoding:
         """Return the encoding of payloads for a process that starts or resumes from `state`."""
-        sends = self.sends or Sends()
-        residuals = state.residuals if self._feeds_back(self.codec) and sends.averages else None
-        codec, across = (PLAIN, self.codec) if sends.across else (self.codec, PLAIN)
+        sends, codec = self.sends or Sends(), self.codec_in_use
+        residuals = state.residuals if self._feeds_back(codec) and sends.averages else None
+        codec, across = (PLAIN, codec) if sends.across else (codec, PLAIN)
         return Encoding(
             codec,
             sends.codec_down,
@@ -473,12 +481,12 @@ class Method(Settings):
     @property
     def compresses(self) -> bool:
         """Return whether the codec sends fewer bits than fp32 has."""
-        return is_lossy(self.codec)
+        return is_lossy(self.codec_in_use)
 
     @property
     def sparsifies(self) -> bool:
         """Return whether the codec leaves values out."""
-        return is_sparse(self.codec)
+        return is_sparse(self.codec_in_use)
 
     @property
     def rounded_for_joiners(self) -> dict[str, Writing]:

@@ -88,6 +88,7 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -95,6 +96,7 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
+from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.syncers.background import BackgroundLearner
 from gossamer.comm.syncers.default_learner import DefaultLearner
@@ -131,6 +133,7 @@ from gossamer.training.replica import Replica
 
 PAPER_DUE_STEPS = 2
 EMBEDDINGS = ("embedding*", "*.embedding*", "*embed_tokens*")  # of types that are not torch's
+_FEW_BITS = ("auto", "ternary")  # the codecs whose senders keep their rounding errors
 
 
 class DecoupledDiLoCo(OuterMethod):
@@ -251,7 +254,39 @@ class DecoupledDiLoCo(OuterMethod):
     @property
     def sends(self) -> Sends:
         across = self.syncers_divide == "learners"
-        return Sends(codec_down=self.codec_down, across=across, averages=True)
+        codec_down = self._auto_codec() if self.codec_down == "auto" else self.codec_down
+        return Sends(codec_down=codec_down, across=across, averages=True)
+
+    @property
+    def codec_in_use(self) -> str:
+        return self._auto_codec() if self.codec == "auto" else self.codec
+
+    def _auto_codec(self) -> str:
+        """Return the codec for "auto". An unresolved `outer` counts as that of a short run."""
+        # Few bits in one direction alone would not make merges more frequent.
+        keeps_errors = self._may_keep_error(self.codec) and self._may_keep_error(self.codec_down)
+        if not keeps_errors or self.merge == "rda" or self.blend:  # those two rescale the errors
+            return "int8"
+        has_momentum = self.outer == "fixed" and self.outer_momentum
+        return "ternary" if self.merge_every == "auto" and not has_momentum else "int4"
+
+    def _may_keep_error(self, codec: str) -> bool:
+        """Return whether the settings let a codec's sender keep its rounding errors for later."""
+        return (
+            codec.partition(":")[0] in _FEW_BITS
+            and self._due_steps(self.quorum) is None  # then with any number of workers
+            and self.syncers_divide == "fragments"
+            and self.error_feedback is None
+            and self.codec_differences is not False
+        )
+
+    def encoding(self, state: MethodState) -> Encoding:
+        usual = super().encoding(state)
+        return replace(
+            usual,
+            keeps_error=self._may_keep_error(self.codec) and usual.codec != "int8",
+            keeps_error_down=self._may_keep_error(self.codec_down) and usual.codec_down != "int8",
+        )
 
     @property
     def num_syncers(self) -> int:

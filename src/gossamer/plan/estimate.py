@@ -19,6 +19,7 @@ from gossamer.codec import PLAIN
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, RECOMMENDED, build_method, find_method
+from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.plan.evidence import (
     INT4_INCREASE,
@@ -208,10 +209,21 @@ def settled(method: str, question: Question) -> tuple[str, Question]:
     preset = find_method(name)[1]
     own = {"inner_steps": preset.get("inner_steps"), "payload_dtype": preset.get("codec")}
     values = {k: v for k, v in own.items() if v and k not in question.model_fields_set}
-    question = question.changed(values | ({"payload_dtype": codec} if has_codec else {}))
     if has_codec:
         build_method(name, {"codec": codec})  # refuses a method that would ignore it
-    return name, question
+        values["payload_dtype"] = codec
+    if values.get("payload_dtype") == "auto":
+        steps = values.get("inner_steps", question.inner_steps)
+        values["payload_dtype"] = _auto_codec(question, steps)
+    return name, question.changed(values)
+
+
+def _auto_codec(question: Question, inner_steps: int) -> str:
+    """Return the codec that the preset `recommended` chooses for a planned run."""
+    is_preset = inner_steps == PRESETS[RECOMMENDED][1]["inner_steps"]
+    method = build_method(RECOMMENDED, {} if is_preset else {"inner_steps": inner_steps})
+    rounds = math.ceil(question.num_steps / inner_steps)
+    return resolve_outer(method, question.num_sites, rounds).codec_in_use
 
 
 def planned_settings(question: Question, name: str) -> dict[str, Any]:
@@ -222,6 +234,8 @@ def planned_settings(question: Question, name: str) -> dict[str, Any]:
         settings |= {"syncers": question.num_sites, "syncers_at": "sites"}
     if build_method(name, settings).sends is not None:
         codec = PLAIN if question.payload_dtype in ("fp32", "fp64") else question.payload_dtype
+        if name == RECOMMENDED and codec == _auto_codec(question, question.inner_steps):
+            codec = "auto"
         settings |= {key: codec for key in ("codec", "codec_down") if key in kind.model_fields}
     return {key: value for key, value in settings.items() if value != preset.get(key, PLAIN)}
 
@@ -234,12 +248,13 @@ def _plain_method(question: Question, name: str) -> Method:
 def planned_loss(question: Question, name: str, steps: float) -> float | None:
     """Return the loss above data parallel's with so many steps between merges; None: unknown."""
     if name == "data_parallel":
-        return None if question.payload_dtype in ("int8", "int4") else 0.0
+        return None if question.payload_dtype in ("int8", "int4", "ternary") else 0.0
     loss = loss_increase(evidence_name(name), question.num_sites, steps, question.num_steps)
     if loss is None:
         return None
     method = build_method(name, planned_settings(question, name))
-    return None if method.codec_risk() else loss + INT4_INCREASE * (method.codec == "int4")
+    has_few_bits = method.compresses and question.payload_dtype in ("int4", "ternary")
+    return None if method.codec_risk() else loss + INT4_INCREASE * has_few_bits
 
 
 def estimate(

@@ -569,7 +569,7 @@ def _shared_settings(
 ) -> dict[str, Any]:
     """Return the settings of a method that also suit another; its defaults do not."""
     return {
-        key: value
+        key: "int8" if (key, value) == ("codec", "auto") else value  # safe with any method
         for key, value in values.items()
         if _is_shared(former, key) and _is_shared(kind, key)
         if value != former.model_fields[key].default

@@ -191,7 +191,7 @@ def _codec_vectors(method: Method) -> float:
 
 def syncer_state_bytes(layout: ParameterLayout, method: Method, num_workers: int) -> int:
     """Return the bytes of the state of a syncer that holds the whole model."""
-    errors = method.encoding(MethodState()).feeds_back_down * layout.numel * layout.dtype.itemsize
+    errors = method.encoding(MethodState()).syncer_error_bytes(layout.dtype.itemsize) * layout.numel
     return errors + _state_bytes(lambda replica: method.init_syncer(replica, num_workers), layout)
 
 

@@ -80,14 +80,16 @@ def for_exchanges(method: Method, size: ModelSize, exchange: RoundSeconds) -> st
     room_s = exchange.train_s * (1.0 if is_hidden else _WAITING)
     if method.name in EACH_STEP:
         # An all-reduce sends up to twice as much as an exchange with one peer.
-        bytes_factor = (1 if method.name == "data_parallel" else 2) / _share(size, method.codec)
+        bytes_factor = (1 if method.name == "data_parallel" else 2) / _share(
+            size, method.codec_in_use
+        )
         steps = _rounded_up(bytes_factor * total_s / (_WAITING * exchange.train_s))
         return _sentence([f"diloco:inner_steps={steps}"])
     if not method.is_built_in:  # how its traffic depends on its settings is unknown
         return f"It fits if it exchanges {_rounded_up(total_s / room_s)} times less often"
 
     def excess(codec: str, codec_down: str) -> float:
-        share = _share(size, codec) / _share(size, method.codec)
+        share = _share(size, codec) / _share(size, method.codec_in_use)
         if method.num_syncers:
             share = max(share, _share(size, codec_down) / _share(size, _codec_down(method)))
         return (total_s - transfer_s * (1 - share)) / room_s
@@ -98,7 +100,9 @@ def for_exchanges(method: Method, size: ModelSize, exchange: RoundSeconds) -> st
 def cycle_bytes(method: Method, size: ModelSize, num_workers: int) -> tuple[float, float, float]:
     """Return a round's bytes on one path: learner to syncer, back, and between two syncers."""
     syncers = method.num_syncers
-    up, down = (size.num_bytes * _share(size, c) for c in (method.codec, _codec_down(method)))
+    up, down = (
+        size.num_bytes * _share(size, c) for c in (method.codec_in_use, _codec_down(method))
+    )
     if _is_across(method):
         return size.num_bytes, down, up * (num_workers / syncers + 1) / syncers
     return up / syncers, down / syncers, 0.0
@@ -150,7 +154,7 @@ def for_merges(method: Method, size: ModelSize, load: Load, num_workers: int) ->
     """Return the settings with which the links to and from syncers are at most half busy."""
 
     def excess(codec: str, codec_down: str) -> float:
-        up = load.up * _share(size, codec) / _share(size, method.codec)
+        up = load.up * _share(size, codec) / _share(size, method.codec_in_use)
         down = load.down * _share(size, codec_down) / _share(size, _codec_down(method))
         return max(up, down) / _LOAD
 
@@ -164,7 +168,7 @@ def for_merges(method: Method, size: ModelSize, load: Load, num_workers: int) ->
         # A syncer's link has carried M / S models; a site's would carry 2 (M - 1) / M.
         share = 2 * (num_workers - 1) * method.num_syncers / num_workers**2
         spread = [f"syncers={num_workers},syncers_at=sites"]
-        if share * excess(method.codec, _codec_down(method)) > 1:
+        if share * excess(method.codec_in_use, _codec_down(method)) > 1:
             spread += _choices(method, size, lambda up, down: share * excess(up, down))[:1]
         choices.insert(
             0,
@@ -189,13 +193,13 @@ def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float
     def smaller(present: str, other: str) -> str:
         return other if _share(size, other) < _share(size, present) else present
 
-    present = {"codec": method.codec, "codec_down": _codec_down(method)}
+    present = {"codec": method.codec_in_use, "codec_down": _codec_down(method)}
     has_down = hasattr(method, "codec_down") and not _is_across(method)
     encoded = []
     for codec in () if method.sends is None else _CODECS:
         if method.model_copy(update={"codec": codec}).codec_risk():
             continue
-        new = {**present, "codec": smaller(method.codec, codec)}
+        new = {**present, "codec": smaller(method.codec_in_use, codec)}
         if has_down:
             new["codec_down"] = smaller(present["codec_down"], codec)
         factor = excess(*new.values())

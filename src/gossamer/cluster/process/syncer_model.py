@@ -72,7 +72,7 @@ def check_room(
     codec = block_codec_of(encoding.codec)  # other answers are decoded whole
     held = sum(tensor.nbytes for tensor in state_tensors(state).values())
     need = syncer_peak_bytes(
-        held + encoding.feeds_back_down * values.nbytes,
+        held + encoding.syncer_error_bytes(values.itemsize) * share.numel,
         share=values.nbytes,
         fragment=fragment,
         encoded=codec.num_bytes(largest) / fragment if codec and fragment else 1.0,
