@@ -20,7 +20,6 @@ from gossamer.recipe.loading import (
     with_changes,
     with_outer_values,
 )
-from gossamer.utils.fingerprint import fingerprint
 
 PROGRAM = {"words": ("python",), "workers": 2}
 
@@ -59,7 +58,7 @@ def test_a_setting_changes_the_preset(
 ) -> None:
     _, configuration = new_run(PROGRAM | given, changes, tmp_path / "run").asked.resolved()
 
-    assert configuration["method"].items() >= {"outer_momentum": 0.5, "codec": "int8"}.items()
+    assert configuration["method"].items() >= {"outer_momentum": 0.5, "codec": "auto"}.items()
 
 
 def test_a_named_method_gets_only_the_given_settings() -> None:
@@ -90,18 +89,21 @@ def test_a_given_interval_or_outer_value_is_kept(setting: str, merge_every: str)
 
 def test_a_run_of_the_former_preset_keeps_it_with_or_without_its_store(tmp_path: Path) -> None:
     then = f"{RECOMMENDED}:merge_every=round,step_factor=off,former_fragments=24"
+    then += ",former_rules=true,codec=int8,codec_down=int8"
     old, new = (
         deployment.coordinator_of(*_coordinated(None, method, 2, 40, []), store=tmp_path / "store")
         for method in (then, RECOMMENDED)
     )
     stored = old.configuration["method"]
-    assert stored.keys().isdisjoint({"merge_every", "step_factor", "former_fragments"})
+    assert stored.keys().isdisjoint(
+        {"merge_every", "step_factor", "former_fragments", "former_rules"}
+    )
     assert stored["outer_momentum"] > new.configuration["method"]["outer_momentum"]
 
     recipe, _ = _coordinated(None, RECOMMENDED, 2, 40, [])
     assert with_outer_values(recipe, stored).method.identity() == stored
     assert with_former_defaults(new.method, stored).identity() == stored  # from a checkpoint
-    assert new.with_former_defaults(fingerprint(old.configuration)).method.identity() == stored
+    assert new.with_former_defaults(old.configuration).method.identity() == stored
     assert with_former_defaults(new.method, new.configuration["method"]) is new.method
 
 

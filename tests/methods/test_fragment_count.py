@@ -12,7 +12,7 @@ from gossamer import cli
 from gossamer.cluster.changes import changes_between
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
-from gossamer.migrations.defaults import former_defaults_in, since_0_4_0, with_former_defaults
+from gossamer.migrations.defaults import former_defaults_in, with_former_defaults
 from gossamer.mixing.schedule import Schedule
 
 STORED = Path(__file__).parents[1] / "releases/stored/6e1ad2e7/launch-decoupled-int8"
@@ -47,7 +47,7 @@ def test_stored_settings_keep_their_count_through_changes_of_the_steps() -> None
         assert method.num_fragments(1e3) == 10
         assert list(changes_between(stored, method.identity())) == ["inner_steps"]
         stored = method.identity()
-        assert stored in since_0_4_0(given.identity())  # for a coordinator without its store
+        assert with_former_defaults(given, stored).identity() == stored  # at the next resume
 
 
 @pytest.mark.usefixtures("warm_python")

@@ -28,7 +28,6 @@ from gossamer.tasks.data.packing import Examples
 from gossamer.tasks.data.token_files import open_answers
 from gossamer.tasks.data.tokenizer import library
 from gossamer.training.batches import cut
-from gossamer.utils.fingerprint import fingerprint
 
 SPECIAL = ["<s>", "</s>", "<|im_start|>", "<|im_end|>", "<|eot_id|>", "<end_of_turn>", "<|end|>"]
 TEMPLATE = (
@@ -342,6 +341,6 @@ def test_processes_take_the_revision_of_a_stored_run() -> None:
         assert isinstance(engine.task.train_batch(0, 0), torch.Tensor)
     assert job.with_stored_task(job.configuration["task"], engine) is job
     without_store = coordinator_of(recipe, job.configuration, store=Path("lost.db"))
-    assert without_store.with_former_defaults(fingerprint(old)).configuration == old
+    assert without_store.with_former_defaults(old).configuration == old
     make([row | {"label": True} for row in CALLS])  # which a new run refuses
     assert load_cluster_recipe(path, [], lambda: [old]).task.model_dump()["revision"] == 1

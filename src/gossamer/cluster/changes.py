@@ -14,6 +14,7 @@ from gossamer.methods.auto_outer import OuterMethod
 from gossamer.migrations.defaults import (
     DIFFERENCES,
     FRAGMENTS,
+    RULES,
     compresses_weights,
     former_fragments_in,
 )
@@ -67,6 +68,8 @@ def changes_between(old: Mapping[str, Any], new: Mapping[str, Any], prefix: str 
             if new.get(key) and not compresses_weights(old):
                 continue  # it comes with the codec
             default = not compresses_weights(new if key in old else old)
+        if key == RULES:
+            default = True
         before, after = old.get(key, default), new.get(key, default)
         if key == FRAGMENTS:
             before, after = former_fragments_in(old), former_fragments_in(new)

@@ -16,15 +16,9 @@ from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_beh
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
 from gossamer.methods.auto_outer import is_auto, resolve_outer
-from gossamer.migrations.defaults import (
-    as_released,
-    former_defaults_in,
-    since_0_4_0,
-    with_former_defaults,
-    with_former_preset,
-)
+from gossamer.migrations.defaults import former_defaults_in, with_former_defaults
 from gossamer.migrations.tasks import task_as_released
-from gossamer.outer.rule import outer_rule, outer_values_in
+from gossamer.outer.rule import outer_values_in
 from gossamer.settings import Scope
 from gossamer.tracking import TrackerName
 from gossamer.utils.fingerprint import fingerprint, first_difference
@@ -280,22 +274,19 @@ class CoordinatorSettings(FoundingSettings):
         if difference := first_difference(stored["syncers"], self.syncers, "syncers"):
             raise ConfigError(difference)
 
-    def with_former_defaults(self, fingerprint_: str) -> CoordinatorSettings:
-        """Return the settings as in an earlier release, if that gives a process's fingerprint."""
-        method = self.configuration.get("method")
-        if not isinstance(method, dict) or fingerprint(self.configuration) == fingerprint_:
-            return self
-        former = {**self.configuration, "method": as_released(method)}
-        if isinstance(former.get("task"), dict):
-            former["task"] = task_as_released(former["task"])
-        outer = outer_rule(self.workers, self.rounds or 1, method.get("inner_steps", 1))._asdict()
-        methods = (each for own in with_former_preset(method, outer) for each in since_0_4_0(own))
-        later = ({**self.configuration, "method": each} for each in methods)
-        for found in former, *later:
-            if fingerprint(found) == fingerprint_:
-                kept = with_former_defaults(self.method, found["method"])
-                return self.model_copy(update={"configuration": found, "method": kept})
-        return self
+    def with_former_defaults(self, given: dict[str, Any]) -> CoordinatorSettings:
+        """Return the settings with the former defaults in a process's configuration.
+
+        A coordinator without its store learns in this way that an earlier release began the run.
+        """
+        configuration = dict(self.configuration)
+        method = with_former_defaults(self.method, given["method"])
+        if method is not self.method:
+            configuration["method"] = method.identity()
+        task = task_as_released(configuration["task"])
+        if fingerprint(task) == fingerprint(given["task"]):
+            configuration["task"] = task
+        return self.model_copy(update={"configuration": configuration, "method": method})
 
 
 def _with_checkpoints(stored: list[dict[str, Any]]) -> list[MemberRecord]:

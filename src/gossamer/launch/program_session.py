@@ -30,8 +30,9 @@ from gossamer.launch.session import Session, follow
 from gossamer.measure.pooled import measure_fields
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
+from gossamer.migrations.defaults import kept_defaults
 from gossamer.notices import notify
-from gossamer.outer.rule import OuterValues, outer_values_in
+from gossamer.outer.rule import outer_values_in
 from gossamer.recipe.loading import Recipe
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.journals import GatheredRun, journals_in, thinning_reader
@@ -124,7 +125,7 @@ def new_run(given: Mapping[str, Any], changes: Sequence[str], out: Path | None) 
     given = {**given, "method": method}
     asked = LaunchedProgram(**given, changes=tuple(others), directory=Path.cwd())
     recipe, _ = asked.resolved()  # which refuses before anything is made
-    asked = _with_outer_values(asked)
+    asked = _with_values_of(asked, {})
     if out is None:
         out = claim_next(recipe.method.name)
     else:
@@ -143,14 +144,13 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
             f"with: {how_to_resume(folder)}"
         )
     kept = LaunchedProgram(**read_json_object(folder / PROGRAM_JSON))
-    recorded = next(configurations_in(folder), None) if kept.rounds is None else None
-    if recorded is not None:  # the coordinator has resolved them
-        kept = _with_outer_values(kept, outer_values_in(recorded["method"]))
+    if recorded := next(configurations_in(folder), None):
+        kept = _with_values_of(kept, recorded["method"])
     _, old = kept.resolved()
     written, others = method_to_store(given.get("method", kept.method), changes)
     given = {**dict(kept), **given, "method": written, "changes": (*kept.changes, *others)}
     asked = LaunchedProgram(**given)
-    asked = _with_outer_values(asked, outer_values_in(old["method"]))
+    asked = _with_values_of(asked, old["method"])
     recipe, new = asked.resolved()  # which refuses before anything is changed
     method = recipe.method
     is_finished = (folder / SUMMARY).is_file() and asked.rounds is not None
@@ -177,17 +177,21 @@ def stopped_run(folder: Path, given: Mapping[str, Any], changes: Sequence[str]) 
     return ProgramPlan(asked, folder, start[0], offsets, start[1], earlier, stored)
 
 
-def _with_outer_values(asked: LaunchedProgram, kept: OuterValues | None = None) -> LaunchedProgram:
-    """Return a program with values in place of `outer = "auto"`, so that a resume keeps them."""
+def _with_values_of(asked: LaunchedProgram, stored: Mapping[str, Any]) -> LaunchedProgram:
+    """Return a program whose method names the outer values and former defaults that a resume keeps.
+
+    Args:
+        stored: the method's settings in the run so far; empty for a new run.
+    """
     method = asked.resolved()[0].method
-    if not is_auto(method):
-        return asked
-    values = kept or (asked.rounds and method.outer_for(asked.workers, asked.rounds))
-    if not values:
-        return asked
-    comma = "," if "=" in asked.method else ":"
-    fixed = f"outer=fixed,{str(values).replace(' ', '')}"  # a later KEY=VALUE replaces an earlier
-    return asked.model_copy(update={"method": f"{asked.method}{comma}{fixed}"})
+    pairs = [f"{name}={value}".lower() for name, value in kept_defaults(method, stored).items()]
+    if is_auto(method):
+        chosen = asked.rounds and method.outer_for(asked.workers, asked.rounds)
+        if values := outer_values_in(stored) or chosen:
+            pairs += ["outer=fixed", str(values).replace(" ", "")]
+    comma = "," if "=" in asked.method else ":"  # a later KEY=VALUE replaces an earlier
+    text = asked.method + comma + ",".join(pairs)
+    return asked.model_copy(update={"method": text}) if pairs else asked
 
 
 def _write_settings(folder: Path, asked: LaunchedProgram) -> None:

@@ -112,7 +112,7 @@ from gossamer.comm.syncers.syncer import SyncerFragments, SyncerState
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.migrations.defaults import has_fragments_by_size, with_fragments_marked
+from gossamer.migrations.defaults import has_fragments_by_size, with_release_marked
 from gossamer.mixing.final_model import Anchored, MergeRecord
 from gossamer.mixing.fragments import (
     PAPER_FRAGMENTS,
@@ -142,7 +142,6 @@ class DecoupledDiLoCo(OuterMethod):
     name: ClassVar[str] = "decoupled_diloco"
     since_later: ClassVar[tuple[str, ...]] = (
         *OuterMethod.since_later,
-        "former_rules",
         "merge_every",
         "merge_norm",
         "syncers_at",
@@ -351,7 +350,7 @@ class DecoupledDiLoCo(OuterMethod):
         self.check_syncer_sites(num_workers)
 
     def identity(self) -> dict[str, Any]:
-        return with_fragments_marked(super().identity())
+        return with_release_marked(super().identity())
 
     def num_fragments(self, num_values: float) -> int:
         """Return the number of fragments of a model of this size that has enough tensors."""

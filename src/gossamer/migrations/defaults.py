@@ -1,8 +1,14 @@
-"""Defaults of methods that have changed, which a stored run keeps."""
+"""A release may change a method's defaults, but a stored run must resume as it began.
+
+One rule serves all changes. `former_defaults_in` reads the former defaults from a run's stored
+settings, where a missing key tells of a release that lacked the key. `with_former_defaults` gives
+those values to the settings that the user has left unset or at "auto". `Method.identity` then
+returns the stored settings again, so the run keeps its fingerprint.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, TypeVar, cast
 
 from gossamer.notices import notify_once
@@ -12,7 +18,8 @@ M = TypeVar("M")
 _OVERLAPS = "overlaps_slow_links"
 _FORMER = {"due_steps": 2, _OVERLAPS: False}  # of Decoupled DiLoCo and GASLoC to 0.3.0; None since
 DIFFERENCES = "codec_differences"  # false up to 0.4.0; see `Method.identity`
-FRAGMENTS = "former_fragments"  # see `with_fragments_marked`
+FRAGMENTS = "former_fragments"  # see `with_release_marked`
+RULES = "former_rules"  # stored as false since 0.7.0, and left out where it is true
 _FRAGMENTS_MAX = 24  # up to 0.5.0 there were so many, or one for each inner step
 _GRACE = 0.9  # any other chooses the paper's rule
 _GOSSIP = (
@@ -20,9 +27,12 @@ _GOSSIP = (
     "gasloc_first", "local_dadam", "noloco", "sgp", "slowmo",
 )  # fmt: skip
 
-FORMER_PRESET = {"merge_every": "round", "step_factor": "off"}
-"""The values of `recommended` up to 0.5.0. A recipe or a command that names it now has "auto"."""
+_UNTIL_0_5_0 = {"merge_every": "round", "step_factor": "off"}  # the preset now has "auto"
+_UNTIL_0_6_0: dict[str, int | str] = {"codec": "int8", "codec_down": "int8", RULES: True}
 _OUTER = ("outer_learning_rate", "outer_momentum")
+
+CHANGED_SINCE_0_4_0 = (DIFFERENCES, FRAGMENTS, *_UNTIL_0_5_0, *_UNTIL_0_6_0)
+"""The settings in which the same command may differ between release 0.4.0 and later ones."""
 
 WITHOUT_GUARD = {"update_history": {"is_off": True}}
 """What a checkpoint of 0.3.0 or earlier lacks: its run continues without the update guard."""
@@ -36,11 +46,23 @@ def former_defaults_in(stored: Mapping[str, Any] | None) -> dict[str, int | str]
     if compresses_weights(stored):
         stored = {DIFFERENCES: False, **stored}
     if stored.get("name") == "decoupled_diloco" and stored.get(FRAGMENTS) != 0:  # 0 since 0.6.0
-        stored = {**FORMER_PRESET, **stored}
-    former: dict[str, int | str] = {**_FORMER, **FORMER_PRESET, DIFFERENCES: False}
+        stored = {**_UNTIL_0_5_0, **stored}
+    former: dict[str, int | str] = {**_FORMER, **_UNTIL_0_5_0, DIFFERENCES: False}
+    if has_former_rules(stored):
+        stored, former = {**stored, RULES: True}, former | _UNTIL_0_6_0
     if count := former_fragments_in(stored):
         stored, former = {**stored, FRAGMENTS: count}, former | {FRAGMENTS: count}
     return {name: value for name, value in former.items() if stored.get(name) == value}
+
+
+def is_decoupled(method: Mapping[str, Any]) -> bool:
+    """Return whether settings are those of Decoupled DiLoCo, or of a user's subclass of it."""
+    return {"fragmentation", "grace"} <= method.keys()
+
+
+def has_former_rules(stored: Mapping[str, Any]) -> bool:
+    """Return whether stored settings are of a run of Decoupled DiLoCo that began before 0.7.0."""
+    return bool(stored.get(RULES, is_decoupled(stored)))
 
 
 def has_fragments_by_size(method: Mapping[str, Any]) -> bool:
@@ -48,7 +70,7 @@ def has_fragments_by_size(method: Mapping[str, Any]) -> bool:
     waits = method.get("waits")
     may_wait = method.get("quorum") != 1 if waits is None else waits
     is_unset = method.get("fragments") is None and method.get("due_steps") is None
-    return is_unset and "fragmentation" in method and method.get("grace") == _GRACE and not may_wait
+    return is_unset and is_decoupled(method) and method["grace"] == _GRACE and not may_wait
 
 
 def former_fragments_in(stored: Mapping[str, Any]) -> int | None:
@@ -58,28 +80,13 @@ def former_fragments_in(stored: Mapping[str, Any]) -> int | None:
     return min(_FRAGMENTS_MAX, int(stored["inner_steps"]))
 
 
-def with_fragments_marked(method: Mapping[str, Any]) -> dict[str, Any]:
-    """Return settings to store: without `FRAGMENTS` where 0.5.0 gave them the same meaning."""
-    bare = {name: value for name, value in method.items() if name != FRAGMENTS}
+def with_release_marked(method: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings to store, without the keys whose absence has the same meaning."""
+    bare = {name: value for name, value in method.items() if name not in (FRAGMENTS, RULES)}
+    if not method.get(RULES):
+        bare[RULES] = False
     count = method.get(FRAGMENTS) or 0
     return bare if former_fragments_in(bare) in (None, count) else bare | {FRAGMENTS: count}
-
-
-def since_0_4_0(method: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the settings that the same command may have in a run of 0.4.0 or later."""
-    for count in range(1, _FRAGMENTS_MAX + 1) if method.get(FRAGMENTS) == 0 else [None]:
-        former = with_fragments_marked({**method, FRAGMENTS: count}) if count else dict(method)
-        yield from (former, without_differences(former))
-
-
-def with_former_preset(
-    method: Mapping[str, Any], outer: Mapping[str, float]
-) -> Iterator[dict[str, Any]]:
-    """Yield settings with and without those of `FORMER_PRESET`; `outer`: what "auto" chose then."""
-    for left_out in ((), ("step_factor",), ("merge_every",), FORMER_PRESET):
-        if all(name in method for name in left_out):
-            former = {name: value for name, value in method.items() if name not in left_out}
-            yield from [former, {**former, **outer}] if "merge_every" in left_out else [former]
 
 
 def compresses_weights(method: Mapping[str, Any]) -> bool:
@@ -101,17 +108,23 @@ def as_released(method: Mapping[str, Any]) -> dict[str, Any]:
     """Return a method's settings as the same command gave them up to 0.3.0."""
     method = without_differences(method)
     unset = {name: value for name, value in _FORMER.items() if method.get(name, value) is None}
-    later = (_OVERLAPS, FRAGMENTS, *FORMER_PRESET)
+    later = (_OVERLAPS, FRAGMENTS, RULES, *_UNTIL_0_5_0)
     return {k: v for k, v in method.items() if k not in later} | unset
 
 
-def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:
-    """Return `method` with the former defaults of the run that it continues, where it sets none."""
+def kept_defaults(method: object, stored: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return a stored run's former defaults for the settings that `method` leaves open."""
     former = former_defaults_in(stored).items()
     kept = {name: value for name, value in former if getattr(method, name, value) in (None, "auto")}
     if listed := ", ".join(f"{name} = {value}" for name, value in kept.items()):
         notify_once("setting_kept", f"the run keeps {listed}, with which it began", severity="info")
+    return kept
+
+
+def with_former_defaults(method: M, stored: Mapping[str, Any] | None) -> M:
+    """Return `method` with the former defaults of the run that it continues, where it sets none."""
+    kept = kept_defaults(method, stored)
     if stored and "merge_every" in kept and not getattr(method, "outer_momentum", None):
         # A coordinator without its store has chosen these for frequent merges.
-        kept |= {name: stored[name] for name in _OUTER if name in stored}
+        kept |= {name: float(stored[name]) for name in _OUTER if name in stored}
     return cast(M, cast(Any, method).model_copy(update=kept)) if kept else method

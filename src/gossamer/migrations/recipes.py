@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.migrations.defaults import FRAGMENTS, former_fragments_in
+from gossamer.migrations.defaults import FRAGMENTS, RULES, former_fragments_in, has_former_rules
 from gossamer.notices import notify_once
 
 # Keys of [cluster]: the section and key that have taken over, and the former default.
@@ -49,13 +49,13 @@ def upgrade_recipe(tables: Mapping[str, Any]) -> dict[str, Any]:
     return tables
 
 
-def upgrade_format_1(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the tables of a run's own `config.toml` up to 0.5.0, with the defaults of then."""
+def upgrade_stored_method(tables: Mapping[str, Any], *, is_format_1: bool) -> dict[str, Any]:
+    """Return the tables of a run's own `config.toml` up to 0.6.0, with the defaults of then."""
     method = tables.get("method")
     if not isinstance(method, dict) or not isinstance(method.get("inner_steps"), int):
         return dict(tables)
-    count = former_fragments_in(method)
-    return {**tables, "method": method | ({FRAGMENTS: count} if count else {})}
+    kept = {FRAGMENTS: is_format_1 and former_fragments_in(method), RULES: has_former_rules(method)}
+    return {**tables, "method": method | {name: value for name, value in kept.items() if value}}
 
 
 def upgrade_keys(tables: Mapping[str, Any]) -> dict[str, Any]:

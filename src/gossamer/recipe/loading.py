@@ -27,10 +27,10 @@ from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import training_of
 from gossamer.migrations.defaults import with_former_defaults
 from gossamer.migrations.recipes import (
-    upgrade_format_1,
     upgrade_keys,
     upgrade_method,
     upgrade_recipe,
+    upgrade_stored_method,
 )
 from gossamer.migrations.tasks import upgrade_stored_recipe
 from gossamer.notices import notify_once
@@ -54,7 +54,8 @@ from gossamer.utils.units import WITH_UNITS, units_needed
 S = TypeVar("S", bound=Settings)
 
 _STORED = "# Every setting of the run, as it was understood."  # begins a run's own recipe
-_STORED_2 = f"{_STORED} Format 2."  # since 0.6.0
+_STORED_2 = f"{_STORED} Format 2."  # of 0.6.0
+_STORED_3 = f"{_STORED} Format 3."  # since 0.7.0
 
 
 class RunSettings(Settings):
@@ -198,8 +199,8 @@ def load_recipe(path: Path, overrides: Sequence[str] = ()) -> Recipe:
     text = read_text(path) if path.is_file() else ""  # a pipe cannot be read twice
     if text.startswith(_STORED):
         tables = upgrade_stored_recipe(tables)
-        if not text.startswith(_STORED_2):
-            tables = upgrade_format_1(tables)
+        if not text.startswith(_STORED_3):
+            tables = upgrade_stored_method(tables, is_format_1=not text.startswith(_STORED_2))
     tables = _for_chosen_method(upgrade_keys(tables), overrides)
     return build_recipe(_changed(tables, overrides), base=path.parent)
 
@@ -337,7 +338,7 @@ def recipe_tables(recipe: Recipe) -> dict[str, Any]:
 
 def dump_recipe(recipe: Recipe) -> str:
     """Return TOML with every setting, defaults included, which loads as an equal recipe."""
-    return f"{_STORED_2}\n\n" + tomli_w.dumps(recipe_tables(recipe))
+    return f"{_STORED_3}\n\n" + tomli_w.dumps(recipe_tables(recipe))
 
 
 # FILE.py:Class or package.module:Class, perhaps with settings after another colon.

@@ -40,6 +40,7 @@ class PlannedRun:
         decides = [part.model_dump(mode="json", exclude_defaults=True) for part in parts]
         train = recipe.train.identity()
         method = recipe.method.identity()
+        method.pop("former_rules", None)  # so that stored results keep their keys
         text = json.dumps([recipe.task.name, *decides, train, method, recipe.seed], sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 

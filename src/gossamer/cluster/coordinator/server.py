@@ -146,6 +146,7 @@ KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
 CERTIFICATES_EVERY_S = 1.0  # between two checks of revocations and expiry dates
 _SAVING_S = 25.0  # of the 30 s that schedulers allow after SIGTERM
+_MALFORMED = (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
 _NO_LENGTH = "the workers' programs have not yet started and reported how long they train"
 _log = logging.getLogger(__name__)
 
@@ -869,16 +870,19 @@ class Coordinator:
 
     def _check_configuration(self, request: JoinRequest | RestoreRequest) -> None:
         """Refuse other settings; but the first process of a lost run brings its former defaults."""
-        if self.settings.rounds is None:  # the process has them from a coordinator before this one
-            with contextlib.suppress(ValueError, RecursionError):  # refused below
-                settings = self.settings.with_rounds_of(json.loads(request.configuration))
-                check_configuration(settings.configuration, request)
-                self._replan(settings)
-        membership = self.membership
+        membership, settings = self.membership, self.settings
         is_empty = membership.is_untouched and not any(s.alive for s in membership.seats)
-        if self._is_free_for(request.run_id) or (is_empty and request.run_id == membership.run_id):
-            self.settings = self.settings.with_former_defaults(request.fingerprint)
-        check_configuration(self.settings.configuration, request)
+        is_first = is_empty and request.run_id == membership.run_id
+        with contextlib.suppress(*_MALFORMED):  # refused below
+            given = json.loads(request.configuration)
+            if settings.rounds is None:  # the process has them from a coordinator before this one
+                settings = settings.with_rounds_of(given)
+            if is_first or self._is_free_for(request.run_id):
+                settings = settings.with_former_defaults(given)
+        check_configuration(settings.configuration, request)
+        if self.settings.rounds is None:
+            self._replan(settings)
+        self.settings = settings
 
     async def _join(self, request: JoinRequest, context: Any) -> JoinReply:
         worker = self._certified(context, request.worker)

@@ -57,6 +57,7 @@ from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.migrations.checkpoints import is_unsealed
+from gossamer.migrations.defaults import is_decoupled
 from gossamer.migrations.schedules import CALLS
 from gossamer.migrations.states import upgrade_state
 from gossamer.notices import notify
@@ -88,6 +89,7 @@ ORDER_VERSION = 6  # of a worker's with its account of the data order
 MERGES_VERSION = 7  # of a syncer's with kinds of merges, and of a worker's with these keys:
 _SINCE_MERGES = {"buffers_sent", "stale_steps", "speedup_percent", "step_factor"}
 CALLS_VERSION = 8  # of a worker's with its schedulers' calls, or a data order that has a version
+SPLIT_VERSION = 8  # of Decoupled DiLoCo, which may split tensors and keep rounding errors
 VERSIONS = tuple(range(SCHEMA_VERSION, CALLS_VERSION + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.final_model`
@@ -366,6 +368,8 @@ class Checkpoints:
             **({"data_weights": list(self.data_weights)} if self.data_weights else {}),
             **document,
         }
+        if is_decoupled(self.settings.get("method", {})):
+            document["schema_version"] = SPLIT_VERSION
         try:
             with written_atomically(folder) as temporary:
                 known = {self.file: write_tensors(temporary / self.file, tensors)}
@@ -555,7 +559,7 @@ class SyncerCheckpoints(Checkpoints):
     digits = 9
     file = "syncer.safetensors"
     kept = 2
-    versions = (SCHEMA_VERSION, SHARE_VERSION, CODEC_VERSION, MERGES_VERSION)
+    versions = (SCHEMA_VERSION, SHARE_VERSION, CODEC_VERSION, MERGES_VERSION, SPLIT_VERSION)
     remainder: Remainder | None = None  # the newest, which is saved with each merge
 
     def save(

@@ -12,12 +12,7 @@ from gossamer.cluster.changes import PER_SITE
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints
 from gossamer.cluster.storage.selection import read_label
 from gossamer.cluster.storage.tape import TAPE
-from gossamer.migrations.defaults import (
-    FORMER_PRESET,
-    FRAGMENTS,
-    former_defaults_in,
-    without_differences,
-)
+from gossamer.migrations.defaults import CHANGED_SINCE_0_4_0, former_defaults_in
 from gossamer.migrations.tasks import task_as_released
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.metrics_file import METRICS
@@ -142,6 +137,5 @@ def _fixed(configuration: Mapping[str, Any], ignored: Collection[str]) -> dict[s
         "seed": configuration["seed"],
         "task": task_as_released(configuration["task"]),
         "train": train,
-        "method": without_differences(method)
-        | dict.fromkeys([*ignored, FRAGMENTS, *FORMER_PRESET]),
+        "method": method | dict.fromkeys([*ignored, *CHANGED_SINCE_0_4_0]),
     }
