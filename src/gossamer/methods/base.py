@@ -258,6 +258,13 @@ class Method(Settings):
                 f"codec_down = {sends.codec_down!r}: syncers that divide the learners lose the "
                 f'values that it leaves out. "int8" and "none" are safe'
             )
+        encoding = self.encoding(MethodState())
+        is_kept = encoding.keeps_error or encoding.keeps_error_down or self.error_feedback
+        if sends.averages and not is_kept and "ternary" in self.codec + sends.codec_down:
+            return (
+                'the codec "ternary" rounds away a part of each update, which only the default '
+                'rule of decoupled_diloco sends later, and not with these settings. "int8" is safe'
+            )
         if not self.compresses or not self.gossips_points:
             return None
         if self.has_own_loop and not sends.differences:

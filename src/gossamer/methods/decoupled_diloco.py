@@ -21,6 +21,8 @@ Update      The default rule, without `due_steps` (`gossamer.comm.syncers.merge_
             interval of at most H (`gossamer.mixing.interval`), and a slow trend replaces v
             (`gossamer.comm.syncers.outer_step`). Its `step_factor` raises the inner rate where
             learners divide a fixed amount of data (`gossamer.training.step_factor`).
+            Its codecs are "auto": three levels, or int4 with one merge in a round. Learners and
+            syncers keep their rounding errors for the next merge; where they cannot, it is int8.
 
             The paper's rule, with `due_steps`, has the same merge and Nesterov step:
             syncer:               wait for K reports, then for a grace window; pull from those M_t

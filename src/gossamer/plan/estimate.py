@@ -292,6 +292,7 @@ def estimate(
     time_s = num_rounds * round_s * stretch + cost.end_s
     steps = 1 if built.name in EACH_STEP else question.inner_steps
     size = question.model().num_parameters
+    with_codecs = build_method(name, planned_settings(question, name))
     return RunEstimate(
         method=method,
         inner_steps=steps,
@@ -306,7 +307,7 @@ def estimate(
         pause_s=pause_s,
         pause_share=simulated * pause_s / round_s,
         rank_host_memory=tuple(state.host_memory(site.num_gpus) for site in question.sites),
-        syncer=syncer_needs(question, built, cost.time_s * cost.rounds_per_merge),
+        syncer=syncer_needs(question, with_codecs, cost.time_s * cost.rounds_per_merge),
         round_s=round_s / simulated,
         num_rounds=num_rounds * simulated,
         codec=None if built.sends is None else question.payload_dtype,

@@ -569,8 +569,10 @@ def _shared_settings(
     former: type[Method], kind: type[Method], values: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the settings of a method that also suit another; its defaults do not."""
+    if values.get("codec") == "auto" and kind is not former:
+        values = {**values, "codec": "int8"}  # which is safe with any method
     return {
-        key: "int8" if (key, value) == ("codec", "auto") else value  # safe with any method
+        key: value
         for key, value in values.items()
         if _is_shared(former, key) and _is_shared(kind, key)
         if value != former.model_fields[key].default

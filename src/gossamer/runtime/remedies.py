@@ -18,6 +18,7 @@ EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "s
 
 _WAITING = 0.2  # of the training time, in a run that fits: goodput is above 80 %
 _LOAD = 0.45  # of a round, for which a syncer's links are busy in a run that fits
+_NOTABLE_BYTES = 10e9  # a run that sends less in all gets no advice on sending less
 _CODECS = ("bf16", "int8", "int4")  # the mildest first
 
 
@@ -137,11 +138,11 @@ def traffic_line(
             f"each site about {format_bytes(syncers * up)}, and {'each' if syncers > 1 else 'the'} "
             f"syncer {format_bytes(num_workers * down)}"
         )
-    steps = method.inner_steps if 2 * interval <= method.inner_steps else _rounded_up(2 * interval)
+    # A limit on the bandwidth keeps the codec and the outer step; a fixed interval would not.
+    advice = ". To send less, which can raise the loss, give `gossamer start` a --rate"
     return (
         f"the run merges about every {interval:.0f} steps. Expected to send in the whole run: "
-        f"{sent}. To send less, which can raise the loss, merge every {steps} steps with "
-        f"`--set method.inner_steps={steps}`, or give `gossamer start` a --rate"
+        f"{sent}{advice if num_workers * syncers * (up + down) >= _NOTABLE_BYTES else ''}"
     )
 
 
@@ -188,7 +189,10 @@ def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float
     def steps(factor: float) -> str:
         # Fragments may have to be spread evenly over a round.
         unit = 1 if merges_fragments(method) else getattr(method, "fragments", None) or 1
-        return f"inner_steps={math.ceil(_rounded_up(method.inner_steps * factor) / unit) * unit}"
+        count = math.ceil(_rounded_up(method.inner_steps * factor) / unit) * unit
+        # `inner_steps` alone would end frequent merges, and with them the codec of fewest bits.
+        is_frequent = getattr(method, "merge_every", None) == "auto"
+        return f"inner_steps={count}" + ",merge_every=auto" * is_frequent
 
     def smaller(present: str, other: str) -> str:
         return other if _share(size, other) < _share(size, present) else present

@@ -22,7 +22,7 @@ from gossamer.sim.faults.schedule import FaultPlan
 from gossamer.utils.seeding import stream
 from gossamer.utils.units import Count, Duration
 
-PayloadDtype = Literal["fp64", "fp32", "bf16", "fp16", "int8", "int4"]
+PayloadDtype = Literal["fp64", "fp32", "bf16", "fp16", "int8", "int4", "ternary"]
 
 BYTES_PER_VALUE: dict[PayloadDtype, float] = {
     "fp64": 8,
@@ -31,6 +31,7 @@ BYTES_PER_VALUE: dict[PayloadDtype, float] = {
     "fp16": 2,
     "int8": 1,
     "int4": 0.5,
+    "ternary": 0.2 + 2 / 320,  # with the scales, which matter at so few bits
 }
 
 _SPEED_MIN = 1e-6
