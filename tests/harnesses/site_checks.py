@@ -31,6 +31,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
 from gossamer.cluster.join.engine.closure import ClosureEngine
+from gossamer.cluster.join.engine.exchange import Exchange
 from gossamer.cluster.join.ranks.process_group import GroupSite
 from gossamer.cluster.join.ranks.site import ALONE
 from gossamer.cluster.join.run import Run
@@ -39,6 +40,7 @@ from gossamer.cluster.join.state.optimizer import UserOptimizer, forms_of
 from gossamer.cluster.join.state.parameters import UserParameters
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import ConfigError, NonFiniteError, RunFailed
+from gossamer.mixing.fragments import equal_fragments
 from gossamer.notices import Channel
 from gossamer.runtime.identity.description import check_model
 from harnesses.joining import PATIENCE_S
@@ -79,6 +81,27 @@ def tensor_parallel() -> nn.Module:
     model = nn.Sequential(nn.Linear(3, 5), nn.Linear(5, 1))
     plan = {"0": ColwiseParallel(), "1": RowwiseParallel()}
     return parallelize_module(model, init_device_mesh("cpu", (2,)), plan)
+
+
+def split_tensors_are_written_and_read_as_whole_ones(address: str) -> None:
+    site = GroupSite(dist.group.WORLD)
+    for model in (sharded(), sharded(dtype=torch.bfloat16), tensor_parallel(), nn.Linear(3, 5)):
+        values = UserParameters(model, None, site)
+        values.read()
+        first = [whole_values(parameter) for parameter in model.parameters()]
+        exchange = Exchange(values, site, range(len(values.shapes)), torch.device("cpu"))
+        for fragment in equal_fragments(values.layout, 7):
+            parts = values.parts_in(fragment.slices)
+            copy = exchange.read(parts)
+            exchange.write(parts, -copy, replaces=True)
+            exchange.write(parts, -copy, replaces=False)
+        for parameter, weights in zip(model.parameters(), first, strict=True):
+            assert torch.equal(whole_values(parameter), -2 * weights)
+    site.close()
+
+
+def whole_values(tensor: Any) -> torch.Tensor:
+    return (tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor).detach().clone()
 
 
 def moments_move_to_another_site(address: str) -> None:
@@ -417,6 +440,7 @@ def models_that_do_not_fit_are_refused(address: str) -> None:
 
 
 CHECKS = (
+    split_tensors_are_written_and_read_as_whole_ones,
     moments_move_to_another_site,
     sharded_points_move_with_the_weights_at_another_site,
     a_state_that_is_divided_otherwise_is_refused_or_named,

@@ -40,6 +40,10 @@ class ThreadSite(GroupSite):
         self._gloo.allreduce([whole]).wait()
         rows.copy_(whole)
 
+    def copy_first(self, vector: Tensor, rank: int = 0) -> None:
+        if vector.numel():
+            self._gloo.broadcast(vector.view(torch.uint8), rank).wait()
+
 
 def thread_sites(size: int) -> list[ThreadSite]:
     """Return one site, as each of its ranks sees it."""

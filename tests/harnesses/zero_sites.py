@@ -26,6 +26,7 @@ from gossamer.cluster.join.engine.exchange import Exchange
 from gossamer.cluster.join.ranks.process_group import site_of
 from gossamer.cluster.join.zero.parameters import ZeroParameters
 from gossamer.cluster.join.zero.partitions import partitions_of
+from gossamer.mixing.fragments import equal_fragments
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
@@ -233,13 +234,20 @@ def write_weights(plan: Plan, out: Path, folder: Path) -> None:
 
     check(1)
     exchange = Exchange(values, site, slots, torch.device("cpu"))
-    exchange.write(slots, values.flat / 2, replaces=True)
+    whole = values.parts_in([slice(0, values.layout.numel)])
+    exchange.write(whole, values.flat / 4, replaces=True)
+    check(0.25)
+    exchange.write(whole, values.flat / 4, replaces=False)
     check(0.5)
-    exchange.write(slots, values.flat, replaces=False)
+    for fragment in equal_fragments(values.layout, 7):
+        parts = values.parts_in(fragment.slices)
+        half = exchange.read(parts)
+        exchange.write(parts, 2 * half, replaces=True)
+        exchange.write(parts, half, replaces=False)
     check(1.5)
     site.barrier()
     with values.replaced_by(values.whole):
         check(1)
     check(1.5)
-    assert torch.equal(exchange.read(slots), 1.5 * values.flat)
+    assert torch.equal(exchange.read(whole), 1.5 * values.flat)
     site.close()

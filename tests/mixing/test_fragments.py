@@ -9,8 +9,16 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossamer.cluster.process.syncer_model import copy_share
 from gossamer.errors import ConfigError
-from gossamer.mixing.fragments import Fragment, Scheme, fragments_of, most_fragments
+from gossamer.methods import build_method
+from gossamer.mixing.fragments import (
+    Fragment,
+    Scheme,
+    equal_fragments,
+    fragments_of,
+    most_fragments,
+)
 from gossamer.training.layout import ParameterLayout, Slot, gather, scatter
 
 SCHEMES: tuple[Scheme, ...] = ("balanced", "layer", "strided")
@@ -138,3 +146,35 @@ def test_layers_are_neighbours_or_strided() -> None:
 def test_empty_tensors_have_a_home() -> None:
     layout = layout_of({"a": 0, "b": 0, "c": 5})
     check_partition(layout, fragments_of(layout, 3))
+
+
+@given(st.lists(st.integers(0, 10**4) | st.integers(0, 10**9), max_size=40), st.integers(1, 30))
+def test_equal_fragments_have_each_value_once(sizes: list[int], count: int) -> None:
+    layout = tensors([count, *sizes])
+    fragments = equal_fragments(layout, count)
+    pieces = sorted((s.start, s.stop) for fragment in fragments for s in fragment.slices)
+    assert [*(start for start, _ in pieces), layout.numel] == [0, *(stop for _, stop in pieces)]
+    numels = [fragment.numel for fragment in fragments]
+    assert len(numels) == count and min(numels) > 0 and max(numels) <= 1.1 * min(numels) + 1
+    assert sum(len(fragment.slots) for fragment in fragments) < len(layout.slots) + count
+
+
+def test_only_the_default_splits_tensors() -> None:
+    layout = tensors([2**20, 10, 10])
+
+    def sizes(**changes: object) -> list[int]:
+        return [fragment.numel for fragment in build_method("recommended", changes).cut(layout)]
+
+    assert sizes() == pytest.approx([2**19] * 2, rel=0.01)
+    for changes in ({"former_rules": True}, {"merge": "rda"}, {"due_steps": 2, "fragments": 2}):
+        assert sizes(**changes) == [2**20, 20]
+    assert len(build_method("recommended", {}).standing_for(layout, 8e9).cut(layout)) == 24
+
+
+def test_syncers_share_one_embedding() -> None:
+    embedding, method = torch.nn.Embedding(1024, 3), build_method("recommended", {"syncers": 3})
+    layout, held = ParameterLayout.of(embedding), torch.zeros(3, 1024)
+    method.validate_for(layout, 2)
+    for index in range(3):
+        copy_share(embedding, layout, method.syncer_share(layout, index), held[index])
+    assert torch.equal(held.view(1024, 3), embedding.weight)

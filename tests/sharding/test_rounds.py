@@ -62,7 +62,7 @@ def test_a_site_works_on_fragments_during_its_steps(
     monkeypatch.setattr(DataPath, "_is_large", lambda _, header, *__: header.num_bytes > 4096)
     # Merges of a lone learner that return what it has sent leave its training as it is.
     method = gm.DecoupledDiLoCo(
-        inner_steps=8, fragments=2, outer_learning_rate=1.0, outer_momentum=0.0, merge="average",
+        inner_steps=8, fragments=8, outer_learning_rate=1.0, outer_momentum=0.0, merge="average",
         codec=codec, codec_down=codec,
     )  # fmt: skip
     shifts: list[object] = []

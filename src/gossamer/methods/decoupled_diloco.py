@@ -121,6 +121,7 @@ from gossamer.mixing.fragments import (
     Fragment,
     Scheme,
     count_for_size,
+    equal_fragments,
     fragments_of,
     most_fragments,
 )
@@ -364,13 +365,24 @@ class DecoupledDiLoCo(OuterMethod):
     def standing_for(self, layout: ParameterLayout, num_values: float) -> DecoupledDiLoCo:
         return self.model_copy(update={"fragments": self._count(layout, num_values)})
 
+    @property
+    def _splits_tensors(self) -> bool:
+        """True under the default rule with plain averages, which treat each value alone."""
+        is_default_rule = has_fragments_by_size(dict(self, fragments=None))
+        is_plain = self.merge == "average" and self.fragmentation == "balanced"
+        return is_default_rule and is_plain and not (self.former_rules or self.former_fragments)
+
     def _count(self, layout: ParameterLayout, num_values: float) -> int:
-        most = most_fragments(layout, scheme=self.fragmentation)
+        unsplit = most_fragments(layout, scheme=self.fragmentation)
+        most = layout.numel if self._splits_tensors else unsplit
         return self.fragments or min(self.num_fragments(num_values), most)
 
     def cut(self, layout: ParameterLayout) -> tuple[Fragment, ...]:
         """Return the model's fragments."""
-        return fragments_of(layout, self._count(layout, layout.numel), scheme=self.fragmentation)
+        count = self._count(layout, layout.numel)
+        if self._splits_tensors:
+            return equal_fragments(layout, count)
+        return fragments_of(layout, count, scheme=self.fragmentation)
 
     def _due_steps(self, num_workers: int) -> int | None:
         """Return tau of the paper's rule; None with the default rule."""

@@ -1,7 +1,7 @@
-"""Division of a model into fragments that are synchronised at different steps.
+"""A whole model is too much to exchange at once, so it is divided into fragments that take turns.
 
-Every tensor is in exactly one fragment and none is split, so that merge rules can treat a tensor as
-a whole.
+`fragments_of` keeps tensors whole, as merges by a tensor's norm need. `equal_fragments` splits
+tensors where fragments would otherwise differ in size, as with a large embedding.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from gossamer.errors import ConfigError
@@ -23,6 +23,8 @@ PAPER_FRAGMENTS = 24  # of Decoupled DiLoCo
 _TINY_VALUES = 2**18  # above, two fragments pay off: one goes up a link while the other comes down
 _SMALL_VALUES = 2**23  # the fixed cost of a merge is small beside the arithmetic on so many
 _LARGE_VALUES = 2**29  # 2 GiB, of which a merge holds several copies
+_SPREAD_MAX = 1.1  # the largest fragment over the smallest, up to which no tensor is split
+_ALIGNMENT_MAX = 4096  # values; a codec's block that spans two ranks has to be sent between them
 
 
 @dataclass(frozen=True)
@@ -31,7 +33,7 @@ class Fragment:
 
     Args:
         index: 0-based.
-        slots: its tensors.
+        slots: its tensors; a section of a split tensor is a vector with that tensor's name.
         slices: its ranges of the flat vector [P]; `gather` and `scatter` read and write them.
         tensors: where each tensor lies in the fragment's own vector [numel].
         rows: the row count of each tensor; a vector is one row.
@@ -89,6 +91,20 @@ def fragments_of(
     return tuple(_fragment(index, group) for index, group in enumerate(groups))
 
 
+def equal_fragments(layout: ParameterLayout, count: int) -> tuple[Fragment, ...]:
+    """Partition a model into `count` fragments of about equal size, with fewer than `count` cuts.
+
+    Raises `ConfigError` if the model has fewer values than that.
+    """
+    if count > layout.numel:
+        raise ConfigError(f"fragments: at most {layout.numel}, the model's values; got {count}")
+    groups = _packed(layout.slots, count)
+    sizes = [sum(slot.numel for slot in group) for group in groups]
+    if max(sizes) > _SPREAD_MAX * min(sizes):
+        groups = _filled(layout, count)
+    return tuple(_fragment(index, group) for index, group in enumerate(groups))
+
+
 def count_for_size(num_values: float, syncers: int = 1) -> int:
     """Return the number of fragments for a model's size, with equally many for each syncer."""
     least = 1 if num_values <= _TINY_VALUES else 2
@@ -131,6 +147,24 @@ def _packed(slots: Sequence[Slot], count: int) -> list[list[Slot]]:
         lightest = min(range(count), key=lambda g: (loads[g], len(groups[g]), g))
         groups[lightest].append(slot)
         loads[lightest] += slot.numel
+    return groups
+
+
+def _filled(layout: ParameterLayout, count: int) -> list[list[Slot]]:
+    """Pack tensors as `_packed` does, but pass on the values that exceed a group's fair share."""
+    groups: list[list[Slot]] = [[] for _ in range(count)]
+    rooms = [(layout.numel + index) // count for index in range(count)]
+    # Cuts are rounded up to a power of two, in all by at most a sixteenth of a fair share.
+    alignment = min(_ALIGNMENT_MAX, 1 << (rooms[0] // (32 * count)).bit_length())
+    for slot in sorted(layout.slots, key=lambda s: (-s.numel, s.name)):
+        offset = slot.offset
+        while offset < slot.end:
+            lightest = rooms.index(max(rooms))
+            size = min(slot.end - offset, math.ceil(rooms[lightest] / alignment) * alignment)
+            shape = slot.shape if size == slot.numel else (size,)
+            groups[lightest].append(replace(slot, shape=shape, offset=offset))
+            rooms[lightest] -= size
+            offset += size
     return groups
 
 

@@ -151,6 +151,13 @@ class ParameterLayout:
             found.update(range(first, last) if start < stop else ())
         return sorted(found)
 
+    def ranges_in(self, slices: Iterable[slice]) -> Iterator[tuple[int, slice]]:
+        """Yield each slot's index in these slices, with the tensor's elements that they cover."""
+        for part in slices:
+            for index in self.slots_in([part]):
+                slot = self.slots[index]
+                yield index, overlap(part, slice(slot.offset, slot.end))
+
     def select(self, patterns: Sequence[str]) -> tuple[slice, ...]:
         """The slices of the flat vector whose names match any of the globs, neighbours merged.
 
@@ -225,6 +232,12 @@ def merge(slices: Iterable[slice]) -> tuple[slice, ...]:
         elif piece.stop > piece.start:
             merged.append(piece)
     return tuple(merged)
+
+
+def overlap(part: slice, held: slice) -> slice:
+    """Return the elements of `part` that lie in the range `held`, counted from its start."""
+    ends = (min(max(end, held.start), held.stop) - held.start for end in (part.start, part.stop))
+    return slice(*ends)
 
 
 def cut_slices(slices: Sequence[slice], sizes: Iterable[int]) -> list[tuple[slice, ...]]:

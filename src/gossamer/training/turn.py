@@ -48,8 +48,7 @@ class Turn:
 
     Args:
         buffers: applied before the first step.
-        reads: the slices of each copy; they cover whole tensors, as those of `writes` do, which
-            must not overlap.
+        reads: the slices of each copy; like those of `writes`, they must not overlap.
         on_copied: takes the copies for its own, as soon as they can be read.
         limit: the steps after which the turn ends; with 0 from the start it has none. If it is
             lowered, a site's ranks may need further steps to agree. A turn also ends when

@@ -12,7 +12,8 @@ from torch import nn
 
 from gossamer.cluster.join.state.optimizer import UserOptimizer
 from gossamer.errors import ConfigError
-from gossamer.training.turn import Turn
+from gossamer.sharding import gathered
+from gossamer.training.turn import Turn, Write
 from harnesses.joining import PATIENCE_S
 from harnesses.turns import (
     FIRST,
@@ -30,6 +31,37 @@ from harnesses.turns import (
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_writes_come_before_copies_and_keep_their_digits(dtype: torch.dtype, ranks: int) -> None:
     check_writes_and_copies(vectors(dtype), ranks=ranks)
+
+
+@pytest.mark.parametrize("kind", ["fp32", "bf16", "transposed", "masters"])
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_writes_and_copies_of_sections_are_those_of_the_flat_vector(kind: str, ranks: int) -> None:
+    model = vectors(torch.float32 if kind in ("fp32", "transposed") else torch.bfloat16)
+    for weight in model if kind == "transposed" else ():
+        weight.data = weight.data.view(15, 20).T
+    masters = vectors(torch.float32).state_dict().copy if kind == "masters" else None
+    expected = torch.arange(3.0).repeat_interleave(300)
+    one, other = [slice(7, 50), slice(290, 610)], [slice(50, 290), slice(850, 900)]
+    with looping(model, lambda _: None, ranks, master_weights=masters) as network:
+        for replaces in (False, False, True, False):
+            writes = [Write(one, torch.arange(363) / 8, replaces), Write(other, -torch.ones(290))]
+            reads = [other, one, [slice(0, 9)]]
+            wanted = Turn(writes=writes, reads=reads).exchange(expected)
+            copies = network.take(Turn(writes=writes, reads=reads, limit=1))
+            assert [gathered(copy).tolist() for copy in copies] == [w.tolist() for w in wanted]
+            weights = torch.cat([weight.data.reshape(-1) for weight in model])
+            assert torch.equal(weights, expected.to(weights.dtype))
+
+
+def test_an_overwritten_section_is_found_out_while_others_are_written() -> None:
+    master = torch.zeros(9000)
+    model = nn.ParameterList([master.bfloat16()])
+    with looping(model, lambda _: model[0].data.copy_(master.add_(0.25))) as network:
+        network.take(Turn(limit=1))
+        for section in (FIRST, SECOND):
+            network.take(Turn(writes=added(2, section), limit=1))
+        with pytest.raises(ConfigError, match="overwritten the average"):
+            network.boundary()
 
 
 def test_steps_and_hand_offs_cost_the_same_with_many_modules_and_buffers() -> None:

@@ -130,3 +130,17 @@ def test_from_pretrained_loads_the_saved_model(lora: bool, tmp_path: Path) -> No
 @pytest.mark.parametrize("name", ["0-bf16", "2-reordered", "3-fp32", "3-bf16"])
 def test_the_next_pass_uses_written_weights(name: str, tmp_path: Path) -> None:
     run_sites(tmp_path, None, [PLANS[name]], write_weights)
+
+
+@pytest.mark.scheduled
+def test_sharded_sites_train_alike_with_split_tensors(tmp_path: Path) -> None:
+    plans, losses = [PLANS["2-bf16"], Plan()], []
+    for name, changes in {"whole": {}, "split": {"fragments": 6, "syncers": 2}}.items():
+        method = build_method("recommended", {"inner_steps": 4} | changes)
+        sites = run_sites(tmp_path / name, method, plans)
+        check_saves(tmp_path / name, plans, sites)
+        assert distance(sites[0][0]["weights"], sites[1][0]["weights"]) < ROUNDING["bf16"]
+        losses.append(sites[1][0]["loss"])
+    torch.manual_seed(0)
+    whole_gain, split_gain = held_out_loss(Tied()) - torch.tensor(losses)
+    assert abs(split_gain - whole_gain) < 0.25 * whole_gain  # the merges' timing differs

@@ -51,9 +51,11 @@ def blank_replica(layout: ParameterLayout, numel: int) -> Replica:
 def copy_share(model: nn.Module, layout: ParameterLayout, share: SyncerShare, to: Tensor) -> None:
     """Write a model's parameters that are in a share to the syncer's vector `to`."""
     parameters = dict(model.named_parameters())
-    for slot in layout.slots:
-        if (local := share.local(slice(slot.offset, slot.end))) is not None:
-            to[local].copy_(parameters[slot.name].detach().reshape(-1))
+    offset = 0
+    for slot, elements in layout.ranges_in(share.slices):
+        values = parameters[layout.names[slot]].detach().reshape(-1)[elements]
+        to[offset : offset + len(values)].copy_(values)
+        offset += len(values)
 
 
 def check_room(

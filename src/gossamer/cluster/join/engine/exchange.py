@@ -13,8 +13,15 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gossamer.cluster.join.ranks.site import Site, joined, write_joined
-from gossamer.cluster.join.state.parameters import UserParameters, add_change_
+from gossamer.cluster.join.ranks.site import (
+    Extent,
+    Section,
+    Site,
+    joined,
+    within_share,
+    write_joined,
+)
+from gossamer.cluster.join.state.parameters import ParameterPart, UserParameters, add_change_
 from gossamer.training.layout import BLOCK_VALUES, SHARDED_BLOCK_VALUES, blocks_of, new_like
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.streams import queue_copy
@@ -22,15 +29,17 @@ from gossamer.utils.tensors import as_one_call
 
 
 class _Batch(NamedTuple):
-    """Parameters of one type and device.
+    """Parameters of one type and device, or a section of one.
 
     Args:
-        flats: this process's shares of them in the flat vector.
+        flats, sizes: this process's shares of them in the flat vector, and their lengths.
         sources: the tensors that have newer values than those: the model's or the master weights.
         is_rounded: `flats` have digits that `sources` cannot hold.
     """
 
     slots: list[int]
+    shapes: list[Extent]
+    sizes: list[int]
     flats: list[Tensor]
     sources: list[Tensor]
     is_rounded: bool
@@ -57,19 +66,19 @@ class Exchange:
         self._later: list[Callable[[], object]] = []
 
     @as_one_call
-    def write(self, slots: Sequence[int], values: Tensor, *, replaces: bool) -> None:
+    def write(self, parts: Sequence[ParameterPart], values: Tensor, *, replaces: bool) -> None:
         """Add this process's shares of some parameters to them, or replace them."""
-        for batch, given in self._batches(slots, values):
+        for batch, given in self._batches(parts, values):
+            shapes = tuple(batch.shapes)
             if not batch.sources:
-                pieces = given.to(self._values.device).split_with_sizes(self._sizes(batch.slots))
+                pieces = given.to(self._values.device).split_with_sizes(batch.sizes)
                 (torch._foreach_copy_ if replaces else torch._foreach_add_)(batch.flats, pieces)
             elif batch.is_rounded:
-                shapes = [self._values.shapes[slot] for slot in batch.slots]
                 now = self._site.read_all(batch.sources, shapes)
                 self._write_rounded(batch.flats, now, given, replaces=replaces)
                 self._site.write_all(batch.sources, shapes, now)
             else:
-                self._values.update(batch.slots, batch.sources, given, replaces=replaces)
+                self._values.update(batch.slots, shapes, batch.sources, given, replaces=replaces)
         self._values.drop_stale_copies()
 
     def _write_rounded(
@@ -89,14 +98,14 @@ class Exchange:
             write_joined(flats, exact)
 
     @as_one_call
-    def read(self, slots: Sequence[int]) -> Tensor:
+    def read(self, parts: Sequence[ParameterPart]) -> Tensor:
         """Return a copy of this process's shares of some parameters; whole after `finish`."""
-        copy = new_like(self._values.flat[: sum(self._sizes(slots))])
-        for batch, out in self._batches(slots, copy):
+        copy = new_like(self._values.flat[: sum(self._flat_of(part).numel() for part in parts)])
+        for batch, out in self._batches(parts, copy):
             if not batch.sources:
                 torch.cat(batch.flats, out=out)
                 continue
-            now = self._site.read_all(batch.sources, [self._values.shapes[s] for s in batch.slots])
+            now = self._site.read_all(batch.sources, tuple(batch.shapes))
             use = partial(_read_rounded, batch.flats, out) if batch.is_rounded else out.copy_
             self._with_copy(now, use)
         return copy
@@ -118,15 +127,21 @@ class Exchange:
         else:
             use(tensor.to(self._values.device))
 
-    def _sizes(self, slots: Sequence[int]) -> list[int]:
-        return [self._values.sizes[slot] for slot in slots]
+    def _flat_of(self, part: ParameterPart) -> Tensor:
+        share = self._values.pieces[part.slot]
+        if isinstance(part.extent, Section):
+            return share[within_share(self._site, part.extent)]
+        return share
 
-    def _batches(self, slots: Sequence[int], vector: Tensor) -> Iterator[tuple[_Batch, Tensor]]:
-        """Yield the batches of these slots, each with its part of a vector of their shares."""
+    def _batches(
+        self, parts: Sequence[ParameterPart], vector: Tensor
+    ) -> Iterator[tuple[_Batch, Tensor]]:
+        """Yield the batches of these parts, each with its range of a vector of their shares."""
         values, masters = self._values, self._masters
         batches: list[_Batch] = []
         last_kind, room = None, 0
-        for slot in slots:
+        for part in parts:
+            slot, flat = part.slot, self._flat_of(part)
             parameter, kind, numel = self._by_slot[slot], None, 0
             source = masters.get(slot, parameter)
             if slot in self._behind and (
@@ -138,22 +153,23 @@ class Exchange:
                     source.device,
                     parameter.dtype,
                     parameter.device,
+                    isinstance(part.extent, Section) and part,  # a batch of its own
                 )
-                numel = parameter.numel()  # of the whole, so that all ranks have the same batches
+                numel = part.numel  # not of the share, so that all ranks have the same batches
             if not batches or kind != last_kind or numel > room:
                 is_rounded = source is parameter and parameter.dtype.itemsize < values.flat.itemsize
-                batches.append(_Batch([], [], [], is_rounded))
-                last_kind, room = (
-                    kind,
-                    BLOCK_VALUES if parameter.is_cpu else 4 * SHARDED_BLOCK_VALUES,
-                )
+                batches.append(_Batch([], [], [], [], [], is_rounded))
+                last_kind = kind
+                room = BLOCK_VALUES if parameter.is_cpu else 4 * SHARDED_BLOCK_VALUES
             room -= numel
             batches[-1].slots.append(slot)
-            batches[-1].flats.append(values.pieces[slot])
+            batches[-1].shapes.append(part.extent)
+            batches[-1].sizes.append(flat.numel())
+            batches[-1].flats.append(flat)
             if kind is not None:
                 batches[-1].sources.append(source)
-        parts = vector.split_with_sizes([sum(self._sizes(batch.slots)) for batch in batches])
-        for pair in zip(batches, parts, strict=True):
+        ranges = vector.split_with_sizes([sum(batch.sizes) for batch in batches])
+        for pair in zip(batches, ranges, strict=True):
             yield pair
             beat()
 

@@ -24,8 +24,8 @@ from gossamer.cluster.job import Losses, Queued
 from gossamer.cluster.join.engine.engine import OVERWRITTEN, UserEngine
 from gossamer.cluster.join.engine.exchange import Exchange
 from gossamer.cluster.join.engine.handoff import EngineRequest
-from gossamer.cluster.join.ranks.commands import SiteCommand
-from gossamer.cluster.join.ranks.site import Shapes
+from gossamer.cluster.join.ranks.commands import Ranges, SiteCommand
+from gossamer.cluster.join.state.parameters import ParameterPart, shapes_of
 from gossamer.cluster.join.state.write_checks import WriteChecks
 from gossamer.errors import ConfigError
 from gossamer.runtime.participant import Stopped
@@ -34,6 +34,10 @@ from gossamer.training.turn import Turn
 from gossamer.utils.streams import finish_queued, mark_queued, queue_after, queue_copy, used_here
 
 _HOST = torch.device("cpu")
+
+
+def _ranges_of(slices: Sequence[slice]) -> Ranges:
+    return [(part.start, part.stop) for part in slices]
 
 
 class TurnEngine(UserEngine):
@@ -93,8 +97,8 @@ class TurnEngine(UserEngine):
     def begin(self) -> None:
         super().begin()
         self._device = self.replica.model_device or _HOST
-        self._checks = WriteChecks(self.values, self.site.size, self._to_host)
-        self._known_slots: dict[tuple[tuple[int, int], ...], list[int]] = {}
+        self._checks = WriteChecks(self.values, self.site, self._to_host)
+        self._known_parts: dict[Ranges, list[ParameterPart]] = {}
 
     def _command_for(self, asked: EngineRequest, command: SiteCommand) -> SiteCommand:
         if not asked.is_turn:
@@ -102,24 +106,19 @@ class TurnEngine(UserEngine):
         if self.site.size > 1 and not self._is_ahead:  # the flat vector is about to be read
             self.site.finish_arithmetic(self.values.device)
         turn = self._turn
-        writes = [(self._slots_of(write.slices), write.replaces) for write in turn.writes]
-        reads = [self._slots_of(slices) for slices in turn.reads]
         return replace(
             command,
             limit=turn.limit,
-            writes=writes,
-            reads=reads,
+            writes=[(_ranges_of(write.slices), write.replaces) for write in turn.writes],
+            reads=[_ranges_of(slices) for slices in turn.reads],
             writes_buffers=turn.buffers is not None,
         )
 
-    def _slots_of(self, slices: Sequence[slice]) -> list[int]:
-        key = tuple([(part.start, part.stop) for part in slices])
-        if key not in self._known_slots:
-            self._known_slots[key] = [s for part in slices for s in self.layout.slots_in([part])]
-        return self._known_slots[key]
-
-    def _shapes_of(self, slots: Sequence[int]) -> Shapes:
-        return tuple([self.values.shapes[slot] for slot in slots])
+    def _parts_in(self, ranges: Ranges) -> list[ParameterPart]:
+        key = tuple([(start, stop) for start, stop in ranges])
+        if key not in self._known_parts:
+            self._known_parts[key] = self.values.parts_in([slice(*ends) for ends in key])
+        return self._known_parts[key]
 
     def _prepare_for(self, command: SiteCommand) -> None:
         self._is_in_turn = command.limit is not None
@@ -165,28 +164,29 @@ class TurnEngine(UserEngine):
             then()
             return
         exchange = Exchange(self.values, self.site, self._behind, self._device)
-        written = {slot for slots, _ in command.writes for slot in slots}
+        written = [part for ranges, _ in command.writes for part in self._parts_in(ranges)]
         if written:
             self._checks.before_write(written)
             self._write(exchange, command.writes)
-            self._written |= written - self._behind
-        copies = [self.site.combine(exchange.read(s), self._shapes_of(s)) for s in command.reads]
+            self._written |= {part.slot for part in written} - self._behind
+        reads = map(self._parts_in, command.reads)
+        copies = [self.site.combine(exchange.read(parts), shapes_of(parts)) for parts in reads]
         then()
         if written:
             self._checks.after_write(written)
         self._hand_over(exchange, copies)
 
-    def _write(self, exchange: Exchange, writes: Sequence[tuple[Sequence[int], bool]]) -> None:
+    def _write(self, exchange: Exchange, writes: Sequence[tuple[Ranges, bool]]) -> None:
         wholes = []
         if self.site.is_leader:
             given = zip(self._turn.writes, writes, strict=True)
-            wholes = [(write.values, self._shapes_of(slots)) for write, (slots, _) in given]
+            wholes = [(write.values, shapes_of(self._parts_in(at))) for write, (at, _) in given]
             self._turn.writes = ()  # their memory is free during the steps
         optimizer = self.optimizer if self._is_ahead else None  # or its points are marked already
         if optimizer is not None:
             optimizer.mark_points(looks=False)
-        for (slots, replaces), share in zip(writes, self.site.divide(wholes), strict=True):
-            exchange.write(slots, used_here(share), replaces=replaces)
+        for (ranges, replaces), share in zip(writes, self.site.divide(wholes), strict=True):
+            exchange.write(self._parts_in(ranges), used_here(share), replaces=replaces)
         if optimizer is not None:
             optimizer.move_points()
 

@@ -20,6 +20,7 @@ Request = Literal[
     "load",
     "conclude",
 ]
+Ranges = Sequence[tuple[int, int]]
 Form = tuple[str, Sequence[int], str]
 """Name, shape and dtype of a tensor, in JSON's types."""
 
@@ -37,7 +38,7 @@ class SiteCommand:
         schedule, moments: the schedulers' state and the forms of the optimizers', to be loaded.
         entry: see `Position.follow`.
         limit: of a `Turn` at its start; None if the request is none.
-        writes, reads: the slots of the turn's; for each write also whether it replaces them.
+        writes, reads: the turn's ranges of the flat vector; a write also says if it replaces.
         summary, error: see `EndOfPart`.
     """
 
@@ -64,8 +65,8 @@ class SiteCommand:
     # "train" and "exchange"
     limit: int | None = None
     writes_buffers: bool = False
-    writes: Sequence[tuple[Sequence[int], bool]] = ()
-    reads: Sequence[Sequence[int]] = ()
+    writes: Sequence[tuple[Ranges, bool]] = ()
+    reads: Sequence[Ranges] = ()
     # "over"
     summary: dict[str, Any] | None = None
     error: dict[str, Any] | None = None

@@ -9,6 +9,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from gossamer.training.layout import overlap
+
 
 class Partitioned(Tensor):
     """A tensor with its whole shape and only this rank's values; a `Site` reads and writes it.
@@ -33,6 +35,12 @@ class Partitioned(Tensor):
         """Return this rank's elements, as a `DTensor` does."""
         return self.local
 
+    def within(self, elements: slice, rank: int) -> Partitioned:
+        """Return a view of the tensor in which the ranks hold only these elements."""
+        elements = slice(*elements.indices(self.numel()))
+        local = self.local[overlap(elements, self.ranges[rank])]
+        return Partitioned(local, self.shape, clipped(self.ranges, elements))
+
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         if func is not torch.ops.aten.detach.default:
@@ -48,8 +56,13 @@ class Part(NamedTuple):
 
     def within(self, rank: int, other: slice) -> Tensor:
         """Return a view of those elements of this rank that lie in the range `other`."""
-        start = self.ranges[rank].start
-        return self.values[max(other.start - start, 0) : max(other.stop - start, 0)]
+        return self.values[overlap(other, self.ranges[rank])]
+
+
+def clipped(ranges: Sequence[slice], to: slice) -> tuple[slice, ...]:
+    """Return the ranks' consecutive ranges without the elements outside `to`."""
+    cuts = [to.start, *(min(max(held.stop, to.start), to.stop) for held in ranges)]
+    return tuple(map(slice, cuts, cuts[1:]))
 
 
 def repartition(pairs: Iterable[tuple[Part, Part]], group: dist.ProcessGroup) -> None:

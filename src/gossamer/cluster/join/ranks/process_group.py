@@ -17,18 +17,23 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossamer import sharding
-from gossamer.cluster.join.ranks.partitioned import Part, Partitioned, repartition
+from gossamer.cluster.join.ranks.partitioned import Part, Partitioned, clipped, repartition
 from gossamer.cluster.join.ranks.site import (
     ALONE,
+    Extent,
+    Section,
     Shapes,
     Site,
     described,
+    elements_of,
     joined,
     local_part,
     placed,
     raisable,
     share_of,
+    within_share,
     write_joined,
+    write_through_share,
 )
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.membership.protocol import LONGEST_BUSY_S
@@ -89,18 +94,22 @@ def _connecting() -> Iterator[None]:
 
 @lru_cache(maxsize=256)
 def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
-    return Placement.joined(Placement.by_rows(shape, num_ranks) for shape in shapes)
+    by_tensor = zip(*_share_sizes(shapes, num_ranks), strict=True)
+    return Placement.joined(Placement.of(sizes, range(num_ranks)) for sizes in by_tensor)
 
 
 @lru_cache(maxsize=256)
 def _share_sizes(shapes: Shapes, num_ranks: int) -> list[list[int]]:
     """Return the values that each rank has of each tensor."""
-    rows = ([rows_of_rank(shape, rank, num_ranks) for shape in shapes] for rank in range(num_ranks))
-    return [[part.stop - part.start for part in row] for row in rows]
+    ranges = [_rows_of_ranks(shape, num_ranks) for shape in shapes]
+    return [[each[rank].stop - each[rank].start for each in ranges] for rank in range(num_ranks)]
 
 
 @cache
-def _rows_of_ranks(shape: tuple[int, ...], num_ranks: int) -> tuple[slice, ...]:
+def _rows_of_ranks(shape: Extent, num_ranks: int) -> tuple[slice, ...]:
+    """Return each rank's share of a tensor or section, as elements of the flattened tensor."""
+    if isinstance(shape, Section):
+        return clipped(_rows_of_ranks(shape.shape, num_ranks), elements_of(shape))
     return tuple(rows_of_rank(shape, rank, num_ranks) for rank in range(num_ranks))
 
 
@@ -167,13 +176,13 @@ class GroupSite(ReleasedSiteNames):
     def share(self, numel: int, width: int = 1) -> slice:
         return rows_of_rank((numel // max(width, 1), width), self.rank, self.size)
 
-    def _holds_share(self, tensor: Tensor, shape: Sequence[int] | None = None) -> bool:
+    def _holds_share(self, tensor: Tensor, shape: Extent | None = None) -> bool:
         """Return whether each process's part of a tensor is its share; the same on all."""
         from torch.distributed.tensor import DTensor  # takes a while to import
 
         if isinstance(tensor, Partitioned):
             return tensor.ranges == _rows_of_ranks(tensor.shape, self.size)
-        if not isinstance(tensor, DTensor) or tuple(shape or tensor.shape) != tuple(tensor.shape):
+        if not isinstance(tensor, DTensor) or (shape or tensor.shape) != tensor.shape:
             return False
         return self._ranks_by_rows(tensor.device_mesh, tensor.placements) == self._ranks
 
@@ -185,12 +194,12 @@ class GroupSite(ReleasedSiteNames):
             return (
                 tensor.local
                 if self._holds_share(tensor)
-                else self.read_all([tensor], [tensor.shape])
+                else self.read_all([tensor], (tensor.shape,))
             )
         if not isinstance(tensor, DTensor):
             return tensor.data.reshape(-1)[part]
         local = local_part(tensor)
-        if self._holds_share(tensor, shape):
+        if self._holds_share(tensor, tuple(shape or ())):
             return local.reshape(-1)
         mesh, placements = tensor.device_mesh, tensor.placements
         self._check(mesh)
@@ -204,29 +213,32 @@ class GroupSite(ReleasedSiteNames):
     def write(
         self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
     ) -> None:
-        self.write_all([tensor], [shape or tensor.shape], values.reshape(-1))
+        self.write_all([tensor], (tuple(shape or tensor.shape),), values.reshape(-1))
 
-    def read_all(self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
+    def read_all(self, tensors: Sequence[Tensor], shapes: Shapes) -> Tensor:
         if isinstance(tensors[0], Partitioned) and not all(map(self._holds_share, tensors)):
-            sizes = _share_sizes(tuple(map(tuple, shapes)), self.size)[self.rank]
+            sizes = _share_sizes(shapes, self.size)[self.rank]
             shares = tensors[0].local.new_empty(sum(sizes))
-            self._repartition(tensors, shares, writes=False)
+            self._repartition(tensors, shapes, shares, writes=False)
             return shares
-        each = zip(tensors, shapes, strict=True)
+        if isinstance(section := shapes[0], Section):
+            return self.read_all(tensors, (section.shape,))[within_share(self, section)]
+        each: Iterator[tuple[Tensor, Any]] = zip(tensors, shapes, strict=True)
         return joined([self.read(tensor, share_of(self, shape), shape) for tensor, shape in each])
 
     @torch.no_grad()
-    def write_all(
-        self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
-    ) -> None:
+    def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
         targets = [local_part(tensor) for tensor in tensors]
+        if isinstance(tensors[0], Partitioned) and not all(map(self._holds_share, tensors)):
+            self._repartition(tensors, shapes, values.to(targets[0]).contiguous(), writes=True)
+            return
+        if isinstance(shapes[0], Section):
+            self._write_section(tensors[0], shapes[0], values)
+            return
         if all(map(self._holds_share, tensors, shapes)):
             write_joined(targets, values)
             return
-        if isinstance(tensors[0], Partitioned):
-            self._repartition(tensors, values.to(targets[0]).contiguous(), writes=True)
-            return
-        sizes = _share_sizes(tuple(map(tuple, shapes)), self.size)
+        sizes = _share_sizes(shapes, self.size)
         padded = targets[0].new_empty(self.size, sum(sizes[0]))  # no share is longer than the first
         share = targets[0].new_zeros(sum(sizes[0]))
         share[: values.numel()].copy_(values)
@@ -246,13 +258,27 @@ class GroupSite(ReleasedSiteNames):
             target.copy_(local_part(placed(whole[: tensor.numel()].view(tensor.shape), tensor)))
             whole = whole[tensor.numel() :]
 
-    def _repartition(self, tensors: Sequence[Any], shares: Tensor, *, writes: bool) -> None:
+    def _write_section(self, tensor: Tensor, section: Section, values: Tensor) -> None:
+        if type(tensor.data) is not Tensor or not tensor.is_contiguous():
+            write_through_share(self, [tensor], section, values)
+            return
+        # Every rank has the whole tensor, as with DDP, and needs only the section from the others.
+        shares = [tensor.data.view(-1)[rows] for rows in _rows_of_ranks(section, self.size)]
+        shares[self.rank].copy_(values)
+        for rank, share in enumerate(shares):
+            self.copy_first(share, rank)
+
+    def _repartition(
+        self, tensors: Sequence[Any], shapes: Shapes, shares: Tensor, *, writes: bool
+    ) -> None:
         """Copy `Partitioned` tensors to this process's joined shares of them, or back."""
-        sizes = _share_sizes(tuple(tensor.shape for tensor in tensors), self.size)[self.rank]
+        sizes = _share_sizes(shapes, self.size)[self.rank]
         pairs = []
-        for tensor, share in zip(tensors, shares.split_with_sizes(sizes), strict=True):
+        for tensor, shape, share in zip(
+            tensors, shapes, shares.split_with_sizes(sizes), strict=True
+        ):
             held = Part(tensor.local, tensor.ranges)
-            rows = Part(share, _rows_of_ranks(tensor.shape, self.size))
+            rows = Part(share, _rows_of_ranks(shape, self.size))
             pairs.append((rows, held) if writes else (held, rows))
         with self._peers_alive():
             repartition(pairs, self._group_for(shares) or self._group)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Protocol
 
@@ -27,11 +28,25 @@ from gossamer.notices import notify
 from gossamer.sharding.channels import Channel
 from gossamer.sharding.tensor import FEW_VALUES
 from gossamer.training.dtensors import distributed
-from gossamer.training.layout import plain_name
+from gossamer.training.layout import overlap, plain_name
 from gossamer.utils.streams import finish_queued
 
-Shapes = tuple[tuple[int, ...], ...]
-"""The shapes of the tensors in a flat vector."""
+
+@dataclass(frozen=True)
+class Section:
+    """The elements from `start` to `stop` of a flattened tensor that is split over fragments.
+
+    A process's share of a section is the overlap with its share of the tensor; perhaps nothing.
+    """
+
+    shape: tuple[int, ...]
+    start: int
+    stop: int
+
+
+Extent = tuple[int, ...] | Section
+Shapes = tuple[Extent, ...]
+"""The shapes of the tensors in a flat vector, or sections of them."""
 
 
 class Site(Protocol):
@@ -71,12 +86,13 @@ class Site(Protocol):
     ) -> None:
         """Write each process's share to a tensor that the site holds; see `read`."""
 
-    def read_all(self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
-        """Return what `read` does for tensors of one type and device, joined; perhaps a view."""
+    def read_all(self, tensors: Sequence[Tensor], shapes: Shapes) -> Tensor:
+        """Return what `read` does for tensors of one type and device, joined; perhaps a view.
 
-    def write_all(
-        self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
-    ) -> None:
+        A `Section` has a call of its own, here and in `write_all`.
+        """
+
+    def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
         """Write joined shares to their tensors; see `read_all`."""
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
@@ -164,13 +180,15 @@ class LoneProcess(ReleasedSiteNames):
         if not is_same_memory(target, values.view(target.shape)):
             target.copy_(values.view(target.shape))
 
-    def read_all(self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]]) -> Tensor:
-        return joined([local_part(tensor) for tensor in tensors])
+    def read_all(self, tensors: Sequence[Tensor], shapes: Shapes) -> Tensor:
+        values = joined([local_part(tensor) for tensor in tensors])
+        return values[elements_of(shapes[0])]
 
-    def write_all(
-        self, tensors: Sequence[Tensor], shapes: Sequence[Sequence[int]], values: Tensor
-    ) -> None:
-        write_joined([local_part(tensor) for tensor in tensors], values)
+    def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
+        if isinstance(shapes[0], Section):
+            write_through_share(self, tensors, shapes[0], values)
+        else:
+            write_joined([local_part(tensor) for tensor in tensors], values)
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         return placed(values.view(shape), like)
@@ -224,6 +242,25 @@ ALONE: Site = LoneProcess()
 def share_of(site: Site, shape: Sequence[int]) -> slice:
     """Return this process's elements of a tensor of this shape."""
     return site.share(math.prod(shape), math.prod(shape[1:]))
+
+
+def elements_of(extent: Extent) -> slice:
+    """Return a section's elements of its flattened tensor; for a shape, all."""
+    return slice(extent.start, extent.stop) if isinstance(extent, Section) else slice(None)
+
+
+def within_share(site: Site, section: Section) -> slice:
+    """Return a section's elements in this process's share of its tensor."""
+    return overlap(elements_of(section), share_of(site, section.shape))
+
+
+def write_through_share(
+    site: Site, tensors: Sequence[Tensor], section: Section, values: Tensor
+) -> None:
+    """Write a section into its tensor's share; if the share is a view, nothing else is copied."""
+    share = site.read_all(tensors, (section.shape,))
+    share[within_share(site, section)].copy_(values)
+    site.write_all(tensors, (section.shape,), share)
 
 
 def whole_of(site: Site, tensor: Tensor) -> Tensor:

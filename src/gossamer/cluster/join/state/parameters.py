@@ -16,6 +16,9 @@ from torch import Tensor, nn
 from gossamer.cluster.export import without_base
 from gossamer.cluster.join.ranks.site import (
     ALONE,
+    Extent,
+    Section,
+    Shapes,
     Site,
     is_same_memory,
     local_part,
@@ -62,6 +65,19 @@ class TensorRange(NamedTuple):
     part: slice  # of the tensor's elements
     flat: Tensor
     shape: tuple[int, ...]  # of the parameter, of which `tensor` may be a flat copy
+
+
+class ParameterPart(NamedTuple):
+    """A whole parameter, or the section of it that is in a fragment."""
+
+    slot: int
+    extent: Extent
+    numel: int  # on all ranks together
+
+
+def shapes_of(parts: Sequence[ParameterPart]) -> Shapes:
+    """Return the shapes or sections of parts, as a `Site` takes them."""
+    return tuple([part.extent for part in parts])
 
 
 class WithOutside(nn.Module):
@@ -259,22 +275,36 @@ class UserParameters:
                     slot in masters,
                 )
 
+    def parts_in(self, slices: Sequence[slice]) -> list[ParameterPart]:
+        """Return the parameters and sections that these slices of the site's flat vector hold."""
+        parts = []
+        for slot, elements in self.layout.ranges_in(slices):
+            shape, numel = self.shapes[slot], elements.stop - elements.start
+            is_whole = numel == self.layout.slots[slot].numel
+            extent = shape if is_whole else Section(shape, elements.start, elements.stop)
+            parts.append(ParameterPart(slot, extent, numel))
+        return parts
+
     def update(
-        self, slots: Sequence[int], sources: Sequence[Tensor], shares: Tensor, *, replaces: bool
+        self,
+        slots: Sequence[int],
+        shapes: Shapes,
+        sources: Sequence[Tensor],
+        shares: Tensor,
+        *,
+        replaces: bool,
     ) -> None:
         """Add joined shares to these parameters or their master weights, or replace those."""
-        shapes = [self.shapes[slot] for slot in slots]
         now = self._site.read_all(sources, shapes)
         for block, part in blocks_of(now, shares):
             (block.copy_ if replaces else block.add_)(queue_copy(part, block.device))
         self._site.write_all(sources, shapes, now)
         if sources[0] is not self._by_slot[slots[0]]:
-            self._follow_masters(slots, now)
+            self._follow_masters(slots, shapes, now)
 
-    def _follow_masters(self, slots: Sequence[int], shares: Tensor) -> None:
+    def _follow_masters(self, slots: Sequence[int], shapes: Shapes, shares: Tensor) -> None:
         """Give the model the joined shares that its master weights have just got."""
-        weights = [self._by_slot[slot] for slot in slots]
-        self._site.write_all(weights, [self.shapes[slot] for slot in slots], shares)
+        self._site.write_all([self._by_slot[slot] for slot in slots], shapes, shares)
 
     def drop_stale_copies(self) -> None:
         """Make the next pass use the weights that have just been written."""
@@ -376,7 +406,7 @@ class UserParameters:
         for slot, source, is_master in self._sources(slots):
             self._site.write(*source)
             if is_master:
-                self._follow_masters([slot], source.flat)
+                self._follow_masters([slot], (source.shape,), source.flat)
             beat()
         if slots is None or slots:
             self.drop_stale_copies()

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.join.ranks.partitioned import Partitioned
-from gossamer.cluster.join.ranks.site import Site, local_part
+from gossamer.cluster.join.ranks.site import Section, Shapes, Site, elements_of, local_part
 from gossamer.cluster.join.state.parameters import UserParameters, unwrapped
 from gossamer.cluster.join.zero.outline import Outline, is_partitioned
 from gossamer.cluster.join.zero.partitions import Partition
@@ -75,28 +75,41 @@ class ZeroParameters(UserParameters):
         return super().rounded() - self._partitions.keys()
 
     def update(
-        self, slots: Sequence[int], sources: Sequence[Any], shares: Tensor, *, replaces: bool
+        self,
+        slots: Sequence[int],
+        shapes: Shapes,
+        sources: Sequence[Any],
+        shares: Tensor,
+        *,
+        replaces: bool,
     ) -> None:
         """Send the shares to the ranks that hold them; reading first would send twice as much."""
         if self._is_partitioned or not isinstance(sources[0], Partitioned):  # mostly cut by rows
-            super().update(slots, sources, shares, replaces=replaces)
+            super().update(slots, shapes, sources, shares, replaces=replaces)
             return
-        targets = sources
+        targets = held = [
+            source.within(elements_of(shapes[0]), self._site.rank) for source in sources
+        ]
         if not replaces:
-            targets = [Partitioned(torch.empty_like(s.local), s.shape, s.ranges) for s in sources]
-        shapes = [self.shapes[slot] for slot in slots]
+            targets = [Partitioned(torch.empty_like(s.local), s.shape, s.ranges) for s in held]
         self._site.write_all(targets, shapes, queue_copy(shares, sources[0].device))
         if not replaces:
-            torch._foreach_add_([s.local for s in sources], [t.local for t in targets])
-        self._follow_masters(slots)
+            torch._foreach_add_([s.local for s in held], [t.local for t in targets])
+        self._follow_masters(slots, shapes)
 
-    def _follow_masters(self, slots: Sequence[int], shares: Tensor | None = None) -> None:
+    def _follow_masters(
+        self, slots: Sequence[int], shapes: Shapes, shares: Tensor | None = None
+    ) -> None:
         """Round each part where its master weights are; `shares` need not be sent again."""
-        for slot in slots:
+        for slot, elements in zip(slots, map(elements_of, shapes), strict=True):
             master, weight = self._master_views[slot], local_part(self._by_slot[slot])
             if self._is_partitioned or not isinstance(master, Partitioned):
-                weight.copy_(local_part(master))
+                if shares is not None and isinstance(shapes[0], Section):
+                    super()._follow_masters(slots, shapes, shares)
+                else:
+                    weight.copy_(local_part(master))
                 continue
+            master = master.within(elements, self._site.rank)
             parts = [weight.view(-1)[part] for part in master.ranges]
             parts[self._site.rank].copy_(master.local)
             for rank, part in enumerate(parts):
@@ -104,7 +117,7 @@ class ZeroParameters(UserParameters):
 
     def _restorer(self, slot: int) -> Callable[[], object]:
         if slot in self.master_tensors():
-            return partial(self._follow_masters, [slot])
+            return partial(self._follow_masters, [slot], (self.shapes[slot],))
         return super()._restorer(slot)
 
     def drop_stale_copies(self) -> None:
