@@ -111,6 +111,9 @@ class Event:
     def synchronize(self) -> None:
         self._finish(waits=True)
 
+    def elapsed_time(self, end: Event) -> float:
+        return 0.0
+
     def query(self) -> bool:
         if self._was_queried:
             self._finish(waits=False)

@@ -109,6 +109,7 @@ class Queued(NamedTuple):
     copies: list[Tensor]
     finish: Callable[[], Losses]
     takes_time: bool
+    took_s: Callable[[], float]  # after `finish`: the loop's time for the writes and copies
 
 
 @runtime_checkable

@@ -38,6 +38,10 @@ class Rules:
         drops_stale_steps: a learner drops steps on old weights even if its last answer was merged.
         averages_after_pause: a merge is overdue if its pull was open during a syncer's long pause.
         trains_on_cpu: merges compete with the steps for cores, and so are rarer.
+        paces_pulls: open pulls are bounded by encoded bytes and by the links' speed, and an
+            answer to an earlier pull does not end a wait.
+        ranks: the processes of this site, which share the work of a merge.
+        size_scale: the size of the model that a simulation is timed as, over the trained one's.
     """
 
     estimates_tokens: bool = True
@@ -61,3 +65,6 @@ class Rules:
     drops_stale_steps: bool = True
     averages_after_pause: bool = True
     trains_on_cpu: bool = False
+    paces_pulls: bool = True
+    ranks: int = 1
+    size_scale: float = 1.0

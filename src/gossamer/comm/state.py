@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
@@ -51,21 +50,25 @@ def state_scalars(state: MethodState) -> dict[str, Any]:
     """
     plain = {name: v for name, v in _fields(state).items() if not isinstance(v, Tensor)}
     for name, value in plain.items():
-        if not _is_plain(value):
+        try:
+            plain[name] = _plain_copy(value)
+        except TypeError:
             raise ConfigError(
                 f"{type(state).__name__}.{name}: a state has tensors, numbers and texts, and lists "
                 f"and dicts (with texts as keys) of numbers and texts; got {value!r:.80}"
-            )
-    return copy.deepcopy(plain)
+            ) from None
+    return plain
 
 
-def _is_plain(value: object) -> bool:
-    """Return whether JSON gives back a value as it was."""
+def _plain_copy(value: object) -> object:
+    """Return a deep copy. Raises `TypeError` unless JSON gives back the value as it was."""
+    if value is None or isinstance(value, (int, float, str)):
+        return value
     if isinstance(value, list):
-        return all(map(_is_plain, value))
-    if isinstance(value, dict):
-        return all(isinstance(k, str) for k in value) and all(map(_is_plain, value.values()))
-    return value is None or isinstance(value, int | float | str)
+        return [_plain_copy(item) for item in value]
+    if isinstance(value, dict) and all(isinstance(key, str) for key in value):
+        return {key: _plain_copy(item) for key, item in value.items()}
+    raise TypeError
 
 
 def check_state(state: object, replica: Replica) -> MethodState:

@@ -1,28 +1,59 @@
-"""The merge interval of `merge_every = "auto"`, for runs and for their plans.
+"""Frequent merges give a better model but take time from training: this rule sets their interval.
 
+Real learners measure the cost of a merge. Simulations and plans use the estimate `merge_cost_s`.
 A link needs no term here: a fragment is not pulled again before its last merge is done.
 """
 
 from __future__ import annotations
 
 import math
+from collections import deque
+from collections.abc import Callable
+from statistics import median_low
 
 MERGES_PER_RUN = 1000
 """More merges would cost traffic, and hardly improve the model."""
 
 _STEPS_LEAST = 3  # for the pull, for the update, and one on the merged values
 _LOOP_SHARE = 0.05  # of the loop's time, that merges may take
-_FRAGMENT_S = 0.006  # two hand-offs, and letters that hold the interpreter's lock
+_FRAGMENT_S = 0.006  # two hand-offs, and messages that hold the interpreter's lock
 _VALUE_S = 0.5e-9  # copies between a GPU and its host
 _CPU_VALUE_S = 20e-9  # a loop on the CPU also shares its cores with the codecs
+_COSTS_KEPT = 4
 
 
-def merge_cost_s(num_values: float, num_fragments: int, *, is_on_cpu: bool = False) -> float:
-    """Return the estimated time that one merge of all fragments takes from a training loop."""
-    return num_fragments * _FRAGMENT_S + num_values * (_CPU_VALUE_S if is_on_cpu else _VALUE_S)
+def merge_cost_s(
+    num_values: float, num_fragments: int, *, ranks: int = 1, is_on_cpu: bool = False
+) -> float:
+    """Return the estimated time that one merge of all fragments takes from a site's loop."""
+    value_s = _CPU_VALUE_S if is_on_cpu else _VALUE_S
+    return num_fragments * _FRAGMENT_S + num_values * value_s / ranks
 
 
 def merge_interval(inner_steps: int, num_rounds: int, cost_steps: float) -> int:
     """Return the steps between two merges, at most a round's, if one costs `cost_steps`."""
     by_length = inner_steps * num_rounds // MERGES_PER_RUN
     return min(inner_steps, max(_STEPS_LEAST, by_length, math.ceil(cost_steps / _LOOP_SHARE)))
+
+
+class MergeCost:
+    """The `seconds` that a merge of all fragments takes from a loop: the median of recent merges.
+
+    Args:
+        overhead_s: returns a running total of such time; if it stands still, the estimate stays.
+    """
+
+    def __init__(self, estimate_s: float, num_fragments: int, overhead_s: Callable[[], float]):
+        self.seconds = estimate_s
+        self._recent = deque([estimate_s], maxlen=_COSTS_KEPT)
+        self._num_fragments, self._num_updates = num_fragments, 0
+        self._overhead_s, self._total_s = overhead_s, overhead_s()
+
+    def count_update(self) -> None:
+        """Count one fragment's update, and take a measurement after a whole model's."""
+        self._num_updates += 1
+        if self._num_updates % self._num_fragments == 0:
+            before_s, self._total_s = self._total_s, self._overhead_s()
+            if self._total_s > before_s:
+                self._recent.append(self._total_s - before_s)
+                self.seconds = median_low(self._recent)  # disturbances only ever add time

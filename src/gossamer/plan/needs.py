@@ -8,13 +8,12 @@ from dataclasses import dataclass
 
 import torch
 
-from gossamer.comm.syncers.merge_policy import OPEN_VALUES_MAX
 from gossamer.membership.checkpoint_plan import OLDER_KEPT, SMALL_MODEL_BYTES, rounds_between
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method
 from gossamer.plan.question import Question
 from gossamer.plan.rank_costs import SYNCER_DISK_COPIES, StateBytes, syncer_cpu_s
-from gossamer.plan.syncer import num_fragments, syncer_shares
+from gossamer.plan.syncer import num_fragments, open_share, syncer_shares
 from gossamer.runtime.memory import plan_memory, syncer_peak_bytes, syncer_state_bytes
 from gossamer.runtime.remedies import merges_fragments
 from gossamer.training.settings import Training
@@ -81,8 +80,7 @@ def site_state(question: Question, method: Method, sizes: Mapping[str, float]) -
     if method.makes_own_steps or method.name.startswith(("gasloc", "factored_gossip")):
         vectors = method.temporary_vectors(question.num_sites)
     elif merges_fragments(method):  # a learner keeps each answer until its update has come
-        awaited = OPEN_VALUES_MAX / question.num_sites / question.num_trained
-        vectors = 2 * min(1.0, awaited + 1 / num_fragments(question, method))
+        vectors = 2 * open_share(question, method)
     return StateBytes(held, saved, reused=vectors * sizes["parameters"])
 
 

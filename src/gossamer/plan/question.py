@@ -384,6 +384,7 @@ class Question(Settings):
         return Timing(
             parameters=self.num_trained,
             payload_dtype=self.payload_dtype,
+            ranks=min(site.num_gpus for site in self.sites),
             step_time=min(times),
             speeds=tuple(min(times) / time for time in times),
         )

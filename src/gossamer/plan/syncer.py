@@ -12,7 +12,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from statistics import median_low
 
-from gossamer.comm.syncers.merge_policy import OPEN_VALUES_MAX
+from gossamer.comm.syncers.merge_policy import open_values_max
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
@@ -46,12 +46,21 @@ def num_fragments(question: Question, method: Method) -> int:
     return method.num_fragments(question.num_trained) if isinstance(method, DecoupledDiLoCo) else 1
 
 
+def open_share(question: Question, method: Method) -> float:
+    """Return the largest share of the model that is in open pulls at once."""
+    values, count = question.num_trained, num_fragments(question, method)
+    width = max(1.0, question.payload_bytes / values)  # a precise answer has to fit
+    further = open_values_max(values / method.num_syncers, question.num_sites, width)
+    return min(1.0, method.num_syncers * (1 + further * count // values) / count)
+
+
 def wanted_interval(question: Question, method: Method, step_s: float) -> int:
     """Return the steps between two merges, if the links and the syncers' cores allow it."""
     sites, rounds = question.num_sites, math.ceil(question.num_steps / method.inner_steps)
     if not resolve_outer(method, sites, rounds).merges_often(sites):
         return method.inner_steps
-    cost_s = merge_cost_s(question.num_trained, num_fragments(question, method))
+    ranks = min(site.num_gpus for site in question.sites)
+    cost_s = merge_cost_s(question.num_trained, num_fragments(question, method), ranks=ranks)
     return merge_interval(method.inner_steps, rounds, cost_s / step_s)
 
 
@@ -86,7 +95,7 @@ def merge_cycle(question: Question, method: Method, network: Network, round_s: f
     most = max(parts.values()) * question.num_trained
     arithmetic_s = syncer_cpu_s(most, sites) / question.syncer_cores
     # A pull is answered when a step ends, and a syncer awaits only so many values at once.
-    at_once = 1 + OPEN_VALUES_MAX * merges * len(hosts) // (sites * question.num_trained)
+    at_once = merges * open_share(question, method)
     pulls_s = merges / at_once * round_s / method.inner_steps
     return MergeCycle(
         time_s=max(arithmetic_s, pulls_s, *times.values()),

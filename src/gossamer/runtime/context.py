@@ -285,6 +285,11 @@ class WorkerContext(Outlet, Mail):
         needed = 0 if self.needed_ahead is None else self.needed_ahead()
         return needed if self.recorder is None else self.recorder.record_value(("ahead",), needed)
 
+    def overhead_s(self) -> float:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        total = self.progress.overhead_s()
+        return total if self.recorder is None else self.recorder.record_value(("overhead",), total)
+
     def weight(self, worker: int) -> int:
         return self._settings.share_of_batch(worker)[0]
 
@@ -583,6 +588,10 @@ class WorkerContext(Outlet, Mail):
 
     def arriving(self) -> tuple[tuple[int, str, int], ...]:
         return self._recorded_keys("arriving", self._endpoint.arriving())
+
+    def newest_step(self, key: LetterKey) -> int:
+        step = self._endpoint.newest_step(key)
+        return step if self.recorder is None else self.recorder.record_value(("step", *key), step)
 
     def _recorded_keys(self, name: str, keys: tuple[LetterKey, ...]) -> tuple[LetterKey, ...]:
         if self.recorder is None:

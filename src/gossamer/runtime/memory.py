@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from gossamer.comm.context import MethodState
 from gossamer.comm.state import check_state, state_tensors
-from gossamer.comm.syncers.merge_policy import OPEN_VALUES_MAX
+from gossamer.comm.syncers.merge_policy import open_values_max
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.updates import needs_copy
@@ -204,7 +204,8 @@ def syncer_peak_bytes(
         state, share, fragment: the bytes of its state, its weights, and their largest fragment.
         encoded: the size of a learner's answer, relative to its fragment.
     """
-    answers = num_workers * fragment + min(num_workers * (share - fragment), 4 * OPEN_VALUES_MAX)
+    further = 4 * open_values_max(share / 4, num_workers, 4 * encoded)
+    answers = num_workers * min(share, fragment + further)
     reused = min(2 * fragment * (1 + (num_workers + 1) * encoded), _REUSED_BYTES_MAX)
     return PROCESS_BYTES + state + _FRAGMENT_COPIES * fragment + answers * encoded + reused
 

@@ -162,6 +162,10 @@ class Progress(Activity):
         count, total = self.records.get(name, (0.0, 0.0))
         return total / count if count else None
 
+    def overhead_s(self) -> float:
+        """Return the time that communication has taken from training; 0 if it is not measured."""
+        return 0.0
+
     def useful_s(self) -> float:
         """Return the training time whose work reaches the model; see `membership.goodput`."""
         return self.train_s() - self.discarded_s() - self.lost_s - self.aside_s

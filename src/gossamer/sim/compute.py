@@ -45,13 +45,19 @@ class Timing(Settings):
     parameters: Count | None = Field(
         default=None,
         ge=1,
-        description="number of parameters for which transfers are timed, to simulate a larger "
-        "model than the one that is trained; if unset: the model's own",
+        description="number of parameters for which transfers and merges are timed, to simulate a "
+        "larger model than the one that is trained; if unset: the model's own",
     )
     payload_dtype: PayloadDtype | None = Field(
         default=None,
         description="number format for which transfers are timed; if unset: that of the data "
         "that is sent",
+    )
+    ranks: int | None = Field(
+        default=None,
+        ge=1,
+        description="number of GPUs of each worker, which share the cost of a merge under "
+        '`merge_every = "auto"`; if unset: 1',
     )
     step_time: Annotated[Duration, Scope.PLAYED] = Field(
         default=0.1, gt=0, description="time of an inner step of a worker with speed 1"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 
 from gossamer.comm.context import MethodState, Outgoing
 from gossamer.membership.member_log import MemberLog
@@ -25,7 +26,7 @@ def new_context(
     """Return a context for the worker or syncer `peer_id`; other arguments: see `WorkerContext`."""
     replica = run.replicas[peer_id]
     is_worker = peer_id not in run.syncers
-    return WorkerContext(
+    ctx = WorkerContext(
         worker=peer_id,
         spec=run.spec,
         replica=replica,
@@ -46,6 +47,8 @@ def new_context(
         training=run.engine.training,
         data_weights=run.engine.data_weights,
     )
+    ctx.rules = replace(ctx.rules, ranks=run.timing.ranks or 1, size_scale=run.size_scale)
+    return ctx
 
 
 def patience_of(

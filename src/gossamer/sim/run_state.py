@@ -201,7 +201,7 @@ class RunState:
         self.new_norms = asyncio.Event()  # a worker has published the norms of its updates
         dtype = settings.timing.payload_dtype
         self._bytes_per_value = None if dtype is None else BYTES_PER_VALUE[dtype]
-        self._scale = (settings.timing.parameters or engine.layout.numel) / engine.layout.numel
+        self.size_scale = (settings.timing.parameters or engine.layout.numel) / engine.layout.numel
         self.deadline_s = settings.network.deadline or self._derived_deadline()
         self.spec = self._new_spec()
         self.membership = self._new_membership(members)
@@ -295,7 +295,7 @@ class RunState:
         payload = message.payload
         is_encoded = payload.dtype is torch.uint8  # bytes of a codec are bytes
         width = 1 if is_encoded else self._bytes_per_value or payload.element_size()
-        size = math.ceil(round(payload.numel() * self._scale) * width)
+        size = math.ceil(round(payload.numel() * self.size_scale) * width)
         return size + 8 * len(message.note or ())
 
     async def thaw(self, peer_id: int) -> None:
@@ -392,7 +392,7 @@ class RunState:
     def warn_of_bottlenecks(self) -> None:
         """Say what holds the run back, once that is certain."""
         layout = self.engine.layout
-        numel = max(1, round(layout.numel * self._scale))
+        numel = max(1, round(layout.numel * self.size_scale))
         width = self._bytes_per_value or layout.dtype.itemsize
         size = ModelSize(numel=numel, num_bytes=numel * width)
         sums = {w: self.stats[w].sums for w in sorted({*self.connected(), *self._just_finished()})}

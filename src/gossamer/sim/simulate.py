@@ -378,6 +378,7 @@ def _header(
     """Return the settings that decide the run, as JSON; a resumed run must agree with them."""
     every = settings.checkpoint_every if settings.faults.has_crashes else None
     revision = engine.task.revision if isinstance(engine.task, Revised) else 1
+    unset = None if settings.timing.ranks else {"ranks"}  # as in the headers before 0.7.0
     return json.dumps(
         {
             **({"checkpoint_every": every} if every else {}),  # it decides what happens there
@@ -388,7 +389,7 @@ def _header(
             "method": settings.method.identity(),
             "train": training.identity(),
             "network": settings.network.identity(),
-            "timing": settings.timing.model_dump(mode="json"),
+            "timing": settings.timing.model_dump(mode="json", exclude=unset),
             "faults": settings.faults.identity(),
             "layout": engine.layout.fingerprint(),
         },

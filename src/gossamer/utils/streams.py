@@ -6,6 +6,7 @@ are queued. On devices without streams these functions do nothing.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -52,6 +53,19 @@ def mark_queued(device: torch.device) -> Any:
     """Return an event that comes after the work in this thread's stream, or None."""
     module = _module_of(device)
     return None if module is None else module.current_stream(device).record_event()
+
+
+def mark_time(device: torch.device) -> Any:
+    """Return a mark of the time at which a device finishes this thread's work so far."""
+    module = _module_of(device)
+    if module is None:
+        return time.perf_counter()
+    return module.current_stream(device).record_event(module.Event(enable_timing=True))
+
+
+def seconds_between(start: Any, end: Any) -> float:
+    """Return the time between two results of `mark_time`, which the device must have passed."""
+    return float(end - start if isinstance(start, float) else start.elapsed_time(end) / 1e3)
 
 
 def queue_after(event: Any, device: torch.device) -> None:

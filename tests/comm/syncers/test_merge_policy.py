@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.merge_policy import (
     Action,
     AnswersRead,
@@ -35,7 +36,7 @@ RULE = MergeRule(
 
 @pytest.fixture
 def policy() -> MergePolicy:
-    policy = MergePolicy(RULE, [100], {})
+    policy = MergePolicy(RULE, [100], {}, Rules(), (1, 1))
     for learner in range(2):
         policy.handle(Joined(learner))
     return policy

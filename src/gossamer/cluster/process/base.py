@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
@@ -129,6 +130,7 @@ class Process(Participant):
         self._is_large = self._replica.layout.numel >= LONG_VECTOR
         self._device = self._replica.parameters.device
         model_device = self._replica.model_device or self._device
+        self._trains_on_cpu = model_device.type == "cpu"
         self._platform = platform_of(model_device)
         self._gpus = gpus_of(model_device, self._num_ranks())
         self._thread = device_thread(self._device, self.role)
@@ -791,7 +793,14 @@ class Process(Participant):
 
         It has ended when this returns or raises, so that it does not write to reused memory.
         """
-        counted = partial(self.progress.run, "arithmetic on its parameters", work)
+
+        def counted() -> R:
+            began_s = time.thread_time()
+            result = self.progress.run("arithmetic on its parameters", work)
+            if self._trains_on_cpu:
+                self.progress.taken_from_loop_s += time.thread_time() - began_s
+            return result
+
         done = asyncio.get_running_loop().run_in_executor(self._arithmetic, counted)
         return await uninterrupted(done)
 
@@ -865,7 +874,8 @@ class Process(Participant):
             answers_between_steps=self._trainer.has_costly_copies,
             works_beside_steps=self._trainer.has_costly_copies and self._is_large,
             takes_means_early=True,
-            trains_on_cpu=(self._replica.model_device or self._device).type == "cpu",
+            trains_on_cpu=self._trains_on_cpu,
+            ranks=self._num_ranks(),
             overlaps_slow_links=not waits_for_slow_links(job.method),
         )
         ctx.needed_ahead = self._transport.bytes_ahead

@@ -88,6 +88,7 @@ class ProcessProgress(Progress):
     report_now: asyncio.Event = field(default_factory=asyncio.Event)  # cleared by its reader
     ledger: Ledger = field(default_factory=lambda: Ledger(by_round=False))
     process: str = field(default_factory=lambda: uuid.uuid4().hex)
+    taken_from_loop_s: float = 0.0  # by turns' writes and copies, and by arithmetic on its cores
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
     _aside_since_s: float | None = None  # when the user's work within it began
@@ -125,6 +126,11 @@ class ProcessProgress(Progress):
             if counts_as_training:
                 self._aside_since_s = None
                 self.aside_s += time.monotonic() - began_s
+
+    def overhead_s(self) -> float:
+        # The caller is the network thread, which holds the interpreter's lock while it runs.
+        # Unlike the wall clock, its CPU time does not grow on a loaded machine.
+        return round(self.taken_from_loop_s + time.thread_time(), 6)
 
     def useful_s(self) -> float:
         """Return the useful time, without the user's other work that is under way."""
@@ -428,6 +434,7 @@ class ThreadTrainer:
         else:
             losses = queued.finish()
         on_losses(losses.total, losses.num_steps)
+        self._progress.taken_from_loop_s += queued.took_s()
         turn.on_copied([used_here(copy) for copy in queued.copies])
 
     async def refresh(self, slices: Sequence[slice] | None, *, to_write: bool = False) -> None:

@@ -415,6 +415,9 @@ class GrpcTransport(Transport, Mail):
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
         return self.letter_inbox.arrived()
 
+    def newest_step(self, key: tuple[int, str, int]) -> int:
+        return self.letter_inbox.newest_step(key)
+
     def arriving(self) -> tuple[tuple[int, str, int], ...]:
         return self.letter_inbox.arriving()
 

@@ -50,7 +50,7 @@ from gossamer.comm.syncers.rule import MergeRule
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.mixing.final_model import ROUNDS_KEPT_MAX
 from gossamer.mixing.fragments import Fragment
-from gossamer.mixing.interval import merge_cost_s, merge_interval
+from gossamer.mixing.interval import MergeCost, merge_cost_s, merge_interval
 from gossamer.mixing.schedule import Schedule
 from gossamer.training.layout import gather
 from gossamer.training.replica import TrainReport
@@ -79,9 +79,10 @@ class DefaultLearner(Learner):
         self._has_work = asyncio.Event()
         self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
         self._has_buffers = False  # to receive
-        self._merge_s = merge_cost_s(
-            state.anchor.numel(), len(fragments), is_on_cpu=ctx.rules.trains_on_cpu
-        )
+        rules, count = ctx.rules, len(fragments)
+        size = state.anchor.numel() * rules.size_scale
+        estimate_s = merge_cost_s(size, count, ranks=rules.ranks, is_on_cpu=rules.trains_on_cpu)
+        self._cost = MergeCost(estimate_s, count, ctx.overhead_s)
         # Only a program's data order can give a learner more work after an outage.
         self._outage = None if ctx.replica.rounds_passed is None else OutageWatch(ctx)
         ctx.replica.on_settled(0, False, state.versions.tolist())
@@ -219,6 +220,9 @@ class DefaultLearner(Learner):
 
         if self.length.is_counted:
             limit = min(limit, self._steps_to_report())
+        if self.ctx.rules.ranks > 1 and self._step_s > _REPORT_S:
+            # Ranks need a further step to end a turn early; beside long steps, hand-offs are cheap.
+            limit = min(limit, 1)
         self._turn_began = state.step
         self._turn = Turn(
             writes=writes,
@@ -271,7 +275,7 @@ class DefaultLearner(Learner):
         period = self.rule.schedule.period
         if not self.rule.is_frequent:
             return period
-        return merge_interval(period, self.ctx.num_rounds, self._merge_s / self._step_s)
+        return merge_interval(period, self.ctx.num_rounds, self._cost.seconds / self._step_s)
 
     def _report(self) -> None:
         ctx, report = self.ctx, Report(step=self.state.step, step_ns=round(self._step_s * 1e9))
@@ -465,6 +469,7 @@ class DefaultLearner(Learner):
             if self.ctx.encoding.keeps_error and state.versions[p]:  # first merges come early
                 state.merge_gaps[str(p)] = update.version - int(state.versions[p])
             state.versions[p] = update.version
+            self._cost.count_update()
             record.end_merge(carried_steps=int(state.steps[p]))
             record.release()
         if updates:

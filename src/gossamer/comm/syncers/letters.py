@@ -114,6 +114,10 @@ class Mail(Protocol):
         """Return sender, kind and part of each letter whose bytes are on their way; sorted."""
         return ()
 
+    def newest_step(self, key: tuple[int, str, int]) -> int:
+        """Return the step of the newest letter of a sender, kind and part that has come, or -1."""
+        return -1
+
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         """Wait at most `timeout` seconds until the count of news exceeds `seen`; return the count.
 
@@ -142,6 +146,9 @@ class LetterContext(Context, Mail, Protocol):
 
     async def take_turn(self, turn: Turn) -> None:
         """Train as `train(..., in_parts=True)` does; ask `is_suspect` of the turn's copies."""
+
+    def overhead_s(self) -> float:
+        """Return a running total of the time that communication takes from training, or 0."""
 
     async def copy_parameters(self, slices: Sequence[slice], out: Tensor | None) -> Tensor:
         """Return a copy of slices of the parameters, between trainings; ask `is_suspect` of it."""

@@ -6,6 +6,8 @@ counted in global steps, which follow the fastest learner, so a pause of all mak
 
 - A fragment is pulled when it is due and its last merge is done, even if others are under way. So
   neither latency nor a large fragment delays the rest, and overloaded links make merges rarer.
+- Answers that queue on a link only grow stale. So the *window*, the number of pulls that may be
+  open, grows while answers take under a step, and shrinks otherwise. Memory bounds it too.
 - A merge waits for every learner that keeps reporting. Once half of them have answered, it waits
   two more rounds for an answer whose bytes are moving, and half a round for one that has not begun;
   longer where the measured transfers are longer.
@@ -24,16 +26,17 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
 
+from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.outer_step import MergeKind, Occasion
 from gossamer.comm.syncers.reports import Joined, Left
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.mixing.schedule import Schedule
 
-OPEN_VALUES_MAX = 2**27
-"""Values in the answers that a syncer awaits at once, beyond those of one fragment: 512 MiB."""
-
-_OPEN_SHARE = 1 / 3  # of a syncer's values, where merges are frequent
+_SMALL_BYTES = 2**29  # that open pulls may take in any process, however small the model
+_OPEN_SHARE = 1 / 3  # of a syncer's values: enough for a merge in every third step
+_WINDOW_LEAST = 2  # one answer travels while the next pull waits for a step's end
+_TRANSFER_STEPS = 0.25  # on average, in ages that are rounded down to whole steps
 _ROUNDS_MOVING = 2  # for which an answer that has begun is awaited
 _ROUNDS_MOVING_MAX = 4  # the same, where earlier answers took long
 _ROUNDS_SILENT = 0.5  # for which a report, or the beginning of an answer, is awaited
@@ -42,6 +45,16 @@ _JITTER_STEPS = 3
 _OVERDUE_RATIO = 2  # to the usual steps in a merge
 _STRAGGLER_MISSES = 2  # one may be a lost message
 _UPDATE_EVERY_MAX = 16  # merges
+
+
+def open_values_max(num_values: float, num_learners: int, width: float) -> float:
+    """Return how many of a syncer's values fit in open pulls, beyond those of one fragment.
+
+    The syncer holds all answers, of `width` bytes for each value, in at most half the memory of
+    its weights. Each learner holds a copy in fp32.
+    """
+    at_syncer = max(_SMALL_BYTES, 4 * num_values / 2) / (num_learners * width)
+    return min(at_syncer, max(_SMALL_BYTES / 4, _OPEN_SHARE * num_values))
 
 
 class Tick(NamedTuple):
@@ -151,6 +164,8 @@ class _Exchange:
         misses: merges in a row that each learner has missed, by its number as JSON has it.
         is_last: a learner has asked for the next merge as its last.
         usual_steps: the most steps of a learner in the previous merge, unless that was overdue.
+        answered: when the newest pull was sent that any learner has answered.
+        was_special: the previous merge was overdue, or a learner's last.
     """
 
     pulled: int | None = None
@@ -164,6 +179,8 @@ class _Exchange:
     misses: dict[str, int] = field(default_factory=dict)
     is_last: bool = False
     usual_steps: int = 0
+    answered: int = 0
+    was_special: bool = False
 
     def missed(self, learner: int) -> int:
         return self.misses.get(str(learner), 0)
@@ -181,11 +198,20 @@ class MergePolicy:
     Args:
         sizes: the number of values in each fragment.
         saved: the result of `saved`; empty for a syncer that starts.
+        widths: the bytes for each value in a usual answer, and in a precise one.
     """
 
-    averages_after_pause = True  # see `Rules`
-
-    def __init__(self, rule: MergeRule, sizes: Sequence[int], saved: Mapping[str, Any]) -> None:
+    def __init__(
+        self,
+        rule: MergeRule,
+        sizes: Sequence[int],
+        saved: Mapping[str, Any],
+        rules: Rules,
+        widths: tuple[float, float],
+    ) -> None:
+        self._rules = rules
+        self._usual_width, self._precise_width = widths
+        self._window: float = saved.get("window", max(_WINDOW_LEAST, _OPEN_SHARE * len(sizes)))
         self._rule = rule
         self._sizes = sizes
         self._round_steps = rule.schedule.period
@@ -207,6 +233,7 @@ class MergePolicy:
         """Return the state as plain values, but for the keys that `Reports.saved` has."""
         return {
             "now": self._now,
+            "window": self._window,
             "early_until": self._early_until,
             "gap_ended": self._gap_ended,
             "paces": [[learner, *pace] for learner, pace in self._paces.items()],
@@ -235,6 +262,7 @@ class MergePolicy:
                 return self._close_if_complete(event)
             case AnswersRead():
                 occasion = self._occasion(event)
+                self._adapt_window(event)
                 self._count_misses(event)
                 return [occasion]
             case LateAnswer(p, learner, step):
@@ -244,10 +272,10 @@ class MergePolicy:
                 self._now = step + 1
         return []
 
-    def open_fragments(self) -> list[int]:
-        """Return the fragments with an open pull, the oldest first."""
+    def open_fragments(self) -> dict[int, int]:
+        """Return the global step of each fragment's open pull, the oldest first."""
         pulls = [(e.pulled, p) for p, e in enumerate(self._exchanges) if e.pulled is not None]
-        return [p for _, p in sorted(pulls)]
+        return {p: step for step, p in sorted(pulls)}
 
     def learners(self) -> list[int]:
         """Return the learners that have reported since they joined."""
@@ -347,17 +375,37 @@ class MergePolicy:
         return pulls
 
     def _has_room_for(self, fragment: int, fragments: Container[int]) -> bool:
-        """Return whether the syncer's memory and link allow one more open pull."""
-        open_sizes = [self._sizes[p] for p in self.open_fragments()]
+        """Return whether memory and links allow one more open pull."""
+        pulled = self.open_fragments()
+        open_sizes = [self._sizes[p] for p in pulled]
         sizes = [*open_sizes, self._sizes[fragment]]
-        if (sum(sizes) - max(sizes)) * len(self._reached) > OPEN_VALUES_MAX:
+        most = _SMALL_BYTES / 4 / len(self._reached)
+        if self._rules.paces_pulls:
+            # Answers that begin together also end together, which would leave the link idle.
+            together = sum(step == self._now for step in pulled.values())
+            if max(len(pulled), 2 * together) >= self._window:
+                return False
+            most = open_values_max(
+                self._size_of(fragments), len(self._reached), self._precise_width
+            )
+        if sum(sizes) - max(sizes) > most:
             return False
         if not self._rule.is_frequent:
             return True
         # Answers should go up while updates go down. Fragments that are always due would else
         # travel together, in one direction at a time, and the small would crowd out the large.
-        total = sum(size for p, size in enumerate(self._sizes) if p in fragments)
-        return sum(open_sizes) <= _OPEN_SHARE * total
+        return sum(open_sizes) <= _OPEN_SHARE * self._size_of(fragments)
+
+    def _size_of(self, fragments: Container[int]) -> int:
+        return sum(size for p, size in enumerate(self._sizes) if p in fragments)
+
+    def _adapt_window(self, read: AnswersRead) -> None:
+        """Widen the window by up to half a pull after quick answers, or narrow it after slow ones."""
+        if step_s := [max(1e-6, self._step_s[m]) for m in read.steps]:
+            # A pull waits for the end of the slowest learner's step, even on the fastest link.
+            target = (max(step_s) + _JITTER_S) / min(step_s) + _TRANSFER_STEPS
+            change = max(-1, 1 - self._exchanges[read.fragment].last_took / target) / 2
+            self._window = max(_WINDOW_LEAST, min(self._window + change, 2 * len(self._sizes)))
 
     # -------------------------------------------------------------------------------- closing pulls
 
@@ -402,6 +450,10 @@ class MergePolicy:
         # A slow link that has delivered before now has the update to carry as well.
         measured = min(3 * max(e.took for e in self._exchanges), _ROUNDS_MOVING_MAX * round_steps)
         to_end = max(_ROUNDS_MOVING * round_steps, 2 * exchange.half_took, measured)
+        is_overdue = (exchange.pulled or 0) - exchange.answered > self._overdue_steps(exchange)
+        # The answer may be precise, or follow a precise update.
+        if is_overdue or exchange.is_last or exchange.was_special:
+            to_end *= self._precise_width / self._usual_width
         return exchange.half_took + min(to_begin, to_end), exchange.half_took + to_end
 
     def _count_misses(self, read: AnswersRead) -> None:
@@ -409,6 +461,7 @@ class MergePolicy:
         exchange, answered = self._exchanges[read.fragment], read.steps
         assert exchange.pulled is not None
         exchange.usual_delay = max(exchange.half_took or 0, (self._now - exchange.pulled) // 2)
+        exchange.answered = exchange.pulled if answered else exchange.answered
         exchange.pulled, exchange.took = None, exchange.last_took
         has_timed_out = exchange.half_took is None
         if self._rule.has_data_weights:  # a silent learner must not lengthen later waits
@@ -429,14 +482,18 @@ class MergePolicy:
             if 2 * size >= self._sizes[fragment]:
                 exchange.misses[str(learner)] = max(exchange.missed(learner), _STRAGGLER_MISSES)
 
+    def _overdue_steps(self, exchange: _Exchange) -> int:
+        return _OVERDUE_RATIO * max(self._round_steps, exchange.usual_steps, _JITTER_STEPS)
+
     def _occasion(self, read: AnswersRead) -> Occasion:
         exchange, steps = self._exchanges[read.fragment], max(read.steps.values(), default=0)
-        most = _OVERDUE_RATIO * max(self._round_steps, exchange.usual_steps, _JITTER_STEPS)
+        most = self._overdue_steps(exchange)
         # By doubling, so that overloaded links become usual, and a second outage does not.
         exchange.usual_steps = min(steps, most) or exchange.usual_steps
         is_last, exchange.is_last = exchange.is_last, False
         # The learners have long since gone where momentum would take answers from before a pause.
-        paused = self._gap_ended - (exchange.pulled or 0) if self.averages_after_pause else 0
+        paused = self._gap_ended - (exchange.pulled or 0) if self._rules.averages_after_pause else 0
         is_overdue = max(steps, paused) > most
+        exchange.was_special = is_overdue or is_last
         kind = MergeKind.OVERDUE if is_overdue else MergeKind.LAST if is_last else MergeKind.USUAL
         return Occasion(int(kind), steps, self._pace_of_all().progress)

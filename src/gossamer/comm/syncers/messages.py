@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import Field, dataclass, fields, replace
+from functools import cache
 from typing import Any, ClassVar, Self, TypeVar
 
 from torch import Tensor
@@ -71,6 +72,7 @@ class Message:
         return cls(step=letter.step, part=part, payload=letter.payload, sender=letter.src, **values)
 
 
+@cache
 def _header_fields(kind: type[Message]) -> tuple[Field[Any], ...]:
     return fields(kind)[len(fields(Message)) :]
 

@@ -51,8 +51,8 @@ class OverlappedPulls:
             self._pull_due()
             waiting = self.policy.open_fragments()
             arrived = set(self.ctx.arrived()) if waiting else set()
-            for p in waiting:
-                pulled = await self._close_if_complete(self.fragments[p], arrived)
+            for p, step in waiting.items():
+                pulled = await self._close_if_complete(self.fragments[p], step, arrived)
                 if pulled and (pulled.answers or self.policy.learners()):  # else all have ended
                     return pulled
             await self.reports.wait()
@@ -86,12 +86,19 @@ class OverlappedPulls:
             send(self.ctx, learner, pull)
 
     async def _close_if_complete(
-        self, part: Fragment, arrived: set[tuple[int, str, int]]
+        self, part: Fragment, step: int, arrived: set[tuple[int, str, int]]
     ) -> Pulled | None:
         ctx, shards, p = self.ctx, self.shards, part.index
         begun = _LazySet(lambda learner: shards.answer_key(learner, part) in ctx.arriving())
-        came = _LazySet(lambda learner: shards.answer_key(learner, part) in arrived)
-        seen = merge_policy.AnswersSeen(p, begun, came, _LazySet(shards.is_beside))
+
+        def has_answered(learner: int) -> bool:
+            key = shards.answer_key(learner, part)
+            # A late answer to an earlier pull has the same key.
+            return key in arrived and (not ctx.rules.paces_pulls or ctx.newest_step(key) >= step)
+
+        seen = merge_policy.AnswersSeen(
+            p, begun, _LazySet(has_answered), _LazySet(shards.is_beside)
+        )
         for close in self.policy.handle(seen):
             assert isinstance(close, ClosePull)
             level = logging.INFO if close.missing else logging.DEBUG

@@ -15,6 +15,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from gossamer.codec import PLAIN, codec_of
+from gossamer.comm.coding import Encoding
 
 PRECISE_CODEC = "int8"
 _LARGE_SHARE = 0.1  # of a run's steps; the rounding error of fewer hardly changes the model
@@ -41,6 +42,13 @@ def precise_codec(usual: str, numel: int) -> str:
     if usual == PLAIN:
         return usual
     return max(usual, PRECISE_CODEC, key=lambda name: codec_of(name).num_bytes(numel))
+
+
+def answer_widths(encoding: Encoding) -> tuple[float, float]:
+    """Return the bytes for each value in a usual answer, and in a precise one."""
+    numel, usual = 2**20, "fp32" if encoding.codec == PLAIN else encoding.codec
+    precise = precise_codec(usual, numel) if encoding.keeps_error else usual
+    return codec_of(usual).num_bytes(numel) / numel, codec_of(precise).num_bytes(numel) / numel
 
 
 def codec_of_payload(payload: Tensor, usual: str, numel: int) -> str:

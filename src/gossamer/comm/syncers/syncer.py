@@ -25,7 +25,7 @@ from gossamer.comm.syncers.merge_policy import MergePolicy
 from gossamer.comm.syncers.messages import Answer
 from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
 from gossamer.comm.syncers.overlap import OverlappedPulls
-from gossamer.comm.syncers.precision import codec_of_payload
+from gossamer.comm.syncers.precision import answer_widths, codec_of_payload
 from gossamer.comm.syncers.reports import Pulled, Reports, warn_of_restoring
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import ByFragment, ByLearner
@@ -125,8 +125,8 @@ class SyncerFragments:
         )
         self._pulls = None  # under the paper's rule
         if rule.due_steps is None:
-            policy = MergePolicy(rule, [part.numel for part in fragments], saved)
-            policy.averages_after_pause = ctx.rules.averages_after_pause
+            sizes = [round(part.numel * ctx.rules.size_scale) for part in fragments]
+            policy = MergePolicy(rule, sizes, saved, ctx.rules, answer_widths(ctx.encoding))
             self._pulls = OverlappedPulls(ctx, policy, self._reports, self.shards, fragments)
 
     async def _meanwhile(self) -> None:

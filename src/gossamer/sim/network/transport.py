@@ -117,6 +117,9 @@ class SimEndpoint(Transport, Mail):
     def arriving(self) -> tuple[tuple[int, str, int], ...]:
         return self._letters.arriving(self._peer_id)
 
+    def newest_step(self, key: tuple[int, str, int]) -> int:
+        return self._letters.boxes[self._peer_id].newest_step(key)
+
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         news = await self._letters.boxes[self._peer_id].mail(seen, timeout)
         await self._thaw(self._peer_id)

@@ -31,7 +31,15 @@ from gossamer.errors import ConfigError
 from gossamer.runtime.participant import Stopped
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn
-from gossamer.utils.streams import finish_queued, mark_queued, queue_after, queue_copy, used_here
+from gossamer.utils.streams import (
+    finish_queued,
+    mark_queued,
+    mark_time,
+    queue_after,
+    queue_copy,
+    seconds_between,
+    used_here,
+)
 
 _HOST = torch.device("cpu")
 
@@ -163,6 +171,7 @@ class TurnEngine(UserEngine):
         if not (command.writes or command.reads):
             then()
             return
+        began = mark_time(self._device)
         exchange = Exchange(self.values, self.site, self._behind, self._device)
         written = [part for ranges, _ in command.writes for part in self._parts_in(ranges)]
         if written:
@@ -174,7 +183,7 @@ class TurnEngine(UserEngine):
         then()
         if written:
             self._checks.after_write(written)
-        self._hand_over(exchange, copies)
+        self._hand_over(exchange, copies, partial(seconds_between, began, mark_time(self._device)))
 
     def _write(self, exchange: Exchange, writes: Sequence[tuple[Ranges, bool]]) -> None:
         wholes = []
@@ -190,7 +199,9 @@ class TurnEngine(UserEngine):
         if optimizer is not None:
             optimizer.move_points()
 
-    def _hand_over(self, exchange: Exchange, copies: list[Tensor]) -> None:
+    def _hand_over(
+        self, exchange: Exchange, copies: list[Tensor], took_s: Callable[[], float]
+    ) -> None:
         """Tell the network thread how to wait for the copies, and for the losses before them."""
         loss, num_steps = self._take_unread()
 
@@ -204,7 +215,7 @@ class TurnEngine(UserEngine):
             return Losses(finish_all() / size, num_steps)
 
         if self.site.is_leader:
-            self._tell(Queued(copies, finish, takes_time=size > 1 or self._device != _HOST))
+            self._tell(Queued(copies, finish, size > 1 or self._device != _HOST, took_s))
 
     def _answer(self, value: object) -> None:
         if not self._has_taken_turns:

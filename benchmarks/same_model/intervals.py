@@ -1,0 +1,104 @@
+"""A merge's interval depends on the model's size: simulate the five jobs with their true shapes.
+
+    python benchmarks/same_model/intervals.py [JOB ...]
+
+Nothing is trained. Each figure stands beside that of `gossamer plan`.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from dataclasses import asdict
+from typing import NamedTuple
+
+import torch
+from jobs import JOBS, Job
+from torch import nn
+
+import gossamer as gm
+from gossamer.methods.auto_outer import resolve_outer
+from gossamer.metrics import EFFECTIVE_STEPS
+from gossamer.plan.estimate import estimate
+from gossamer.plan.model import PlannedModel
+from gossamer.plan.question import build_question
+
+ROUNDS_MAX = 34  # all but job E run whole
+STEP_TOKENS = 2**20
+
+
+class Figures(NamedTuple):
+    """The steps between merges, the time after the last step, and a site's bytes in each step."""
+
+    interval: float
+    end_s: float
+    step_bytes: float
+
+
+class TrueShapes(PlannedModel):
+    """A job's trained tensors, without storage."""
+
+    def __init__(self, job: Job) -> None:
+        super().__init__(job.shape, job.parameters)
+        self._shapes = job.tensor_shapes()
+
+    def build(self) -> nn.Module:
+        return nn.ParameterList(torch.empty(shape, device="meta") for shape in self._shapes)
+
+
+def simulated(job: Job, rounds_max: int = ROUNDS_MAX, task: gm.Task | None = None) -> Figures:
+    """Simulate a job's first rounds and its end, with its own tensors or those of `task`."""
+    method = job.method()
+    rounds = math.ceil(job.steps / job.sites / method.inner_steps)
+    summary = gm.simulate(
+        method=resolve_outer(method, job.sites, rounds),
+        task=task or TrueShapes(job),
+        workers=job.sites,
+        rounds=min(rounds, rounds_max),
+        network=job.network(),
+        timing=job.timing(),
+        measure=gm.Measure(every=0),
+        numerics="none",
+    ).summary
+    steps = summary["rounds"] * method.inner_steps
+    return Figures(
+        interval=summary["records"][EFFECTIVE_STEPS]["mean"],
+        end_s=summary["time_s"] - steps * job.step_s,
+        step_bytes=summary["bytes_sent"] / steps,
+    )
+
+
+def planned(job: Job) -> Figures:
+    """Return the planner's figures for a job."""
+    steps = job.steps / job.sites
+    question = {
+        "parameters": asdict(job.shape),
+        "lora": job.lora,
+        "sites": [{"gpus": f"{job.ranks}xH100"}] * job.sites,
+        "network": {"bandwidth": f"{job.bits_per_s:.0f}bit/s", "latency": "20ms"},
+        "step_time": job.step_s,
+        "step_tokens": STEP_TOKENS,
+        "tokens": steps * STEP_TOKENS,
+    }
+    plan = estimate(build_question(question), "recommended")
+    return Figures(plan.effective_steps, plan.end_s, plan.num_bytes / steps)
+
+
+def main() -> None:
+    print(
+        "| job | steps between merges | the end, s | share of training | MB for a site and step |"
+    )
+    print("|---|--:|--:|--:|--:|")
+    for name in sys.argv[1:] or JOBS:
+        job = JOBS[name]
+        run, plan = simulated(job), planned(job)
+        share = run.end_s / (job.steps / job.sites * job.step_s)
+        print(
+            f"| {name} | {run.interval:.1f} ({plan.interval:.1f}) "
+            f"| {run.end_s:.0f} ({plan.end_s:.0f}) | {100 * share:.1f} % "
+            f"| {run.step_bytes / 1e6:.0f} ({plan.step_bytes / 1e6:.0f}) |"
+        )
+
+
+if __name__ == "__main__":
+    main()
