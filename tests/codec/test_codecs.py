@@ -15,7 +15,7 @@ from gossamer.errors import ConfigError, EncodingError
 from harnesses.tiers import by_tier
 
 NAMES = ["fp32", "bf16", "fp16", "int8", "int4", "int2", "int1", "e3m0", "topk:0.1", "topk:1",
-         "int4:8", "int8:256", "e3m0:16", "ternary", "ternary:15"]  # fmt: skip
+         "int4:8", "int8:256", "e3m0:16", "ternary", "ternary:30"]  # fmt: skip
 PACKED = [name for name in NAMES if name.startswith(("int", "e3m0", "ternary"))]
 
 numbers = st.floats(width=32, allow_nan=False, allow_infinity=False, min_value=-60000.0,

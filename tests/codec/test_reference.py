@@ -116,12 +116,13 @@ def test_the_default_type_changes_nothing(kind: str) -> None:
         torch.set_default_dtype(torch.float32)
 
 
-def test_only_the_cpu_works_in_pieces() -> None:
+def test_other_devices_work_in_larger_pieces_than_the_cpu() -> None:
     codec = blocks.IntegerCodec("int8", 1024, torch.bfloat16, bits=8)
     numel = 3 * blocks._PIECE
     for device, count in (("cpu", 3), ("meta", 1)):
         parts = [torch.empty(size, device=device) for size in (numel, numel // 1024, numel)]
         assert len(list(codec._pieces(*parts))) == count
+    assert max(map(len, codec.pieces_of(torch.empty(10**9, device="meta")))) == 1 << 24
 
 
 @pytest.mark.parametrize("share", [1e-6, 0.01, 0.25])

@@ -50,7 +50,7 @@ def reference(values: list[float], block: int) -> tuple[bytes, list[float]]:
     return scales + codes, result
 
 
-@pytest.mark.parametrize("block", [5, 35, BLOCK, 2000])
+@pytest.mark.parametrize("block", [10, 70, BLOCK, 2000])
 def test_bytes_and_values_are_those_of_the_reference(block: int) -> None:
     name = f"ternary:{block}"
     for numel in (1, 4, 6, block - 1, block, block + 1, 3 * block + 17):
@@ -61,8 +61,10 @@ def test_bytes_and_values_are_those_of_the_reference(block: int) -> None:
 
 
 def test_every_combination_of_five_levels_is_exact() -> None:
-    values = torch.tensor(list(itertools.product((-0.75, 0.0, 0.75), repeat=5))).view(-1)
-    assert torch.equal(rounded(values, "ternary:5"), values)
+    values = torch.tensor(list(itertools.product((-0.75, 0.0, 0.75), repeat=5))).repeat_interleave(
+        2
+    )
+    assert torch.equal(rounded(values, "ternary:10"), values)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
@@ -115,5 +117,5 @@ def test_errors_that_are_sent_later_do_not_pile_up(shape: str) -> None:
 
 
 def test_a_block_fills_whole_bytes() -> None:
-    with pytest.raises(ConfigError, match='multiple of 5, as in "ternary:160"'):
+    with pytest.raises(ConfigError, match='multiple of 10, as in "ternary:320"'):
         codec_of("ternary:256")

@@ -54,7 +54,9 @@ def test_encoded_differences_do_not_depend_on_the_ranks(method: gm.Method, tmp_p
     assert torch.equal(sites.weights, train_sites(tmp_path / "alone", method, (1, 1)).weights)
 
 
-@pytest.mark.parametrize("codec", [pytest.param("none", marks=pytest.mark.scheduled), "int8"])
+@pytest.mark.parametrize(
+    "codec", [pytest.param("none", marks=pytest.mark.scheduled), "int8", "ternary"]
+)
 def test_a_site_works_on_fragments_during_its_steps(
     codec: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -164,7 +164,7 @@ HYPERPARAMETERS: dict[str, dict[str, Any]] = {
     "local_mixvr": {},
     "a2cid2": {},
     "sgp": {"codec": "int8"},
-    "eager_diloco": {"codec": "ternary:15"},
+    "eager_diloco": {},
     "sparseloco": {"overlap": True, "norm_ratio_max": 1.05},
     "async_diloco": {},
     "decoupled_diloco": {"due_steps": 1, "codec_down": "int8"},
@@ -193,6 +193,15 @@ def test_a_sampled_js_distance_is_that_of_the_cpu() -> None:
     )
     assert any(0 < event.get("trigger_js_distance", 0) < 1 for event in on_toy.history)
     assert_same(on_toy, on_cpu)
+
+
+@pytest.mark.parametrize("codec", ["ternary:30", "int4:32"])
+def test_merges_in_few_bits_give_what_they_give_on_the_cpu(
+    codec: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.codec.blocks._DEVICE_PIECE", 100)
+    method = gm.DecoupledDiLoCo(inner_steps=2, codec=codec, codec_down=codec)
+    assert_same(run(method, "toy"), run(method, "cpu"))
 
 
 def test_slices_over_a_slow_link_give_what_they_give_on_the_cpu() -> None:

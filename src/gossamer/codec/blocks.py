@@ -35,6 +35,7 @@ from gossamer.utils.tensors import as_one_call
 _SLACK = 1 + 2.0**-18  # of error bounds: what rounding in fp32 adds
 # Values: enough to hide the cost of a call, and less than 1 MiB, for the L2 cache and for malloc.
 _PIECE = 7 << 15
+_DEVICE_PIECE = 1 << 24  # hides the kernel launches and one wait, and bounds the scratch memory
 
 
 @cache
@@ -129,13 +130,20 @@ class BlockCodec:
         return returned_memory(size) if values.is_cpu else values.new_empty(size, dtype=torch.uint8)
 
     def encode_pieces(
-        self, pieces: Iterable[Tensor], like: Tensor, payload: Tensor, *, rounds: bool = False
+        self,
+        pieces: Iterable[Tensor],
+        like: Tensor,
+        payload: Tensor,
+        *,
+        rounds: bool = False,
+        into: Tensor | None = None,
     ) -> Iterator[Tensor]:
         """Write each piece of a vector to its payload, and yield it. Raises as `encode` does.
 
         Args:
             pieces: cut as `pieces_of(like)`; each may be computed when it is asked for.
             rounds: overwrite each with the values that it decodes to.
+            into: with `rounds`, memory for one piece, which is overwritten and yielded instead.
         """
         stored, packed = self._sections(payload, like.numel())
         places = self._pieces(like, stored.view(self.scale_dtype).view(-1, 1), packed)
@@ -143,19 +151,18 @@ class BlockCodec:
         for piece, (_, stored_scales, codes) in zip(pieces, places, strict=True):
             rows = self._rows(piece)
             scratch = scratch_for(rows.shape)
-            # Magnitudes have the order of their bits, and integers compare without a test for NaN.
-            bits = torch.abs(rows, out=scratch.floats).view(torch.int32)
-            largest = bits.amax(dim=1, keepdim=True).view(torch.float32)
+            largest = torch.maximum(rows.amax(1, True).abs_(), rows.amin(1, True).abs_())
             if not float(largest.max()) < LARGEST:  # NaN where one is
                 check_encodable(piece, self, LARGEST)
             scales, levels = self._encode_rows(rows, largest, scratch, codes)
             stored_scales.copy_(scales)
-            is_view = rows.dtype is piece.dtype and rows.numel() == piece.numel()
-            if rounds and levels is not None and is_view:
-                rows.copy_(levels).mul_(scales)
+            out = piece if into is None else into[: piece.numel()]
+            is_whole = rows.dtype is out.dtype and rows.numel() == out.numel()
+            if rounds and levels is not None and is_whole:
+                out.view_as(rows).copy_(levels).mul_(scales)
             elif rounds:
-                self._read_codes(codes, scales, scratch, piece)
-            yield piece
+                self._read_codes(codes, scales, scratch, out)
+            yield out
 
     @abstractmethod
     def _encode_rows(
@@ -175,14 +182,19 @@ class BlockCodec:
             for _ in self.decode_pieces(payload, out, writes=True):
                 pass
 
-    def decode_pieces(self, payload: Tensor, like: Tensor, *, writes: bool) -> Iterator[Tensor]:
+    def decode_pieces(
+        self, payload: Tensor, like: Tensor, *, writes: bool, factor: float = 1.0
+    ) -> Iterator[Tensor]:
         """Yield the values of a payload of the right size, cut as `pieces_of(like)`.
 
         Args:
             writes: they are written to `like`; else each piece is valid until the next.
+            factor: multiplies the scales, and so the values without a pass over them.
         """
         stored, packed = self._sections(payload, like.numel())
         all_scales = from_bytes(stored, self.scale_dtype).float().view(-1, 1)
+        if factor != 1:
+            all_scales.mul_(factor)
         scratch_for, room_for = _scratches(like.device), cache(like.new_empty)
         for piece, scales, codes in self._pieces(like, all_scales, packed):
             out = piece if writes else room_for(piece.numel())
@@ -246,13 +258,11 @@ class BlockCodec:
         return payload[:split], payload[split:]
 
     def _cuts(self, values: Tensor) -> list[int]:
-        """Return the blocks at which a vector is cut into pieces.
-
-        Other devices than the CPU get all at once: there each operation is a kernel launch.
-        """
-        if values.numel() <= _PIECE or values.device.type != "cpu":
+        """Return the blocks at which a vector is cut into pieces."""
+        size = _PIECE if values.is_cpu else _DEVICE_PIECE
+        if values.numel() <= size:
             return []
-        step = max(1, _PIECE // self.block)
+        step = max(1, size // self.block)
         num_whole = values.numel() // self.block  # a shorter block is padded, in a piece of its own
         ends = {0, -(-values.numel() // self.block)}
         return sorted({*range(step, num_whole, step), num_whole} - ends)

@@ -38,7 +38,8 @@ def codec_of(text: str) -> Codec:
     if name == "topk":
         return TopKCodec(text, _share(text, argument))
     if name == "ternary":
-        block = _block(text, argument, DIGITS) if colon else _BLOCK_TERNARY
+        # Blocks are even too, as checksums are taken piece by piece, over pairs of values.
+        block = _block(text, argument, 2 * DIGITS) if colon else _BLOCK_TERNARY
         return TernaryCodec(text, block, torch.bfloat16)
     block = _block(text, argument, 8) if colon else (_BLOCK_E3M0 if name == "e3m0" else _BLOCK)
     if name == "e3m0":

@@ -14,6 +14,7 @@ instructions. On the host NumPy does the work on integers, several times as fast
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -28,6 +29,7 @@ DIGITS = 5
 
 _TOP_BIN = 100  # magnitudes are counted in equal bins; the largest is in the middle of this one
 _FIRST_SENT_BIN = 20
+_UPPER_THIRD = 43  # of the signed bytes begins here; their highest digit is 1
 
 _Array = Any  # of NumPy on the host, and of PyTorch on other devices
 
@@ -51,13 +53,13 @@ class TernaryCodec(BlockCodec):
     def _encode_rows(
         self, rows: Tensor, largest: Tensor, scratch: Scratch, out: Tensor
     ) -> tuple[Tensor, Tensor]:
-        widths = largest.mul_(1 / (_TOP_BIN + 0.5)).clamp_(min=SMALLEST)
-        scratch.bytes.copy_(torch.div(rows, widths, out=scratch.floats).view(-1))
+        library: Any = np if rows.is_cpu else torch
+        widths = (_array(largest) * (1 / (_TOP_BIN + 0.5))).clip(SMALLEST)
+        scratch.bytes.copy_(torch.div(rows, _tensor(widths), out=scratch.floats).view(-1))
         bins = _array(scratch.bytes).reshape(rows.shape)
-        library = _library(bins)
         levels = _signs_from(bins, _FIRST_SENT_BIN)
         for digits, codes in self._groups(levels, _array(out)):
-            codes[...] = _packed(digits)
+            codes[...] = _packed(digits, library)
         bins *= levels
         sum_dtype = library.int16 if self.block * _TOP_BIN < 1 << 15 else library.int64
         total, count = (
@@ -65,12 +67,12 @@ class TernaryCodec(BlockCodec):
             for terms in (bins, abs(levels))
         )
         mean_bins = (total + count * 0.5) / (count + (count == 0))
-        scales = widths.mul_(_tensor(mean_bins)).to(self.scale_dtype)
+        scales = _tensor(widths * mean_bins).to(self.scale_dtype)
         return scales.float(), _tensor(levels)
 
     def _levels_of(self, packed: Tensor, scratch: Scratch) -> Tensor:
         for digits, codes in self._groups(_array(scratch.bytes), _array(packed)):
-            digits[...] = _unpacked(codes)
+            digits[...] = _signs_from(_digit_shifts(packed.device) * codes, _UPPER_THIRD)
         return scratch.bytes
 
     def _groups(self, levels: _Array, packed: _Array) -> Iterator[tuple[_Array, _Array]]:
@@ -88,19 +90,20 @@ class TernaryCodec(BlockCodec):
         return (0.81 * largest + _FIRST_SENT_BIN * SMALLEST).expand_as(rows)
 
 
-def _packed(digits: _Array) -> _Array:
+def _packed(digits: _Array, library: Any) -> _Array:
     """Return the bytes [blocks, w] of levels [5, blocks, w], as int16."""
     *lower, numbers = digits.reshape(DIGITS, -1)
     for digit in reversed(lower):
-        numbers = numbers * 3 + digit
-    fractions = (_cast(numbers, _library(digits).int16) * 256 + 121) // 243
+        numbers = numbers * 3
+        numbers += digit
+    fractions = (_cast(numbers, library.int16) * 256 + 121) // 243
     return fractions.reshape(digits.shape[1:])
 
 
-def _unpacked(codes: _Array) -> _Array:
-    """Return the levels [5, blocks, w] of signed bytes [blocks, w]."""
-    fractions = _library(codes).concatenate([codes * power for power in (81, 27, 9, 3, 1)])
-    return _signs_from(fractions, 43).reshape(DIGITS, *codes.shape)  # the thirds of -128 .. 127
+@cache
+def _digit_shifts(device: torch.device) -> _Array:
+    """Return the factors [5, 1, 1] that make each digit of a byte its highest."""
+    return _array(torch.tensor([81, 27, 9, 3, 1], dtype=torch.int8, device=device).view(-1, 1, 1))
 
 
 def _signs_from(numbers: _Array, least: int) -> _Array:
@@ -116,10 +119,6 @@ def _array(tensor: Tensor) -> _Array:
 
 def _tensor(array: _Array) -> Tensor:
     return array if isinstance(array, Tensor) else torch.from_numpy(array)
-
-
-def _library(array: _Array) -> Any:
-    return torch if isinstance(array, Tensor) else np
 
 
 def _cast(array: _Array, dtype: Any) -> _Array:

@@ -23,6 +23,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.syncers.precision import codec_of_payload
 from gossamer.mixing.merge import CANCELLED, relative_weights
@@ -106,6 +107,25 @@ def merge_by_blocks(
     for span in merge(averaged):
         for block in _cut(span, size):
             _average(out[block], (read(block) for read in readers), shares)
+    return out
+
+
+@as_one_call
+def average_payloads(
+    payloads: Sequence[Tensor], weights: Sequence[float], codec: BlockCodec, *, out: Tensor
+) -> Tensor:
+    """Write the weighted average of one codec's payloads to `out`, and return that.
+
+    The weights go into the scales, which saves passes; the last bit may not be `merge_by_blocks`'s.
+    """
+    shares = relative_weights(payloads, weights)
+    totals, *others = (
+        codec.decode_pieces(payload, out, writes=index == 0, factor=shares[index] / sum(shares))
+        for index, payload in enumerate(payloads)
+    )
+    for total in totals:
+        for terms in others:
+            total.add_(next(terms))
     return out
 
 

@@ -23,8 +23,8 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from gossamer.comm.coding import Coding
 from gossamer.comm.shown import check_finite
+from gossamer.comm.syncers.answers import advance_anchor, encode_answer
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
 from gossamer.comm.syncers.fragment_record import (
     FragmentRecord,
@@ -45,7 +45,12 @@ from gossamer.comm.syncers.messages import (
     send,
 )
 from gossamer.comm.syncers.outage import OutageWatch
-from gossamer.comm.syncers.precision import deserves_precision, is_overdue, precise_codec
+from gossamer.comm.syncers.precision import (
+    codec_of_payload,
+    deserves_precision,
+    is_overdue,
+    precise_codec,
+)
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.metrics import OVERWRITTEN_STEPS
 from gossamer.mixing.final_model import ROUNDS_KEPT_MAX
@@ -369,12 +374,15 @@ class DefaultLearner(Learner):
         answer, part = record.answer, self.fragments[record.index]
         assert answer is not None
         if self.ctx.encoding.keeps_error:
-            payload = await self.ctx.compute(self._round, part, weights, self._codec_for(answer))
+            anchor, codec = self.state.anchor, self._codec_for(answer)
+            sent = payload = await self.ctx.compute(
+                encode_answer, anchor, part.slices, weights, codec
+            )
         else:
-            payload = await self._payload_of(part, weights)
+            sent, payload = weights, await self._payload_of(part, weights)
         self._send_answer(answer.pull.sender, answer.message, payload)
         if answer.message.version >= answer.pull.version:  # no merge takes work on an older one
-            self.state.residuals[f"{SENT}{record.index}"] = weights
+            self.state.residuals[f"{SENT}{record.index}"] = sent
         self._copying.remove(record)
         record.answer = answer.weights = None
         record.enter(State.SENT)
@@ -394,14 +402,6 @@ class DefaultLearner(Learner):
         if is_precise and answer.message.tokens:
             return precise_codec(ctx.encoding.codec, self.fragments[pull.part].numel)
         return ctx.encoding.codec
-
-    def _round(self, part: Fragment, weights: Tensor, codec: str) -> Tensor:
-        """Return an answer's payload, and change the copied `weights` to what the syncer gets."""
-        vector = Coding(codec).of(weights)
-        if weights.is_meta:
-            return vector.encode(weights)
-        with torch.inference_mode():  # the loop may have made the copy in that mode
-            return vector.round_step(gather(self.state.anchor, part.slices))
 
     # -------------------------------------------------------------------------------------- updates
 
@@ -447,12 +447,15 @@ class DefaultLearner(Learner):
         `values` is overwritten, and not `sent`, which may be a payload that is still under way.
         """
         anchor, blend = self.state.anchor, self.rule.blend
-        if sent is None and not replaces:
-            sent = gather(anchor, part.slices)
-        values = self._write_anchor(part, values)
-        if sent is None or replaces or values.is_meta:
-            return Write(part.slices, values, replaces=True)
-        return Write(part.slices, values.sub_(sent).mul_(1 - blend) if blend else values.sub_(sent))
+        if replaces or values.is_meta:
+            return Write(part.slices, self._write_anchor(part, values), replaces=True)
+        if sent is not None and sent.dtype is torch.uint8:
+            codec = codec_of_payload(sent, self.ctx.encoding.codec, part.numel)
+            change = advance_anchor(anchor, part.slices, values, sent, codec)
+        else:
+            sent = gather(anchor, part.slices) if sent is None else sent
+            change = self._write_anchor(part, values).sub_(sent)
+        return Write(part.slices, change.mul_(1 - blend) if blend else change)
 
     def _take_writes(self) -> list[Write]:
         """Count the decoded updates as applied, and return their writes."""

@@ -35,6 +35,7 @@ from gossamer.comm.syncers.messages import (
 from gossamer.comm.syncers.precision import precise_codec
 from gossamer.comm.syncers.shards import Merging
 from gossamer.mixing.fragments import Fragment
+from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import (
     cut_slices,
     gather,
@@ -133,7 +134,7 @@ class UpdateSender:
         payload, digest = codec.new_payload(delta), Digest(delta, checks_finite=False)
         blocks = codec.pieces_of(delta)
         positions = cut_slices(part.slices, [block.numel() for block in blocks])
-        starts, steps = (new_like(blocks[0]) for _ in range(2))
+        starts, steps, spare = (new_like(blocks[0]) for _ in range(3))
         kept = self._kept_error(part, delta)
         errors = [None] * len(blocks) if kept is None else codec.pieces_of(kept)
 
@@ -142,15 +143,15 @@ class UpdateSender:
             start = torch.cat(views, out=starts[: block.numel()])
             self._step(slices, block)
             torch.sub(start, torch.cat(views, out=step) if views[1:] else views[0], out=step)
-            if error is not None:
-                error.copy_(step.add_(error))
-            return step
+            # Operands of two types would take fresh memory for each block.
+            return step if error is None else step.add_(spare[: step.numel()].copy_(error))
 
         exact = map(step_of, blocks, positions, errors)
-        rounded = codec.encode_pieces(exact, delta, payload, rounds=True)
+        into = None if kept is None else spare
+        rounded = codec.encode_pieces(exact, delta, payload, rounds=True, into=into)
         for step, slices, error in zip(rounded, positions, errors, strict=True):
             if error is not None:
-                error.sub_(step)
+                error.copy_(steps[: step.numel()].sub_(step))
             values = weights[slices[0]] if len(slices) == 1 else step
             digest.add(torch.sub(starts[: step.numel()], step, out=values))
             if values is step:
@@ -174,9 +175,9 @@ class UpdateSender:
         if (kept := self._kept_error(part, values)) is None:
             payload = vector.round_step(before)
         else:
-            kept.copy_(torch.sub(before, values, out=values).add_(kept))
-            payload = vector.encode(values)
-            kept.sub_(vector.decode(payload, values))
+            step = torch.sub(before, values).add_(kept)
+            payload = vector.encode(step)
+            kept.copy_(step.sub_(vector.decode(payload, values)))
             torch.sub(before, values, out=values)
         if error is not None:
             error.sub_(values)
@@ -257,7 +258,10 @@ class StepReceiver:
         if update is None or update.version <= version:
             return update
         if isinstance(update, StepUpdate) and update.base_version == version:
+            if isinstance(like, ShardedTensor):  # or fp32 values would have to move between ranks
+                like = await ctx.compute(gather, state.anchor, part.slices)
             step = await decode(ctx, update, like)
+            del like
             if step and await ctx.compute(self._take_step, part, step.payload) == step.checksum:
                 record.unusable_step = None
                 return step

@@ -39,7 +39,7 @@ from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import TrainReport
 
-SENT = "sent."  # in `residuals`, which no donor hands on: a fragment's values as they were sent
+SENT = "sent."  # in `residuals`, which no donor hands on: an answer's weights, or its payload
 _STEPS_KEPT = 9  # a step's time is their median, so that a single interruption does not count
 
 Take = Callable[[Fragment, Update], Awaitable[None]]

@@ -13,11 +13,17 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
+from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.coding import Coding
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.state import make_room
-from gossamer.comm.syncers.block_merge import difference_readers, merge_by_blocks, payload_readers
+from gossamer.comm.syncers.block_merge import (
+    average_payloads,
+    difference_readers,
+    merge_by_blocks,
+    payload_readers,
+)
 from gossamer.comm.syncers.buffer_merges import merge_buffers
 from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.letters import LOST, LetterContext
@@ -269,7 +275,9 @@ class SyncerFragments:
             given = list(weights)
             weights = weights_if_apart(given, lambda index: self._replica_of(part, payloads[index]))
             self._are_apart = weights != given
-        if self._goes_by_blocks(part):
+        if all(is_direct) and (codec := self._common_codec(part, payloads)):
+            delta = average_payloads(payloads, weights, codec, out=new_like(like))
+        elif self._goes_by_blocks(part):
             readers = (
                 difference_readers(self._state.point, part.slices, payloads)
                 if self._subtracts_in_merge(part)
@@ -283,6 +291,14 @@ class SyncerFragments:
         if self._share != 1 and not delta.is_meta:
             delta = delta * self._share
         self._updates.take_step(part, self.shards.agree(part, delta))
+
+    def _common_codec(self, part: Fragment, payloads: Sequence[Tensor]) -> BlockCodec | None:
+        """Return the run's codec if all payloads are still in it, and learners keep its errors."""
+        codec = block_codec_of(self._codec)
+        if codec is None or not self._ctx.encoding.keeps_error:  # others have the released bits
+            return None
+        are_encoded = all(payload.nbytes == codec.num_bytes(part.numel) for payload in payloads)
+        return codec if are_encoded and self._goes_by_blocks(part) else None
 
     def _replica_of(self, part: Fragment, payload: Tensor) -> Tensor:
         if self._subtracts_in_merge(part):
