@@ -41,7 +41,7 @@ def test_replay_takes_settings_from_the_tape_but_no_code(tmp_path: Path) -> None
 
     recipe = _recipe_of(tmp_path, Path("digits"), parts)
 
-    assert (recipe.seed, recipe.method.codec, recipe.network.deadline) == (3, "int8", 7)
+    assert (recipe.seed, recipe.method.codec, recipe.network.deadline) == (3, "auto", 7)
     then["method"]["name"] = "gossamer.methods:DecoupledDiLoCo"
     with pytest.raises(ConfigError, match="is not that of the run"):
         _recipe_of(tmp_path, Path("digits"), parts)

@@ -66,7 +66,8 @@ def test_decoupled_diloco_is_started_as_the_preset_with_the_planned_steps() -> N
     asked = question(**LORA, inner_steps=6, codec="int8")
     prepare = start_together(asked, estimate(asked, "decoupled_diloco")).commands[1].split()
     started = build_method(*split_method(prepare[prepare.index("--method") + 1]))
-    assert started == build_method("recommended", {"inner_steps": 6})
+    planned = {"inner_steps": 6, "codec": "int8", "codec_down": "int8"}
+    assert started == build_method("recommended", planned)
 
 
 def test_a_number_of_local_steps_is_not_taken_for_gaslocs_setting() -> None:

@@ -60,4 +60,4 @@ def test_a_spread_syncer_has_no_link_to_set() -> None:
 def test_the_expected_traffic_of_200_merges(method: DecoupledDiLoCo, words: str) -> None:
     line = traffic_line(method, ModelSize(numel=250_000, num_bytes=1e6), 4, 100, 5)
     assert "every 5 steps" in line and words in line
-    assert "merge every 10 steps with `--set method.inner_steps=10`" in line
+    assert "To send less" not in line  # which is not worth a higher loss at this size
