@@ -53,9 +53,12 @@ class Fetcher:
         """Return the version that a peer has of a fragment."""
         return (await self.fetch(peer, fragment, _BEYOND_ALL_VERSIONS)).version
 
-    async def metadata(self, peer: int, min_version: int = 0) -> Metadata:
-        """Return a peer's metadata; an empty one of version `LOST` if it has none that new."""
-        return await self._ask(peer, FetchMetadata(step=0, min_version=min_version), (Metadata,))
+    async def metadata(
+        self, peer: int, min_version: int = 0, generation: int | None = None
+    ) -> Metadata:
+        """Return a peer's metadata; an empty one of version `LOST` if the peer has no such."""
+        request = FetchMetadata(step=0, min_version=min_version, generation=generation)
+        return await self._ask(peer, request, (Metadata,))
 
     async def _ask(self, peer: int, request: Fetch, answers: Sequence[type[M]]) -> M:
         ctx, seen = self.ctx, 0
@@ -117,6 +120,13 @@ async def serve(
             return NoWeights(step=step, part=p, version=held)
         return Weights(step=step, part=p, version=held, payload=gather(weights(), fragments[p]))
 
+    def metadata_for(request: FetchMetadata) -> Metadata:
+        held = metadata()
+        is_wanted = held and request.generation in (None, *held.origin[1:2])
+        if held is None or not is_wanted or held.version < request.min_version:
+            return Metadata(step=request.step, version=LOST)
+        return replace(held, step=request.step)
+
     seen = 0
     while True:
         seen = await ctx.mail(seen)
@@ -125,7 +135,5 @@ async def serve(
                 continue
             if kind == Fetch.kind and weights and (request := read(ctx, Fetch, peer, part)):
                 send(ctx, peer, await ctx.compute(weights_for, request))
-            elif kind == FetchMetadata.kind and (request := read(ctx, FetchMetadata, peer)):
-                if (answer := metadata()) is None or answer.version < request.min_version:
-                    answer = Metadata(step=0, version=LOST)
-                send(ctx, peer, replace(answer, step=request.step))
+            elif kind == FetchMetadata.kind and (asked := read(ctx, FetchMetadata, peer)):
+                send(ctx, peer, metadata_for(asked))

@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -111,20 +112,21 @@ class SyncerLink:
         """Return a joiner's state from running syncers, and its origin; None if they have none."""
 
         def is_current(remainder: Metadata) -> bool:
-            is_open = remainder.version < ctx.num_rounds and self.view().early_end is None
-            return is_open and remainder.origin[1:2] == (entry.generation,)
+            return LOST < remainder.version < ctx.num_rounds and self.view().early_end is None
 
         fetcher = Fetcher(ctx, ctx.present_syncers, ctx.deadline)
+        # A syncer that has just resumed has only its checkpoint's remainder, of no generation.
+        remainder_since = partial(fetcher.metadata, syncer, generation=entry.generation)
         try:
             # A syncer that stays behind has not heard the learners, so its weights are old too.
             async with asyncio.timeout(2 * ctx.spec.keepalive_s):
-                while (first := await fetcher.metadata(syncer, entry.round)).version == LOST:
+                while (first := await remainder_since(entry.round)).version == LOST:
                     await asyncio.sleep(REPEAT_S)
             if not is_current(first):
                 return None
             await self.in_thread(_TAKING, read_remainder, first.payload, ctx.replica)
             fragments = await self._fetch_weights(ctx, fetcher, syncer)
-            newer = await fetcher.metadata(syncer, first.version + 1)  # that may have taken rounds
+            newer = await remainder_since(first.version + 1)  # the weights may have taken rounds
         except (PeerLost, TimedOut, TimeoutError):
             return None
         remainder = newer if is_current(newer) else first

@@ -378,10 +378,12 @@ class NoWeights(Weights):
     kind, traffic = "no_weights", CONTROL
 
 
+@dataclass(frozen=True, kw_only=True)
 class FetchMetadata(Fetch):
     """A process asks a peer for its `Metadata`."""
 
     kind = "fetch_metadata"
+    generation: int | None = None  # asks only for what a learner of this generation has sent
 
 
 @dataclass(frozen=True, kw_only=True)
