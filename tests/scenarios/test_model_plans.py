@@ -79,6 +79,11 @@ def test_answers_from_before_a_syncers_pause_get_no_momentum() -> None:
     check_end(Fault("pause", "syncer", 1.2, 5.56))
 
 
+@pytest.mark.parametrize("end_s", [3.3, 4.040001, 4.290001])
+def test_steps_that_have_missed_much_of_a_short_run_are_trained_again(end_s: float) -> None:
+    assert not check_end(Fault("outage", "slow", 1.2, end_s)).counts[SAYS_SO]
+
+
 def test_no_site_merges_alone_after_another_has_given_up() -> None:
     assert not check_end(Fault("outage", "syncer", 1.2, 19.58)).counts[SAYS_SO]
 

@@ -241,18 +241,16 @@ async def _compare(
         samples = await all_gather(
             await ctx.compute(lambda: gathered(gather(parameters, slices)).tolist())
         )
-    weights = FinalWeights(records, shares_among(ctx.data_weights, members), samples.__getitem__)
+    shares = shares_among(ctx.data_weights, members)
+    weights = FinalWeights(records, shares, samples.__getitem__, ctx.num_rounds)
     # After a syncer has lost its disk, one version can stand for different weights.
     differs = (rows != rows[0]).any(0)[-len(checksums) :]
-    return (
-        round_,
-        weights,
-        [
-            p
-            for p, progress in enumerate(weights.progress)
-            if any(progress) or differs[p] or len(weights.newest[p]) < len(members)
-        ],
-    )
+    unsettled = [
+        p
+        for p, progress in enumerate(weights.progress)
+        if any(progress) or differs[p] or len(weights.newest[p]) < len(members)
+    ]
+    return round_, weights, unsettled
 
 
 def _new_table(ctx: Context, *shape: int) -> Tensor:

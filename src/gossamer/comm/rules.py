@@ -35,7 +35,8 @@ class Rules:
         keeps_missed_steps: without `due_steps`, a learner keeps the steps that a merge has missed.
         trains_in_turns: without `due_steps`, the learner is a `DefaultLearner`.
         ends_with_merge: its syncer knows the kinds of `MergeKind`.
-        drops_stale_steps: a learner drops steps on old weights even if its last answer was merged.
+        drops_stale_steps: a learner drops steps on old weights even if its last answer was merged,
+            and sooner in a short run.
         averages_after_pause: a merge is overdue if its pull was open during a syncer's long pause.
         trains_on_cpu: merges compete with the steps for cores, and so are rarer.
         paces_pulls: open pulls are bounded by encoded bytes and by the links' speed, and an

@@ -7,6 +7,7 @@ has had. After the last merges there is none. Stale learners count neither there
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -17,12 +18,22 @@ from gossamer.errors import CheckpointError
 from gossamer.mixing.merge import APART_STEPS, token_weight, weighted_average, weights_if_apart
 
 ROUNDS_KEPT_MAX = 4
-"""Older work beside the others' merges repeats their progress, so adding it would overshoot."""
+_ROUNDS_KEPT_MIN = 2  # so that a learner can miss one merge
+_RUN_SHARE_KEPT = 0.4
 RECORD, ANCHOR = "merge_record", "state.anchor"  # their names in files
 _SAMPLES, _SAMPLE_VALUES = 64, 32
 
 Vectors = tuple[Tensor, Tensor, Tensor]  # parameters, buffers, counters
 Read = Callable[[slice], Tensor]
+
+
+def kept_age_max(round_steps: int, num_rounds: float = math.inf) -> float:
+    """Return the age, in steps, up to which a learner's unmerged work is added to newer weights.
+
+    Older work repeats the progress that the other learners have made since, so the sum overshoots.
+    A short run makes more of its progress in each round, and has less time to recover.
+    """
+    return round_steps * min(ROUNDS_KEPT_MAX, max(_ROUNDS_KEPT_MIN, _RUN_SHARE_KEPT * num_rounds))
 
 
 class MergeRecord(NamedTuple):
@@ -71,6 +82,7 @@ class FinalWeights:
     Args:
         shares: the learners' data weights, if the run has any.
         sample: returns the `sample_slices` of a learner's parameters.
+        num_rounds: the run's, for `kept_age_max`.
 
     Attributes:
         newest: by fragment, the learners with its newest anchor.
@@ -83,17 +95,19 @@ class FinalWeights:
         records: Sequence[MergeRecord],
         shares: Sequence[float] | None,
         sample: Callable[[int], Tensor],
+        num_rounds: float = math.inf,
     ) -> None:
         self._records, self._shares, self._sample = records, shares, sample
         versions = torch.tensor([own.versions for own in records], device="cpu")
         lags = (versions.amax(0) - versions).T  # [fragments, learners]
-        is_recent = lags <= ROUNDS_KEPT_MAX * records[0].round_steps
+        age_max = kept_age_max(records[0].round_steps, num_rounds)
+        is_recent = lags <= age_max
         self.newest = [[m for m, lag in enumerate(row) if not lag] for row in lags.tolist()]
         self.progress = [self._of_progress(p, row) for p, row in enumerate(is_recent.tolist())]
         sizes = shares or [1.0] * len(records)
         # Without a syncer nothing is overwritten, and a pause shows only in the steps.
         most = max(max(own.steps) * bool(is_recent[:, m].all()) for m, own in enumerate(records))
-        fewest = most // 4 if most > ROUNDS_KEPT_MAX * records[0].round_steps else 0
+        fewest = most // 4 if most > age_max else 0
         freshness = [
             (
                 sizes[m] > 0,

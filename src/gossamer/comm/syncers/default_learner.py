@@ -53,7 +53,7 @@ from gossamer.comm.syncers.precision import (
 )
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.metrics import OVERWRITTEN_STEPS
-from gossamer.mixing.final_model import ROUNDS_KEPT_MAX
+from gossamer.mixing.final_model import kept_age_max
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.interval import MergeCost, merge_cost_s, merge_interval
 from gossamer.mixing.schedule import Schedule
@@ -427,9 +427,11 @@ class DefaultLearner(Learner):
             return
         merged, steps = self._merged_tokens(update), int(state.steps[p])
         sent, work = state.residuals.pop(f"{SENT}{p}", None), record.sent
-        age_max = ROUNDS_KEPT_MAX * self.rule.schedule.period
+        drops_stale = self.ctx.rules.drops_stale_steps
+        num_rounds = self.ctx.num_rounds if drops_stale else math.inf
+        age_max = kept_age_max(self.rule.schedule.period, num_rounds)
         # A learner that was paused right after its answer finds that answer merged long ago.
-        is_stale = self.ctx.rules.drops_stale_steps and update.version - update.merged_in > age_max
+        is_stale = drops_stale and update.version - update.merged_in > age_max
         if is_stale or sent is None or work is None or not 0 < merged == work.tokens:
             # The steps are kept for the next merge. After a restart the update may have some of
             # them already, which then count twice.
