@@ -97,7 +97,7 @@ def test_a_slow_learner_saves_the_same_rounds_through_changes_and_restarts() -> 
     assert {b - a for a, b in pairwise(sites.saved[0])} >= {10, 25, 5}
 
 
-@pytest.mark.parametrize(("every", "most"), [(1, 5), (3, 4), (10, 4)])
+@pytest.mark.parametrize(("every", "most"), [(1, 5), (3, 4), (10, 3)])
 def test_kept_checkpoints_reach_back_an_hour_to_a_day(every: int, most: int) -> None:
     sites, hours = Sites(every, round_s=600.0), []
     sites.train(30)

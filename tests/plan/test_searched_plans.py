@@ -156,8 +156,19 @@ def test_checkpoints_take_two_percent_unless_an_interval_is_given() -> None:
     size = 5 * 4 * 7e9
     save_s = size / 8 / rank_costs.CHECKPOINT_COPY_BYTES_PER_S + size / rank_costs.DISK_BYTES_PER_S
     assert save_s / (found.checkpoints.every * found.round_s) == pytest.approx(0.02, rel=0.05)
-    assert found.checkpoints.disk == pytest.approx(5 * size)
+    assert found.checkpoints.disk == pytest.approx(4 * size)  # two newest, a daily, the next
     assert hourly.checkpoints.every * hourly.round_s == pytest.approx(3600, rel=0.05)
+
+
+def test_a_short_run_needs_disk_for_its_first_and_last_round_and_pays_for_one_link() -> None:
+    job = {"parameters": "8B", "sites": [{"gpus": "8xH100"}] * 2, "network": "10Gbit/s"}
+    job |= {"tokens": "1B", "step_tokens": "1M", "step_time": "4s"}
+    found = estimate(question(**job, fee=0.05), "recommended")
+    assert found.checkpoints and found.syncer
+    assert found.checkpoints.disk == pytest.approx(2 * 16 * 8e9, rel=1e-3)
+    assert found.syncer.disk == pytest.approx(2 * (4 + 4 + 2) * 8e9, rel=1e-3)
+    gigabytes = 2 * 1000 / found.effective_steps * 8 * 1.65 / 8  # without the last merge
+    assert found.traffic_cost == pytest.approx(0.05 * gigabytes, rel=0.2)
 
 
 def test_the_preset_replaces_a_recipes_outer_values_and_yields_to_written_ones() -> None:

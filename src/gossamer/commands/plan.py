@@ -131,6 +131,7 @@ def plan(
     relay: RelayOption = None,
     tokens: TokensOption = None,
     price: Annotated[float | None, typer.Option(help="Price of one GPU for an hour.")] = None,
+    fee: Annotated[float | None, typer.Option(help="Price of one GB that leaves a site.")] = None,
     failures: Annotated[
         float | None, typer.Option(help="Number of failures of one GPU in a year.")
     ] = None,
@@ -164,6 +165,7 @@ def plan(
         "relay": relay,
         "tokens": tokens,
         "price": price,
+        "fee": fee,
         "failures": failures,
         "inner_steps": inner_steps,
     }

@@ -281,11 +281,15 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
         f"{shown.effective_steps:,.0f} step{'s' * (shown.effective_steps > 1)}.",
         _listed("Host memory, beyond your program's own", memory),
     ]
+    if shown.traffic_cost is not None:
+        price = f"{shown.traffic_cost:,.2f} for all sites, at {question.fee:g} for each GB"
+        lines.insert(2, f"Price of the traffic: {price}.")
     if (saving := shown.checkpoints) is not None and saving.every:
         rounds = "round" if saving.every == 1 else f"{saving.every:,} rounds"
         lines += [
             f"Disk: {format_bytes(saving.disk)} at each site, for checkpoints of "
-            f"{format_bytes(saving.size)}.",
+            f"{format_bytes(saving.size)} at the interval below, and "
+            f"{format_bytes(4 * question.num_trained)} for the final model.",
             f"Checkpoints: every {rounds}, so an outage of all sites loses up to "
             f"{format_duration(min(shown.time_s, saving.every * shown.round_s))} of training.",
         ]

@@ -143,18 +143,25 @@ def _spread(
     kept = list(plan.kept)
     if kept and kept[-1] >= newest:  # it replaces none until it is about to need room of its own
         return plan.kept
-    if len(kept) > OLDER_KEPT:
+    count = older_kept(plan.every * plan.round_s)
+    if len(kept) > count:
         missing = (number for number in kept if not any(number in rounds for rounds in saved))
         has_aged = (kept[1] - kept[0]) * round_s >= DAY_S
         kept.remove(next(missing, kept[0] if has_aged else kept[1]))
-    first = kept[-1] + HOUR_S / round_s if kept else FIRST_KEPT_S / round_s
+    apart_s = HOUR_S if count == OLDER_KEPT else DAY_S
+    first = kept[-1] + apart_s / round_s if kept else FIRST_KEPT_S / round_s
     return (*kept, *[number for number in coming if number >= first and plan.is_due(number)][:1])
+
+
+def older_kept(interval_s: float) -> int:
+    """Return the number of older checkpoints: no hourly one if the newest are an hour apart."""
+    return OLDER_KEPT - (interval_s >= HOUR_S)
 
 
 def newest_kept(plan: CheckpointPlan, keep_checkpoints: int) -> int:
     """Return the number of newest checkpoints to keep: by default one makes room for older ones."""
     are_apart = plan.every >= CHECKPOINTS_KEPT  # so no worker is two checkpoints ahead of another
-    has_older = len(plan.kept) >= OLDER_KEPT
+    has_older = len(plan.kept) >= older_kept(plan.every * plan.round_s)
     return keep_checkpoints - (keep_checkpoints == CHECKPOINTS_KEPT and are_apart and has_older)
 
 

@@ -92,8 +92,8 @@ class FoundingSettings(Settings):
         ge=CHECKPOINTS_KEPT,
         le=1000,
         description="number of newest checkpoints that each worker and syncer keeps, for "
-        "`gossamer rollback`, beside two older ones; at the default, and 3 or more rounds between "
-        "checkpoints, one of the newest makes room for those",
+        "`gossamer rollback`, beside up to two older ones; at the default, and 3 or more rounds "
+        "between checkpoints, one of the newest makes room for those",
     )
     milestone_every: int = Field(
         default=0,

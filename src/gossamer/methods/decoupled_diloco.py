@@ -366,7 +366,7 @@ class DecoupledDiLoCo(OuterMethod):
         return self.model_copy(update={"fragments": self._count(layout, num_values)})
 
     @property
-    def _splits_tensors(self) -> bool:
+    def splits_tensors(self) -> bool:
         """True under the default rule with plain averages, which treat each value alone."""
         is_default_rule = has_fragments_by_size(dict(self, fragments=None))
         is_plain = self.merge == "average" and self.fragmentation == "balanced"
@@ -374,13 +374,13 @@ class DecoupledDiLoCo(OuterMethod):
 
     def _count(self, layout: ParameterLayout, num_values: float) -> int:
         unsplit = most_fragments(layout, scheme=self.fragmentation)
-        most = layout.numel if self._splits_tensors else unsplit
+        most = layout.numel if self.splits_tensors else unsplit
         return self.fragments or min(self.num_fragments(num_values), most)
 
     def cut(self, layout: ParameterLayout) -> tuple[Fragment, ...]:
         """Return the model's fragments."""
         count = self._count(layout, layout.numel)
-        if self._splits_tensors:
+        if self.splits_tensors:
             return equal_fragments(layout, count)
         return fragments_of(layout, count, scheme=self.fragmentation)
 

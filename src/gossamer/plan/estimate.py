@@ -125,6 +125,7 @@ class RunEstimate:
         loss_increase: its estimated loss above data parallel's; None: there is no evidence.
         checkpoints: their interval and disk space.
         end_s: the part of `time_s` from the last step until all sites have the final model.
+        traffic_cost: the price of the traffic between all sites; None without a fee.
     """
 
     method: str
@@ -149,6 +150,7 @@ class RunEstimate:
     loss_increase: float | None = None
     checkpoints: Checkpoints | None = None
     end_s: float = 0.0
+    traffic_cost: float | None = None
 
     @property
     def token_factors(self) -> Range | None:
@@ -285,21 +287,23 @@ def estimate(
     simulated = min(1.0, _FEW_STEPS / question.inner_steps) if built.name in EACH_STEP else 1.0
     exchanges_s, copy_s = _pauses_s(question, name, built, state)
     pause_s = exchanges_s / cost.rounds_per_merge
-    saving = checkpoints(question, state, cost.time_s / simulated + pause_s)
+    num_rounds = question.tokens / (cost.tokens * cost.kept)
+    saving = checkpoints(question, state, cost.time_s / simulated + pause_s, num_rounds * simulated)
     pause_s += copy_s / saving.every if saving.every else 0.0
     round_s = cost.time_s + simulated * pause_s
-    num_rounds = question.tokens / (cost.tokens * cost.kept)
     time_s = num_rounds * round_s * stretch + cost.end_s
     steps = 1 if built.name in EACH_STEP else question.inner_steps
     size = question.model().num_parameters
     with_codecs = build_method(name, planned_settings(question, name))
+    num_bytes = num_rounds * cost.num_bytes + cost.end_bytes
     return RunEstimate(
         method=method,
         inner_steps=steps,
         time_s=time_s,
         utilization=num_rounds * cost.train_s / time_s,
         goodput=cost.kept * num_rounds * cost.train_s / time_s,
-        num_bytes=num_rounds * cost.num_bytes + cost.end_bytes,
+        num_bytes=num_bytes,
+        traffic_cost=_traffic_price(question, built, num_bytes),
         cost=_price(question, question.sites, time_s),
         memory=sum(sizes.values()),
         fits=all(gpu_bytes(sizes) <= site.num_gpus * site.gpu.memory for site in question.sites),
@@ -307,7 +311,7 @@ def estimate(
         pause_s=pause_s,
         pause_share=simulated * pause_s / round_s,
         rank_host_memory=tuple(state.host_memory(site.num_gpus) for site in question.sites),
-        syncer=syncer_needs(question, with_codecs, cost.time_s * cost.rounds_per_merge),
+        syncer=syncer_needs(question, with_codecs, cost.time_s * cost.rounds_per_merge, saving),
         round_s=round_s / simulated,
         num_rounds=num_rounds * simulated,
         codec=None if built.sends is None else question.payload_dtype,
@@ -400,6 +404,15 @@ def _price(question: Question, sites: tuple[PlannedSite, ...], time_s: float) ->
     prices = [question.hourly_price(site) for site in sites]
     known = [price for price in prices if price is not None]
     return sum(known) * time_s / 3600 if len(known) == len(prices) else None
+
+
+def _traffic_price(question: Question, method: Method, site_bytes: float) -> float | None:
+    """Return the fee for all sites' traffic; that between a syncer and its own site is free."""
+    if question.fee is None:
+        return None
+    has_one_syncer = method.num_syncers > 0 and not method.spreads_syncers
+    paying = question.num_sites - (has_one_syncer and question.syncer_site() is not None)
+    return question.fee * paying * site_bytes / 1e9
 
 
 def _learners_cost(question: Question, method: Method, network: Network) -> RoundCost:

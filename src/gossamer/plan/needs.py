@@ -8,11 +8,11 @@ from dataclasses import dataclass
 
 import torch
 
-from gossamer.membership.checkpoint_plan import OLDER_KEPT, SMALL_MODEL_BYTES, rounds_between
+from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, older_kept, rounds_between
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method
 from gossamer.plan.question import Question
-from gossamer.plan.rank_costs import SYNCER_DISK_COPIES, StateBytes, syncer_cpu_s
+from gossamer.plan.rank_costs import StateBytes, syncer_cpu_s
 from gossamer.plan.syncer import num_fragments, open_share, syncer_shares
 from gossamer.runtime.memory import plan_memory, syncer_peak_bytes, syncer_state_bytes
 from gossamer.runtime.remedies import merges_fragments
@@ -29,11 +29,13 @@ class Checkpoints:
         every: the rounds between two; 0: none are saved.
         size: the bytes of one.
         disk: the bytes of those that are kept, and of the one that is being written.
+        count: the number of these.
     """
 
     every: int
     size: float
     disk: float
+    count: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +86,9 @@ def site_state(question: Question, method: Method, sizes: Mapping[str, float]) -
     return StateBytes(held, saved, reused=vectors * sizes["parameters"])
 
 
-def checkpoints(question: Question, state: StateBytes, round_s: float) -> Checkpoints:
+def checkpoints(
+    question: Question, state: StateBytes, round_s: float, num_rounds: float
+) -> Checkpoints:
     """Return the checkpoints of a run, whose slowest site decides their interval."""
     every = rounds_between(
         question.checkpoint_every,
@@ -93,11 +97,15 @@ def checkpoints(question: Question, state: StateBytes, round_s: float) -> Checkp
         is_large=4 * question.num_trained >= SMALL_MODEL_BYTES,
     )
     # Where checkpoints are several rounds apart, a run keeps one recent checkpoint less.
-    count = CHECKPOINTS_KEPT + OLDER_KEPT + (every < CHECKPOINTS_KEPT)
-    return Checkpoints(every, state.saved, count * state.saved)
+    most = CHECKPOINTS_KEPT + older_kept(every * round_s) + (every < CHECKPOINTS_KEPT)
+    # A short run saves fewer: its first round, those that fall due, and its last.
+    count = min(most, 1 + math.ceil((num_rounds - 1) / every)) if every else 0
+    return Checkpoints(every, state.saved, count * state.saved, count)
 
 
-def syncer_needs(question: Question, method: Method, cycle_s: float) -> SyncerNeeds | None:
+def syncer_needs(
+    question: Question, method: Method, cycle_s: float, saving: Checkpoints
+) -> SyncerNeeds | None:
     """Return the machine that merges the whole model in `cycle_s`; None without a syncer."""
     if not method.num_syncers:
         return None
@@ -106,7 +114,8 @@ def syncer_needs(question: Question, method: Method, cycle_s: float) -> SyncerNe
     values = share * question.num_trained
     held = syncer_state_bytes(layout, method, sites) * values / layout.numel
     encoded = question.payload_bytes / (4 * question.num_trained)
-    largest = min(share, 2 / num_fragments(question, method))  # an embedding is not split
+    unevenness = 1 if getattr(method, "splits_tensors", False) else 2  # by a whole embedding
+    largest = min(share, unevenness / num_fragments(question, method))
     memory = syncer_peak_bytes(
         held,
         share=4 * values,
@@ -118,7 +127,7 @@ def syncer_needs(question: Question, method: Method, cycle_s: float) -> SyncerNe
     return SyncerNeeds(
         cores=max(1, math.ceil(round(syncer_cpu_s(values, sites) / cycle_s, 3))),
         memory=memory,
-        disk=SYNCER_DISK_COPIES * held,
+        disk=max(2, saving.count) * held,  # it always saves at its start and its end
         rate=remote * share * question.payload_bytes / cycle_s,
         is_spread=method.spreads_syncers,
     )

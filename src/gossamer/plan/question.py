@@ -201,6 +201,7 @@ class Question(Settings):
         description="price of one GPU for an hour, at sites that have none of their own; if "
         "unset: costs are not computed",
     )
+    fee: float | None = Field(None, ge=0, description="price of one GB that leaves a site")
     checkpoint_every: Interval | None = Field(
         None, description="rounds or time between checkpoints; 0: none; if unset: by their cost"
     )

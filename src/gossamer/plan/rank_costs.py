@@ -25,9 +25,6 @@ METHOD_PAUSE_FACTORS = {
 SYNCER_S_PER_PARAMETER = {2: 2.4 / 100e6, 4: 4.1 / 100e6}
 """A syncer's CPU seconds to receive, merge and send the model once, with 2 and with 4 learners."""
 
-SYNCER_DISK_COPIES = 6
-"""A syncer's disk space, as a multiple of its state: the rounds that sites keep, and the newest."""
-
 DISK_BYTES_PER_S = 1e9
 """The rate at which each machine of a site is assumed to write a checkpoint."""
 

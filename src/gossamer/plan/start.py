@@ -151,7 +151,7 @@ def _start(
 
 def _call(method: Method, steps: int) -> str:
     """Return the lines for a training program that has a `loader` and a `train_step`."""
-    more = ", scheduler=scheduler"
+    more = ""
     if not method.is_built_in:  # no code comes from the coordinator
         values = method.model_dump(exclude_unset=True).items()
         more += f", method={type(method).__name__}({', '.join(f'{k}={v!r}' for k, v in values)})"
@@ -160,12 +160,12 @@ def _call(method: Method, steps: int) -> str:
         step = "run.step(closure)  # in place of optimizer.step(closure)"
     lines = [
         "import gossamer as gm",
-        "from itertools import chain, repeat",
         f"run = gm.join(model=model, optimizer=optimizer{more})",
-        "batches = chain.from_iterable(repeat(run.prepare(loader)))",
-        f"for step in run.steps({steps:_}):  # let the scheduler last as many steps",
-        "    batch = next(batches)",
-        f"    {step}",
+        "loader, scheduler = run.prepare(loader, scheduler)",
+        f"# Choose epochs for {steps:,} steps at each site, or use run.steps({steps:_}).",
+        "for epoch in run.epochs(1):",
+        "    for batch in loader:",
+        f"        {step}",
     ]
     if getattr(method, "mix2_subset", None):
         lines.append("# mix2_subset needs a decoder with a numbered list of layers")

@@ -65,7 +65,7 @@ def wanted_interval(question: Question, method: Method, step_s: float) -> int:
 
 
 def syncer_shares(question: Question, method: Method) -> list[float]:
-    """Return each syncer's share of the model; they differ, as no tensor is split."""
+    """Return each syncer's share of the model; they differ if tensors stay whole."""
     count, layout = method.num_syncers, question.model().layout
     if count == 1 or question.is_partly_frozen:  # the layout is not that of the adapters
         return [1 / count] * count

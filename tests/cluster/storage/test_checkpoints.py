@@ -19,6 +19,7 @@ from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
+from gossamer.cluster.storage.syncer_rounds import SyncerRounds
 from gossamer.cluster.storage.tensor_file import read_tensors, write_tensors
 from gossamer.comm.state import shared_tensors
 from gossamer.comm.syncers.share import SyncerShare
@@ -162,6 +163,7 @@ def test_a_syncer_writes_only_fragments_that_were_merged(
 
     def write(path: Path, tensors: dict[str, torch.Tensor]) -> None:
         written.append(path.stem)
+        assert sum("error" in name for name in tensors) <= (path.stem != "syncer")
         write_tensors(path, tensors)
 
     def refuse(link: Path, target: Path) -> None:
@@ -175,12 +177,14 @@ def test_a_syncer_writes_only_fragments_that_were_merged(
             state.point[piece] += step
             state.momentum[piece] -= step
         state.versions[step % 4] = step
+        state.residuals[f"error.{step % 4}"] = torch.full([9], step, dtype=torch.bfloat16)
         written.clear()
         checkpoints.save(state, method.syncer_parts(state, replica.layout))
         points.append(state.point.clone())
         loaded = SyncerCheckpoints(tmp_path).load(method.init_syncer(replica, 2))
         assert torch.equal(loaded.point, state.point)
         assert torch.equal(loaded.momentum, state.momentum)
+        torch.testing.assert_close(loaded.residuals, state.residuals)
     assert (written == ["syncer", "fragment-1-5", "fragment-2-6"]) == has_links
     flip(tmp_path / "merge-000000005/fragment-3-3.safetensors", 100)
     loaded = SyncerCheckpoints(tmp_path).load(method.init_syncer(replica, 2))
@@ -191,6 +195,15 @@ def test_a_syncer_writes_only_fragments_that_were_merged(
     loaded.point = torch.zeros(len(state.point) + 1)
     with pytest.raises(CheckpointError, match="of another model"):
         SyncerCheckpoints(tmp_path).load(loaded)
+
+
+def test_a_syncers_first_weights_make_room_once_it_has_kept_a_round(tmp_path: Path) -> None:
+    merges, state = SyncerCheckpoints(tmp_path, RUN), trained(0)[1]
+    for number in (0, 7):
+        merges.save(state, number=number)
+        SyncerRounds(merges).keep({1: [0]})
+        assert merges.numbers() == (number,)
+    assert len({path.stat().st_ino for path in tmp_path.glob("*/*.safetensors")}) == 1
 
 
 @pytest.mark.parametrize("in_parts", [True, False])

@@ -50,6 +50,7 @@ from gossamer.comm.state import (
     tensors_by_name,
     with_tensors,
 )
+from gossamer.comm.syncers.downlink import KEPT_ERROR
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
 from gossamer.membership.lineage import Retention, is_abandoned, last_generation
@@ -422,10 +423,14 @@ class Checkpoints:
         kept = self.retention.kept(self.labels())
         for old in complete(self.root, self.stem):
             if old not in kept:
-                remove(self._folder(old))
+                self.discard(old)
                 _log.debug("removed %s", self._folder(old))
-                self._documents.pop(old, None)
-                self._written.pop(old, None)
+
+    def discard(self, number: int) -> None:
+        """Remove a checkpoint, if it is there."""
+        remove(self._folder(number))
+        self._documents.pop(number, None)
+        self._written.pop(number, None)
 
     def _write_parts(
         self, number: int, folder: Path, parts: Mapping[str, dict[str, Tensor]]
@@ -592,6 +597,9 @@ class SyncerCheckpoints(Checkpoints):
             for part, slices in (parts or {}).items()
             if share is None or share.holds(slices)
         }
+        for index, part in enumerate(parts or ()):  # a rounding error changes with its fragment
+            if (error := f"residuals.{KEPT_ERROR}{index}") in tensors:
+                files[f"{part}.safetensors"][error] = tensors.pop(error)
         document: dict[str, Any] = {"state": state_scalars(state), "parts": list(files)}
         if share is not None and not share.is_whole:
             document |= {"schema_version": SHARE_VERSION, "share": _bounds(share)}
@@ -628,7 +636,7 @@ class SyncerCheckpoints(Checkpoints):
         if "share" in document and (share is None or document["share"] != _bounds(share)):
             raise CheckpointError(f"{path} is of another model, or of another syncer's fragments")
         if files := [path.with_name(name) for name in document.get("parts", ())]:
-            _read_parts(files, {name: fixed.pop(name) for name in blank.in_parts}, share)
+            tensors |= _read_parts(files, {name: fixed.pop(name) for name in blank.in_parts}, share)
         elif share is not None and not share.is_whole and "share" not in document:
             saved = {
                 name: _share_of(path, saved[name], share) if name in blank.in_parts else saved[name]
@@ -667,12 +675,16 @@ def _share_of(path: Path, whole: Tensor, share: SyncerShare) -> Tensor:
 
 def _read_parts(
     files: Sequence[Path], vectors: dict[str, Tensor], share: SyncerShare | None
-) -> None:
-    """Fill vectors from the files of their parts. Raises `CheckpointError` as `_read_into` does."""
+) -> dict[str, Tensor]:
+    """Fill vectors from their parts' files; return the other tensors. Raises `CheckpointError`."""
+    others = {}
     missing = sum(vector.numel() for vector in vectors.values())
     for path in files:
         for key, values in StoredTensors(path).items():
             name, _, offset = key.partition("@")
+            if not offset:
+                others[name] = values
+                continue
             piece = slice(int(offset), int(offset) + len(values))
             local = piece if share is None else share.local(piece)
             if local is None and share is not None and piece.stop <= share.model_numel:
@@ -684,6 +696,7 @@ def _read_parts(
             missing -= len(values)
     if missing:
         raise CheckpointError(f"{files[0].parent} is of another model")
+    return others
 
 
 def _new_shards(

@@ -81,6 +81,8 @@ class SyncerRounds(Checkpoints):
             is_news |= number not in self.labels() or len(due[number]) == len(self._passed)
             self.link(number, self.merges, merge, {"merge": merge, "learners": due[number]})
         self._prune()
+        if merge:  # the first weights have no training in them, and take as much room as a round
+            self.merges.discard(0)
         return is_news
 
     def restore_newest(self) -> None:
