@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn
@@ -11,7 +13,7 @@ from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.training.optimizers import InnerOptimizer
 from gossamer.training.settings import Training
-from gossamer.training.step_factor import safe_rate, scaled_rate
+from gossamer.training.step_factor import safe_rate, safe_rate_of_tables, scaled_rate
 from harnesses.decoupled_runs import run
 
 RATE = 1e-6
@@ -57,8 +59,25 @@ def test_adapters_go_by_the_frozen_weights_even_if_those_are_quantised(size, dty
 
 
 def test_a_tiny_adapter_gains_at_most_tenfold():
-    model = nn.ParameterList([matrix(9999, 0.01, is_trained=False), matrix(1, 0.01)])
-    assert safe_rate(model) == pytest.approx(10 * safe_rate(nn.ParameterList([matrix(1, 0.01)])))
+    model = nn.ParameterList([matrix(9999, 0.004, is_trained=False), matrix(1, 0.004)])
+    assert safe_rate(model) == pytest.approx(10 * safe_rate(nn.ParameterList([matrix(1, 0.004)])))
+
+
+@pytest.mark.parametrize("is_packed", [False, True])
+def test_lora_and_qlora_have_the_same_cap(is_packed):
+    model = nn.Module()
+    model.tokens = nn.Embedding.from_pretrained(torch.full((10, 10), 0.011))
+    model.base, model.up = matrix(100, 0.02, is_trained=False), matrix(1, 0.0)
+    assert safe_rate(model, caps_adapters=False) == 1e-3
+    if is_packed:
+        model.base = matrix(50, 7, is_trained=False, dtype=torch.uint8)
+        model.base.quant_state = SimpleNamespace(shape=(100, 10))
+    assert safe_rate(model) == 5e-4
+
+
+def test_embeddings_have_a_safe_rate_of_their_own():
+    table = nn.EmbeddingBag.from_pretrained(torch.full((10, 10), 2.0), freeze=False)
+    assert safe_rate_of_tables(nn.Sequential(table, nn.Linear(10, 100))) == 0.01
 
 
 def simulated_factors(monkeypatch, settings, tokens, train=None, **more):
@@ -86,10 +105,18 @@ def test_workers_that_divide_tokens_have_the_cut_of_the_fastest(
     assert max(factors) == factor and set(factors[-30:-10]) == {factor}
 
 
-@pytest.mark.parametrize(("setting", "last"), [("auto", 0.1), ("always", 0.2)])
-def test_a_simulation_with_sgd_needs_always(monkeypatch, setting, last):
+@pytest.mark.parametrize(
+    ("settings", "last"),
+    [
+        ({}, 0.2),
+        ({"former_rules": True}, 0.1),
+        ({"merge_every": "round"}, 0.1),
+        ({"merge_every": "round", "step_factor": "always"}, 0.2),
+    ],
+)
+def test_frequent_merges_delay_the_decay_of_any_optimizer(monkeypatch, settings, last):
     train = {"optimizer": "sgd", "schedule_steps": 10}
-    factors = simulated_factors(monkeypatch, {"step_factor": setting}, 1000, train)
+    factors = simulated_factors(monkeypatch, settings, 1000, train)
     assert (max(factors), factors[-10]) == (1, last)
 
 

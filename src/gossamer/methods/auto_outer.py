@@ -37,7 +37,8 @@ class OuterMethod(Method):
         description="\"auto\": where workers divide a program's epochs or a recipe's `tokens`, and "
         "so take fewer steps than one alone, lengthen the inner steps by up to that ratio, as far "
         'as is safe; "always": also delay the decay of rates that are too high for that, as in '
-        'training from scratch; "off": use the learning rate as it is',
+        'training from scratch, which "auto" does only with frequent merges; "off": use the '
+        "learning rate as it is",
     )
 
     @property

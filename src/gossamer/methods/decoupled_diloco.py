@@ -392,6 +392,7 @@ class DecoupledDiLoCo(OuterMethod):
         return self.due_steps
 
     def _rule(self, ctx: Context) -> MergeRule:
+        is_frequent = self.merges_often(ctx.num_workers)
         return MergeRule(
             schedule=Schedule(len(self.cut(ctx.replica.layout)), self.inner_steps),
             due_steps=self._due_steps(ctx.num_workers),
@@ -403,8 +404,15 @@ class DecoupledDiLoCo(OuterMethod):
             beside=self.syncers_divide == "learners",
             has_data_weights=ctx.data_weights is not None,
             tells_speedup=self.scales_steps,
-            is_frequent=self.merges_often(ctx.num_workers),
+            tells_rates=(is_frequent or self.scales_steps) and not self.former_rules,
+            is_frequent=is_frequent,
         )
+
+    @property
+    def always_scales(self) -> bool:
+        if self.step_factor == "auto" and not self.former_rules:
+            return self.merges_often(self.quorum)
+        return super().always_scales
 
     def merges_often(self, num_workers: int) -> bool:
         return self._may_merge_often(num_workers) and not self.outer_momentum
@@ -439,6 +447,7 @@ class DecoupledDiLoCo(OuterMethod):
             notify_once("merges_averaged", text, severity="info")
         rule = self._rule(ctx)
         ctx.replica.always_scales = self.always_scales
+        ctx.replica.caps_adapters = not self.former_rules
         given = ctx, state_of(LearnerState, state), rule, self.cut(ctx.replica.layout)
         if (stepwise := self._stepwise_learner(ctx, rule)) is None:
             await DefaultLearner(*given).run()

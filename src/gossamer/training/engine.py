@@ -46,7 +46,13 @@ from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
 from gossamer.training.settings import Training
 from gossamer.training.shared_module import SharedModuleCheck, check_viewable
-from gossamer.training.step_factor import describe_factor, safe_rate, scaled_rate, share_of_largest
+from gossamer.training.step_factor import (
+    describe_factor,
+    outer_gain_max,
+    safe_rate,
+    scaled_rate,
+    share_of_largest,
+)
 from gossamer.training.task import (
     Batch,
     Counts,
@@ -134,7 +140,10 @@ class Engine:
         self._is_initial = True  # it has the weights that it was built with
         self.layout = ParameterLayout.of(self.model)
         has_headroom = real and training.tokens and training.optimizer in ("adamw", "muon")
-        self._safe_rate = safe_rate(self.model) if has_headroom else 0.0
+        self._safe_rates = {
+            caps: safe_rate(self.model, caps_adapters=caps) if has_headroom else 0.0
+            for caps in (False, True)
+        }
         if real:
             check_viewable(self.model, self.layout)
             move_model(self.model, self.device)
@@ -497,18 +506,21 @@ class Engine:
         self._count(replica, 1, float("nan"))
 
     def learning_rate(self, replica: Replica) -> float:
-        """Return the learning rate of the replica's next inner step, with the step factor."""
+        """Return the next inner step's rate with the step factor, and set `outer_gain_max`."""
         share, step = replica.share_of_run, replica.steps_completed
         if share is not None:
             step = int(share * self.total_steps)
         rate = learning_rate_at(step, self.training, self.total_steps + self.step_offset)
         if (cut := self._cut(replica.speedup)) <= 1:
+            replica.outer_gain_max = float("inf")
             return rate
-        peak = self.training.learning_rate
+        peak, safe = self.training.learning_rate, self._safe_rates[replica.caps_adapters]
         highest = rate if step < self.training.warmup_steps else peak
-        return scaled_rate(
-            rate, highest, cut=cut, peak=peak, safe=self._safe_rate, always=replica.always_scales
-        )
+        always = replica.always_scales
+        used = scaled_rate(rate, highest, cut=cut, peak=peak, safe=safe, always=always)
+        factor = used / rate if rate else cut
+        replica.outer_gain_max = outer_gain_max(cut=cut, factor=factor, peak=peak, safe=safe)
+        return used
 
     def _cut(self, speedup: float) -> float:
         """Return the steps of one worker alone for each of the fastest's; rounds cut none."""
@@ -520,7 +532,7 @@ class Engine:
         if (cut := self._cut(self.training.workers)) <= 1:
             return "no step factor: workers take fewer steps only if they divide train.tokens"
         return describe_factor(
-            cut=cut, peak=self.training.learning_rate, safe=self._safe_rate, always=always
+            cut=cut, peak=self.training.learning_rate, safe=self._safe_rates[True], always=always
         )
 
     def _check_finite(self, what: str, value: Number, replica: Replica) -> None:

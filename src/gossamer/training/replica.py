@@ -49,6 +49,8 @@ class Replica:
         step_factor: by which a program's latest step was longer than its `learning_rate` says.
         speedup: all learners' steps for each step of the fastest; 1 unless the method scales steps.
         always_scales: see `Method.always_scales`.
+        caps_adapters: see `safe_rate`; false in a run that was begun before 0.7.0.
+        outer_gain_max: see `gossamer.training.step_factor.outer_gain_max`; of the latest step.
         update_scale: how many times as long as usual an update may be, as merges are late.
         slices: (working slices, all slices); batches shrink in that proportion.
         share_of_run: position in the schedule, from 0 to 1, where all learners share the run's
@@ -104,6 +106,8 @@ class Replica:
     step_factor: float = 1.0
     speedup: float = 1.0
     always_scales: bool = False
+    caps_adapters: bool = field(default=True, kw_only=True)
+    outer_gain_max: float = field(default=float("inf"), kw_only=True)
     update_scale: float = 1.0
     rounds_passed: int | None = None
     on_settled: Callable[[int, bool, list[int]], None] = lambda steps, are_lost, versions: None

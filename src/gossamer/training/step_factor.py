@@ -6,15 +6,15 @@ Sites that divide a program's data take fewer steps than the program alone, by a
     min(cut * rate, headroom * highest rate so far),   headroom = max(1, safe rate / peak rate)
 
 Adam moves a weight by about its rate, so the *safe rate* is a small share of a typical weight.
-A group at that rate or above, or of another optimizer, has no headroom. It gets no factor, unless
-the setting is "always": the formula then delays its decay.
+A group at that rate or above has no headroom, nor has one whose steps depend on the gradient's
+size, as with SGD. It gets a factor only with `always`: the formula then delays its decay.
 `benchmarks/same_model` has the evidence.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import Any, TypeVar
 
@@ -29,6 +29,8 @@ Rate = TypeVar("Rate", float, Tensor)
 
 _SAFE_SHARE = 0.005  # of a typical weight
 _ADAPTER_GAIN_MAX = 10.0  # a model bears longer steps where few of its weights take them
+_ADAPTER_RATE_MAX = 5e-4  # published sweeps of LoRA are mostly best below this
+_ADAM_RMS = 0.2  # of an update at rate 1, to which Muon's are usually matched
 _USUAL_WEIGHT = 0.02
 _SAMPLED = 1 << 16  # values of a matrix
 
@@ -41,7 +43,7 @@ def scaled_rate(
     Args:
         highest: the program's highest rate so far, with this one.
         peak: the highest that it has declared; it may go beyond that. 0: `highest` counts.
-        safe: from `safe_rate`; 0 unless the optimizer is of Adam's family.
+        safe: from `safe_rate`; 0 if the optimizer has none.
     """
     least: Any = torch.clamp_max if isinstance(rate, Tensor) else min
     most: Any = torch.clamp_min if isinstance(rate, Tensor) else max
@@ -51,26 +53,83 @@ def scaled_rate(
     return scaled
 
 
+def outer_gain_max(*, cut: float, factor: float, peak: float, safe: float) -> float:
+    """Return the most by which the outer step may multiply inner steps that have this factor.
+
+    With a raised peak, as in fine-tuning, both together move no further than one machine does.
+    """
+    return max(1.0, cut / factor) if cut > 1 and peak < safe else math.inf
+
+
 def share_of_largest(batch_sizes: Sequence[int]) -> float:
     """Return the cut for each site that trains: the program alone has the largest batch."""
     return sum(batch_sizes) / (len(batch_sizes) * max(batch_sizes))
 
 
-def safe_rate(model: nn.Module) -> float:
+def safe_rate(model: nn.Module, *, caps_adapters: bool = True) -> float:
     """Return the rate up to which Adam's may be raised, from a model's weights at the start."""
     embeddings = embeddings_of(model)
     matrices = [own for own in model.parameters() if own.ndim > 1 and own not in embeddings]
-    total = sum(own.numel() for own in matrices)
     trained = sum(own.numel() for own in matrices if own.requires_grad)
     if not trained:
         return 0.0
     # Embeddings are rarely quantised, and stand in for the matrices that are.
     assumed = min([_USUAL_WEIGHT, *(_magnitude(own, _USUAL_WEIGHT) for own in embeddings)])
-    sizes = sorted((_magnitude(own, assumed), own.numel()) for own in matrices)
-    counts = accumulate(count for _, count in sizes)
-    median = next(size for (size, _), n in zip(sizes, counts, strict=True) if 2 * n >= total)
-    safe = _SAFE_SHARE * median * min(_ADAPTER_GAIN_MAX, math.sqrt(total / trained))
-    return float(f"{safe:.2g}")  # so that devices and shards rarely make a difference
+    if_all_train = _SAFE_SHARE * _typical_weight(matrices, assumed)
+    gain = min(_ADAPTER_GAIN_MAX, math.sqrt(sum(map(_num_weights, matrices)) / trained))
+    most = max(if_all_train, _ADAPTER_RATE_MAX) if caps_adapters else math.inf
+    return _rounded(min(if_all_train * gain, most))
+
+
+def safe_rate_of_tables(model: nn.Module) -> float:
+    """Return the safe rate for the trained embeddings, whose weights are often far larger."""
+    tables = [table for table in _tables_of(model) if table.requires_grad]
+    return _rounded(_SAFE_SHARE * _typical_weight(tables, _USUAL_WEIGHT)) if tables else 0.0
+
+
+def _tables_of(model: nn.Module) -> Iterable[Tensor]:
+    kinds = nn.Embedding, nn.EmbeddingBag
+    return (module.weight for module in model.modules() if isinstance(module, kinds))
+
+
+def is_of_adam(group: Mapping[str, Any]) -> bool:
+    """Return whether a parameter group has the settings of Adam's family."""
+    return "betas" in group and "eps" in group
+
+
+def safe_rate_in(group: Mapping[str, Any], of_adam: float) -> float:
+    """Return the rate at which a group's optimizer steps as far as Adam does; 0 if unknown.
+
+    Settings tell the optimizer, as each has several implementations.
+    """
+    if "beta2_decay" in group or group.get("scale_parameter"):  # Adafactor, relative to the weights
+        return _SAFE_SHARE
+    if "scale_parameter" in group or is_of_adam(group):
+        return of_adam
+    if "centered" in group:  # RMSprop, whose momentum is a sum
+        return of_adam * (1 - float(group.get("momentum", 0)))
+    if group.get("adjust_lr_fn") == "match_rms_adamw":  # Muon
+        return of_adam
+    if "adjust_lr_fn" in group:  # Muon as published: an update's RMS is 1 / sqrt(columns)
+        columns = min((matrix.shape[-1] for matrix in group["params"]), default=0)
+        return _rounded(of_adam * _ADAM_RMS * math.sqrt(columns))
+    return 0.0
+
+
+def _rounded(rate: float) -> float:
+    return float(f"{rate:.2g}")  # so that devices and shards rarely make a difference
+
+
+def _typical_weight(matrices: Sequence[Tensor], assumed: float) -> float:
+    """Return the median over all weights of their matrices' RMS."""
+    sizes = sorted((_magnitude(matrix, assumed), _num_weights(matrix)) for matrix in matrices)
+    counts = list(accumulate(count for _, count in sizes))
+    return next(size for (size, _), n in zip(sizes, counts, strict=True) if 2 * n >= counts[-1])
+
+
+def _num_weights(matrix: Tensor) -> int:
+    """Return a matrix's size; bitsandbytes packs several weights into an element."""
+    return math.prod(getattr(getattr(matrix, "quant_state", None), "shape", None) or matrix.shape)
 
 
 def _magnitude(matrix: Tensor, assumed: float) -> float:
@@ -86,13 +145,8 @@ def _magnitude(matrix: Tensor, assumed: float) -> float:
 def describe_factor(*, cut: float, peak: float, safe: float, always: bool) -> str:
     """Return the factor in words, for a schedule with this peak."""
     if peak >= safe and not always:
-        why = (
-            f"a rate of {peak:g} is high for these weights (a loop that sets rates below "
-            f"{safe:g} gets one)"
-            if safe
-            else "it needs Adam and matrices"
-        )
-        return f"no step factor, as {why}"
+        why = f"only rates below {safe:g} are raised" if safe else "no safe rate is known"
+        return f"no step factor, as {why} for this model and optimizer"
     factor = scaled_rate(peak, peak, cut=cut, peak=peak, safe=safe) / peak if peak else cut
     later = f" at the peak rate, and up to {cut:.3g} as the rate falls" * (factor < 0.99 * cut)
     return f"step factor {factor:.3g}{later} (method.step_factor=off for none)"

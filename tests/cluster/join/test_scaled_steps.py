@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -72,6 +74,57 @@ def test_the_factor_goes_by_the_rates_that_the_loop_sets(unused):
     for rate, expected in (0.5, 1.5), (1, 3), (8, 8), (1, 1):  # the safe rate is 5
         optimizer.param_groups[0]["lr"] = rate * RATE
         assert factor_of(optimizer.step, parameter) == expected
+
+
+def transformers_adafactor(parameters, rate):
+    adafactor = pytest.importorskip("transformers.optimization").Adafactor
+    return adafactor(parameters, rate, scale_parameter=False, relative_step=False)
+
+
+def muon(parameters, rate, **settings):
+    if not hasattr(torch.optim, "Muon"):
+        pytest.skip("this PyTorch has no Muon")
+    return torch.optim.Muon(parameters, rate, **settings)
+
+
+@pytest.mark.parametrize(
+    ("build", "factor"),
+    [
+        (torch.optim.RMSprop, 4),
+        (partial(torch.optim.RMSprop, momentum=0.5), 2),
+        (torch.optim.Adafactor, 5),
+        (transformers_adafactor, 4),
+        (partial(muon, adjust_lr_fn="match_rms_adamw"), 4),
+        (muon, 1.1),
+        (torch.optim.SparseAdam, 7),
+        (torch.optim.Adagrad, 1),
+    ],
+)
+def test_optimizers_whose_steps_have_a_known_length_get_a_factor(build, factor):
+    distances = []
+    for cut in 1.0, 8.0:
+        parameter = weight()
+        if build is torch.optim.SparseAdam:
+            parameter.grad = parameter.grad.to_sparse()
+        optimizer = build([parameter], RATE)
+        steps = scaled(optimizer, cut=cut)
+        steps.safe, steps.safe_of_tables = 4 * RATE, 7 * RATE
+        distances.append(factor_of(optimizer.step, parameter))
+    assert distances[1] / distances[0] == pytest.approx(factor, rel=0.05)
+    assert steps.outer_gain_max == pytest.approx(8 / factor if factor > 1 else math.inf)
+
+
+def test_a_stored_run_raises_only_adams_rate():
+    parameter = weight()
+    optimizer = torch.optim.Adafactor([parameter], RATE)
+    scaled(optimizer).load({"safe_rate": 5 * RATE, "rates": []})
+    assert factor_of(optimizer.step, parameter) == 1
+
+
+def test_the_opening_line_names_the_groups_whose_peak_stays():
+    adam = torch.optim.Adam([{"params": [weight()]}, {"params": [weight()], "lr": 1.0}], RATE)
+    line = scaled(adam, torch.optim.SGD([weight()], RATE)).describe(3.0)
+    assert line.startswith("step factor 3 ") and line.endswith("for Adam group 1, SGD group 0")
 
 
 def test_a_base_rate_that_a_scheduler_never_reaches_does_not_count():

@@ -284,7 +284,6 @@ class SiteRun(Registration):
         self._fit_schedules(self._engine.rates)
         data = self._declared_data
         self._engine.has_whole_data = None if data is None else data.is_shared
-        self._engine.replica.always_scales = self._method.always_scales
         self._engine.own_data = self._own_data(self._state.loaders())
         self._watchdog = RankWatchdog(self._engine)
         self._phase = _Phase.INSIDE
@@ -803,6 +802,7 @@ class SiteRun(Registration):
             self._engine.shared_model = self._process.shared_model
             process = self._process  # a resumed one may keep the settings of its checkpoints
             self._engine.scales_steps = lambda: process.job.method.scales_steps
+            self._engine.always_scales = lambda: process.job.method.always_scales
             self._engine.count_rounds = lambda: progress.rounds_completed
             self._engine.copying = partial(progress.working, "copying its model", is_awaited=True)
             return await self._process.run()

@@ -284,11 +284,23 @@ class DefaultLearner(Learner):
 
     def _report(self) -> None:
         ctx, report = self.ctx, Report(step=self.state.step, step_ns=round(self._step_s * 1e9))
-        if self.rule.is_frequent:
+        if self.rule.is_frequent or self.rule.tells_rates:
             run_steps = ctx.num_rounds * self.rule.schedule.period
             share = ctx.replica.share_of_run or ctx.replica.steps_completed / run_steps
             report = replace(report, interval=self._interval, progress=round(share * WHOLE_RUN))
-        self._send_report(report)
+        self._send_report(self._with_rates(report) if self.rule.tells_rates else report)
+
+    def _with_rates(self, report: Report) -> Report:
+        """Return a report with the limits that the inner learning rate sets the outer step."""
+        replica, state = self.ctx.replica, self.state
+        state.highest_rate = max(state.highest_rate, float(replica.learning_rate))
+        share = replica.used_rate / state.highest_rate if state.highest_rate else 1.0
+        gain = replica.outer_gain_max
+        return replace(
+            report,
+            rate_percent=round(100 * min(1.0, max(0.0, share))),
+            gain_percent_max=round(100 * gain) if gain < math.inf else None,
+        )
 
     def _steps_to_report(self) -> int:
         """Return the steps until the next report: by time, or as a fragment falls due."""

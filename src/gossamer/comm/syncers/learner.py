@@ -66,6 +66,7 @@ class LearnerState(MethodState):
         buffers_sent: by chunk of the buffers, what `LearnerBuffers` knows of its last message.
         merge_gaps: by fragment, the global steps between its last two merges; only where the
             learner keeps its rounding errors.
+        highest_rate: the highest inner learning rate at a report; only with `tells_rates`.
     """
 
     update_base: ClassVar[str] = "anchor"
@@ -92,6 +93,7 @@ class LearnerState(MethodState):
     speedup_percent: int = field(default=0, metadata=OPTIONAL)
     buffers_sent: dict[str, dict[str, int]] = field(default_factory=dict, metadata=OPTIONAL)
     merge_gaps: dict[str, int] = field(default_factory=dict, metadata=OPTIONAL)
+    highest_rate: float = field(default=0.0, metadata=OPTIONAL)
 
     def records(self) -> Iterator[FragmentRecord]:
         """Yield the fragments' records as `store` has left them."""

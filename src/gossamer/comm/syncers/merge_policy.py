@@ -145,6 +145,8 @@ Action = OpenPull | ClosePull | Occasion  # the last: merge the answers that wer
 class _Pace(NamedTuple):
     interval: int
     progress: int
+    rate_percent: int | None = None
+    gain_percent_max: int | None = None
 
 
 @dataclass
@@ -313,7 +315,8 @@ class MergePolicy:
             self._reached[learner] = max(report.step, self._now)
         self._steps[learner], self._step_s[learner] = report.step, report.step_ns / 1e9
         if report.interval is not None and report.progress is not None:
-            self._paces[learner] = _Pace(report.interval, report.progress)
+            limits = report.rate_percent, report.gain_percent_max
+            self._paces[learner] = _Pace(report.interval, report.progress, *limits)
 
     def _advance(self, fragments: Container[int]) -> None:
         """Advance the global step by the new reports, and queue the fragments that fall due."""
@@ -329,10 +332,13 @@ class MergePolicy:
             ]
 
     def _pace_of_all(self) -> _Pace:
-        """Return the longest interval that a learner asks for, and the furthest progress."""
+        """Return the learners' longest interval, furthest progress and lowest limits."""
         paces = [self._paces[m] for m in self._reached if m in self._paces]
         interval = max((pace.interval for pace in paces), default=0) or self._round_steps
-        return _Pace(interval, max((pace.progress for pace in paces), default=0))
+        progress = max((pace.progress for pace in paces), default=0)
+        rates = [pace.rate_percent for pace in paces if pace.rate_percent is not None]
+        gains = [pace.gain_percent_max for pace in paces if pace.gain_percent_max is not None]
+        return _Pace(interval, progress, min(rates, default=None), min(gains, default=None))
 
     def _jitter(self, learner: int | None = None) -> float:
         """Return the global steps by which a healthy learner may be late without a cause."""
@@ -496,4 +502,5 @@ class MergePolicy:
         is_overdue = max(steps, paused) > most
         exchange.was_special = is_overdue or is_last
         kind = MergeKind.OVERDUE if is_overdue else MergeKind.LAST if is_last else MergeKind.USUAL
-        return Occasion(int(kind), steps, self._pace_of_all().progress)
+        _, progress, rate_percent, gain_percent_max = self._pace_of_all()
+        return Occasion(int(kind), steps, progress, rate_percent, gain_percent_max)

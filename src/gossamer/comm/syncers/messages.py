@@ -167,6 +167,8 @@ class Report(Message):
     step_ns: int  # the median time of its recent steps
     interval: int | None = None  # with frequent merges: the steps that it wants between two
     progress: int | None = None  # with frequent merges: from 0 to `WHOLE_RUN`
+    rate_percent: int | None = None  # these two limit the outer step: see `Occasion`
+    gain_percent_max: int | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -330,10 +332,7 @@ class MergedGradient(Message):
 
     kind, traffic = "merged", PAYLOAD
     base_checksum: int  # of the copy that the step starts from
-    merge_kind: int  # with the next two, the merge's `Occasion`
-    steps: int
-    progress: int
-    tokens: tuple[int, ...] = ()  # by learner
+    numbers: tuple[int, ...] = ()  # those of the merge's `Occasion`, then each learner's tokens
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,6 +18,7 @@ from gossamer.training.layout import blocks_of, pieces_in
 from gossamer.utils.tensors import as_one_call
 
 _TREND_SHARE = 0.15  # of the run, that the trend remembers
+_TREND_MAX = 2.0  # from about 4 on, it oscillates with the inner momentum
 _FREQUENT_STEPS, _RARE_STEPS = 15, 30
 
 
@@ -30,11 +31,21 @@ class MergeKind(IntEnum):
 
 
 class Occasion(NamedTuple):
-    """A merge's `MergeKind`, the most steps of a learner in it, and the run's progress."""
+    """The circumstances of a merge, which decide its outer step.
+
+    Args:
+        kind: a `MergeKind`.
+        steps: the most steps of a learner in the merge.
+        progress: of the run, from 0 to `WHOLE_RUN`.
+        rate_percent: the inner learning rate, of its peak; None in a run from before 0.7.0.
+        gain_percent_max: the part of the speed-up that the step factor leaves; None: no limit.
+    """
 
     kind: int = 0
     steps: int = 0
     progress: int = 0
+    rate_percent: int | None = None
+    gain_percent_max: int | None = None
 
 
 @dataclass
@@ -43,15 +54,18 @@ class OuterStep:
 
     Frequent merges arrive late by most of their interval, and Nesterov's momentum then overshoots.
     They add the *trend* instead, a slow EMA of the pseudo-gradient per step, and ever more of it as
-    the run goes on. With h steps in a merge, at step t of n:
+    the run goes on. With h steps in a merge, at step t of n, and at a share r of the peak rate:
 
-        v <- v + (1 - exp(-h / (0.15 n))) (Delta / h - v);   Theta <- Theta - lr (Delta + h v t / n)
+        v <- v + (1 - exp(-h / (0.15 n))) (Delta / h - v)
+        Theta <- Theta - lr (Delta + 2 r h v t / n)
 
-    Where a slow link makes h long, the three coefficients pass into those of Nesterov's step.
+    Where a slow link makes h long, the coefficients pass into those of Nesterov's step. A step's
+    *gain* is how many times it applies a steady pseudo-gradient. A step whose gain is above the
+    occasion's limit is blended with plain averaging.
 
     Args:
         run_steps: n; None unless merges are frequent.
-        rare: the values of that step.
+        rare: the values of Nesterov's step for a long h.
         portable: see `nesterov_step_`.
     """
 
@@ -66,15 +80,18 @@ class OuterStep:
     def __call__(self, slices: Sequence[slice], delta: Tensor) -> None:
         if self.weights.is_meta:
             return
+        rate, momentum = self.values
         if self.occasion.kind != MergeKind.USUAL:
             self._average(slices, delta)
         elif self.run_steps is not None:
             self._follow_trend(slices, delta, self.run_steps)
+        elif (share := self._allowed_share(self.values.effective_rate)) < 1:
+            step = 1 + share * (rate - 1), share * rate * momentum
+            self._step(slices, delta, (momentum, 1.0), step)
         else:
-            learning_rate, momentum = self.values
             vectors = self.weights, self.momentum, slices, delta
             nesterov_step_on_(
-                *vectors, learning_rate=learning_rate, momentum=momentum, portable=self.portable
+                *vectors, learning_rate=rate, momentum=momentum, portable=self.portable
             )
 
     def _average(self, slices: Sequence[slice], delta: Tensor) -> None:
@@ -83,17 +100,38 @@ class OuterStep:
             if self.occasion.kind == MergeKind.OVERDUE:
                 self.momentum[piece].zero_()
 
-    @as_one_call
+    def _allowed_share(self, gain: float) -> float:
+        """Return the share of a step with this gain, in a blend with plain averaging."""
+        gain_max = max(1.0, (self.occasion.gain_percent_max or math.inf) / 100)
+        return 1.0 if gain <= gain_max else (gain_max - 1) / (gain - 1)
+
     def _follow_trend(self, slices: Sequence[slice], delta: Tensor, run_steps: int) -> None:
-        steps, (rare_rate, momentum) = max(1, self.occasion.steps), self.rare
-        progress = min(1.0, self.occasion.progress / WHOLE_RUN)
-        frequent = 1.0, -math.expm1(-steps / (_TREND_SHARE * run_steps)), progress
+        occasion, (rare_rate, momentum) = self.occasion, self.rare
+        steps, trend, share = max(1, occasion.steps), min(1.0, occasion.progress / WHOLE_RUN), 1.0
+        if occasion.rate_percent is not None:
+            trend, share = _TREND_MAX * trend, occasion.rate_percent / 100
+        frequent = 1.0, -math.expm1(-steps / (_TREND_SHARE * run_steps)), trend
         nesterov = rare_rate, 1 - momentum, momentum / (1 - momentum)
-        share = min(1.0, max(0.0, (steps - _FREQUENT_STEPS) / (_RARE_STEPS - _FREQUENT_STEPS)))
-        rate, new, gain = (a + share * (b - a) for a, b in zip(frequent, nesterov, strict=True))
-        rate, ahead = rate * self.values.outer_learning_rate, steps * gain
+        rarity = min(1.0, max(0.0, (steps - _FREQUENT_STEPS) / (_RARE_STEPS - _FREQUENT_STEPS)))
+        rate, new, trend = (a + rarity * (b - a) for a, b in zip(frequent, nesterov, strict=True))
+        share = min(share, self._allowed_share(rate * (1 + trend)))
+        plain = self.values.outer_learning_rate
+        rate *= share * plain
+        step = rate + (1 - share) * plain, rate * (steps * trend)
+        self._step(slices, delta, (1 - new, new / steps), step)
+
+    @as_one_call
+    def _step(
+        self,
+        slices: Sequence[slice],
+        delta: Tensor,
+        average: tuple[float, float],
+        step: tuple[float, float],
+    ) -> None:
+        """Do `v <- a v + b Delta` by `average`, then `Theta -= c Delta + d v` by `step`."""
+        (a, b), (c, d) = average, step
         for piece, part in pieces_in(slices, delta):
-            for weights, trend, block in blocks_of(self.weights[piece], self.momentum[piece], part):
-                fused_add_(trend.mul_(1 - new), block, new / steps)
-                fused_add_(weights, block, -rate)
-                fused_add_(weights, trend, -rate * ahead)
+            for weights, v, block in blocks_of(self.weights[piece], self.momentum[piece], part):
+                fused_add_(v.mul_(a), block, b)
+                fused_add_(weights, block, -c)
+                fused_add_(weights, v, -d)

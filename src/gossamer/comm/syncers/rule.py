@@ -17,6 +17,7 @@ class MergeRule:
         beside: each syncer is at the site of its own learners.
         is_frequent: merges come by `merge_interval`, and not once in the period of `schedule`.
         tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
+        tells_rates: reports carry what the inner learning rate allows the outer step.
         has_data_weights: each learner has a fixed share in a merge, however slow it is.
     """
 
@@ -29,6 +30,7 @@ class MergeRule:
     beside: bool
     is_frequent: bool = False
     tells_speedup: bool = False
+    tells_rates: bool = False
     has_data_weights: bool = False
 
     def answer_part(self, fragment: int, learner: int = 0) -> int:

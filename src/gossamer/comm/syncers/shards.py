@@ -338,16 +338,13 @@ class ByLearner(ByFragment):
             self._checksums.pop(p, None)
         (before, payload), self._result = self._result, None
         merged_tokens = state.merged_tokens[p] * (state.merged_in[p] == step)
-        occasion = self._outer.occasion
+        occasion = [number for number in self._outer.occasion if number is not None]
         merged = MergedGradient(
             step=step,
             part=p,
             payload=payload,
             base_checksum=before,
-            merge_kind=occasion.kind,
-            steps=occasion.steps,
-            progress=occasion.progress,
-            tokens=tuple(merged_tokens.tolist()),
+            numbers=(*occasion, *merged_tokens.tolist()),
         )
         for syncer in self._others():
             send(self._ctx, syncer, merged)
@@ -389,16 +386,18 @@ class ByLearner(ByFragment):
         p = part.index
         merged = read(self._ctx, MergedGradient, syncer, p)
         merged = await decode(self._ctx, merged, self._like(part), self._coding)
-        if merged is None or not self._is_usable(merged, merged.tokens):
+        if merged is None:
             return
-        tokens = merged.tokens
+        occasion = merged.numbers[: -state.merged_in.shape[1]][: len(Occasion._fields)]
+        if not self._is_usable(merged, tokens := merged.numbers[len(occasion) :]):
+            return
         for learner, count in enumerate(tokens):
             self._encoding.settle(f"{learner}.{p}", is_merged=count > 0)
         if merged.base_checksum != await self._computed_checksum(part):
             self._ask(part, [syncer])
             return
         if any(tokens):
-            self._outer.occasion = Occasion(merged.merge_kind, merged.steps, merged.progress)
+            self._outer.occasion = Occasion(*occasion)
             await self._ctx.compute(self._take_step, part, merged.payload)
             is_in = torch.tensor(tokens, device="cpu") > 0
             state.merged_in[p, is_in] = state.versions[p] = merged.step

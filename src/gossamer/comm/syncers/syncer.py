@@ -216,7 +216,7 @@ class SyncerFragments:
             return given
         # Work on an older version would undo the merges since.
         given = [answer for answer in given if not self._is_behind(answer, pulled.part)]
-        kind, steps, _ = self._outer.occasion = pulled.occasion
+        kind, steps, *_ = self._outer.occasion = pulled.occasion
         has_shared_data = self._ctx.data_weights is None
         self._may_be_apart = steps > APART_STEPS and has_shared_data and kind == MergeKind.OVERDUE
         self._share = self._share_of(given, pulled.part) if kind == MergeKind.LAST else 1.0

@@ -159,7 +159,7 @@ class UserEngine:
         self._own_schedule = self.replica.schedule
         self._own_kept = self.replica.kept
         self._kept: KeptState | None = None  # from `begin` on
-        self._cut = StepCut(model, None, site, None, has_whole_data=None, always=False)  # likewise
+        self._cut = StepCut(model, None, site, None, has_whole_data=None)  # likewise
         self._frozen, self._zeros = FrozenCheck(), ZeroMasks()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
@@ -176,6 +176,7 @@ class UserEngine:
         self.rounds_completed = 0
         self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's rank 0
         self.scales_steps: Callable[[], bool] = lambda: False  # likewise
+        self.always_scales: Callable[[], bool] = lambda: False  # likewise
         self.shared_model: Callable[[bool], Tensor | None] = lambda _: None
         """See `WorkerProcess.shared_model`; set on a site's rank 0."""
         self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -393,9 +394,7 @@ class UserEngine:
             settings[FOLDERS] = json.dumps(list(models_by_folder(self.values.model)))
         self.replica.kept_numel_max = self._kept.numel_max
         given = self.values.model, self.optimizer, self.site, self.position
-        self._cut = StepCut(
-            *given, has_whole_data=self.has_whole_data, always=self.replica.always_scales
-        )
+        self._cut = StepCut(*given, has_whole_data=self.has_whole_data)
         sees_overflows = self.optimizer is not None and self.optimizer.steps_on_overflow
         self._steps = StepCheck(self.values.model, sees_overflows=sees_overflows)
         if self.optimizer is not None:
@@ -486,7 +485,7 @@ class UserEngine:
         if self.optimizer is not None:
             # A scheduler has set the next step's rate by now.
             rate = replica.learning_rate or self.optimizer.learning_rate
-            replica.step_factor = self._cut.stepped()
+            replica.step_factor, replica.outer_gain_max = self._cut.stepped()
             replica.rate_sum += rate * replica.step_factor
             replica.learning_rate = self.optimizer.learning_rate
             self.optimizer.stepped()
@@ -679,6 +678,7 @@ class UserEngine:
             steps_completed=replica.steps_completed,
             share_of_run=replica.share_of_run,
             speedup=replica.speedup if self.scales_steps() else None,
+            always_scales=self.always_scales(),
             schedule=replica.schedule if is_new else None,
             entry=None if self.position is None else self.position.take_entry(),
             worker=replica.worker,

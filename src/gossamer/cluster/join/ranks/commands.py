@@ -35,6 +35,7 @@ class SiteCommand:
         kept: shapes of the tensors outside the vectors, if a donor or checkpoint has given any.
         share_of_run: see `Replica`.
         speedup: likewise; None if the method has no step factor.
+        always_scales: see `Method.always_scales`.
         schedule, moments: the schedulers' state and the forms of the optimizers', to be loaded.
         entry: see `Position.follow`.
         limit: of a `Turn` at its start; None if the request is none.
@@ -56,6 +57,7 @@ class SiteCommand:
     skipped_steps: int = 0
     share_of_run: float | None = None
     speedup: float | None = None
+    always_scales: bool = False
     schedule: dict[str, Any] | None = None
     moments: Sequence[Form] | None = None
     entry: dict[str, Any] | None = None

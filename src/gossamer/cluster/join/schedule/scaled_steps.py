@@ -17,7 +17,15 @@ from torch import Tensor
 from torch.cuda import is_current_stream_capturing, is_initialized
 
 from gossamer.training.optimizer_state import layers_of
-from gossamer.training.step_factor import describe_factor, scaled_rate
+from gossamer.training.step_factor import (
+    describe_factor,
+    is_of_adam,
+    outer_gain_max,
+    safe_rate_in,
+    scaled_rate,
+)
+
+_NAMES_MAX = 4  # layer-wise rates give dozens of groups
 
 
 @dataclass
@@ -29,6 +37,20 @@ class _Group:
     highest: Any = 0.0
     unscaled: Any = None
     used: Any = None
+    safe: float = 0.0
+
+    def factor(self, cut: float) -> float:
+        """Return the newest step's factor; for a rate in a tensor, the most that it can be."""
+        if isinstance(self.unscaled, Tensor):
+            return cut
+        return float(self.used / self.unscaled) if self.unscaled else 1.0
+
+    @property
+    def known_peak(self) -> float:
+        """The peak rate, as far as it can be told without reading a tensor."""
+        if isinstance(self.highest, Tensor):
+            return self.peak
+        return float(max(self.highest, self.peak * self.is_scheduled))
 
 
 def _rates_of(group: Mapping[str, Any]) -> _Group:
@@ -41,11 +63,14 @@ class ScaledSteps:
 
     Attributes:
         cut, safe, always: see `scaled_rate`.
+        safe_of_tables: the safe rate for SparseAdam, and for a model that trains only embeddings.
+            None in a run that was begun before 0.7.0, where only Adam's family has a safe rate.
         has_stepped: a step has passed the hooks.
     """
 
     cut = 1.0
     safe = 0.0
+    safe_of_tables: float | None = 0.0
     always = False
     has_stepped = False
 
@@ -79,49 +104,64 @@ class ScaledSteps:
     @property
     def factor(self) -> float:
         """The largest factor in the newest step; for a rate in a tensor, the most it can be."""
-        groups = (group for groups in self._groups for group in groups)
-        factors = (
-            self.cut
-            if isinstance(group.unscaled, Tensor)
-            else group.unscaled and group.used / group.unscaled
-            for group in groups
-        )
-        return float(max([1.0, *filter(None, factors)]))
+        return max([1.0, *(group.factor(self.cut) for groups in self._groups for group in groups)])
 
-    def _limits(self) -> list[tuple[float, float]]:
-        """Return the peak and the safe rate of each group that has a rate."""
-        pairs = (pair for index in range(len(self._optimizers)) for pair in self._paired(index))
-        return [(rates.peak, self._safe_for(g)) for g, rates in pairs if g.get("lr") is not None]
+    @property
+    def outer_gain_max(self) -> float:
+        """The lowest limit that a group's newest step sets the outer step."""
+        limits = (
+            outer_gain_max(cut=self.cut, factor=g.factor(self.cut), peak=g.known_peak, safe=g.safe)
+            for groups in self._groups
+            for g in groups
+            if g.known_peak
+        )
+        return min(limits, default=math.inf)
+
+    def _limits(self) -> list[tuple[str, float, float]]:
+        """Return a name, the peak and the safe rate of each group that has a rate."""
+        return [
+            (f"{type(optimizer).__name__} group {number}", rates.peak, self._safe_for(index, group))
+            for index, optimizer in enumerate(self._optimizers)
+            for number, (group, rates) in enumerate(self._paired(index))
+            if group.get("lr") is not None
+        ]
 
     @property
     def has_effect(self) -> bool:
         """Return whether a cut gives any group a factor."""
-        return any(self.always or peak < safe for peak, safe in self._limits())
+        return any(self.always or peak < safe for _, peak, safe in self._limits())
 
     def describe(self, cut: float) -> str:
-        """Return the factor in words, for the group with the most headroom."""
+        """Return the factor of the group with the most headroom, and the groups without any."""
         if not (limits := self._limits()):
             return "no step factor, as the run has no `optimizer=` of PyTorch with a learning rate"
-        peak, safe = max(limits, key=lambda limit: limit[0] and limit[1] / limit[0])
-        return describe_factor(cut=cut, peak=peak, safe=safe, always=self.always)
+        _, peak, safe = max(limits, key=lambda limit: limit[1] and limit[2] / limit[1])
+        text = describe_factor(cut=cut, peak=peak, safe=safe, always=self.always)
+        if not (names := [name for name, peak, safe in limits if peak >= safe]):
+            return text
+        more = f" and {len(names) - _NAMES_MAX} more" * (len(names) > _NAMES_MAX)
+        return f"{text}; the peak rate stays as written for {', '.join(names[:_NAMES_MAX])}{more}"
 
     def state(self) -> dict[str, Any]:
         """Return what checkpoints and joiners get, as JSON."""
         rates = [
             [[group.peak, float(group.highest)] for group in groups] for groups in self._groups
         ]
-        return {"safe_rate": self.safe, "rates": rates}
+        return {"safe_rate": self.safe, "safe_of_tables": self.safe_of_tables, "rates": rates}
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Load a `state`; the program may have another peak rate by now."""
-        self.safe = state["safe_rate"]
+        self.safe, self.safe_of_tables = state["safe_rate"], state.get("safe_of_tables")
         for groups, saved in zip(self._groups, state["rates"], strict=False):
             for group, (peak, highest) in zip(groups, saved, strict=False):
                 is_same = not peak or math.isclose(peak, group.peak)
                 group.highest = highest if is_same else highest * group.peak / peak
 
-    def _safe_for(self, group: Mapping[str, Any]) -> float:
-        return self.safe if "betas" in group and "eps" in group else 0.0
+    def _safe_for(self, index: int, group: Mapping[str, Any]) -> float:
+        if self.safe_of_tables is None:
+            return self.safe if is_of_adam(group) else 0.0
+        is_sparse = isinstance(self._optimizers[index], torch.optim.SparseAdam)
+        return safe_rate_in(group, self.safe_of_tables if is_sparse or not self.safe else self.safe)
 
     def _paired(self, index: int) -> zip[tuple[dict[str, Any], _Group]]:
         groups, known = self._optimizers[index].param_groups, self._groups[index]
@@ -157,13 +197,13 @@ class ScaledSteps:
                 unscaled.clamp_min(rates.highest) if is_tensor else max(unscaled, rates.highest)
             )
             rates.is_scheduled &= is_tensor or unscaled >= rates.highest
-            peak, safe = rates.peak if rates.is_scheduled else 0.0, self._safe_for(group)
+            peak, safe = rates.peak if rates.is_scheduled else 0.0, self._safe_for(index, group)
             used = scaled_rate(
                 unscaled, rates.highest, cut=self.cut, peak=peak, safe=safe, always=self.always
             )
             if is_tensor and isinstance(rates.used, Tensor):  # compiled code has its address
                 used = rates.used.copy_(used)
-            rates.unscaled, rates.used, group["lr"] = unscaled, used, used
+            rates.unscaled, rates.used, rates.safe, group["lr"] = unscaled, used, safe, used
 
     def _restore(self, index: int, *_: object) -> None:
         for group, rates in self._paired(index):

@@ -13,7 +13,7 @@ from gossamer.cluster.join.schedule.scaled_steps import ScaledSteps
 from gossamer.cluster.join.state.optimizer import UserOptimizer
 from gossamer.cluster.process.position import ENDLESS, DataPlan, Position
 from gossamer.notices import notify
-from gossamer.training.step_factor import safe_rate
+from gossamer.training.step_factor import safe_rate, safe_rate_of_tables
 
 STORED = "step_factor"  # the key in `Replica.schedule`
 _UNSEEN_STEPS_MAX = 30  # a `GradScaler` skips fewer at the start
@@ -24,7 +24,6 @@ class StepCut:
 
     Args:
         has_whole_data: the program alone would read all sites' data; None without a loader.
-        always: see `Method.always_scales`.
 
     Attributes:
         steps_alone: the program's steps alone for each step of the planned sites, at equal speeds.
@@ -38,12 +37,10 @@ class StepCut:
         position: Position | None,
         *,
         has_whole_data: bool | None,
-        always: bool,
     ) -> None:
         self._model, self._site, self._position = model, site, position
         self._has_whole_data = has_whole_data
         self._steps = ScaledSteps(() if optimizer is None else optimizer.stepping())
-        self._steps.always = always
         self.steps_alone = 1.0
         self._data_plan: DataPlan | None = None  # if the program's own length ends the run
         if position is not None and position.data_plan.steps not in (None, ENDLESS):
@@ -59,6 +56,7 @@ class StepCut:
     def follow(self, command: SiteCommand) -> None:
         """Take a command's speedup and state; the model has the run's weights."""
         self._speedup = command.speedup if self._data_plan and self._has_optimizer else None
+        self._steps.always = command.always_scales
         if command.schedule and STORED in command.schedule:
             self._steps.load(command.schedule[STORED])
             self._knows_safe = True
@@ -67,8 +65,11 @@ class StepCut:
         self._has_begun = True
         if self._speedup is not None:
             if not self._knows_safe:
-                found = self._site.broadcast(lambda: {"rate": safe_rate(self._model)})
-                self._steps.safe, self._knows_safe = found["rate"], True
+                model, self._knows_safe = self._model, True
+                found = self._site.broadcast(
+                    lambda: {"rates": [safe_rate(model), safe_rate_of_tables(model)]}
+                )
+                self._steps.safe, self._steps.safe_of_tables = found["rates"]
             self._steps.begin()
         parts = self._describe_steps(), self._describe_factor(is_on=command.speedup is not None)
         if self._site.is_leader and any(parts):
@@ -84,10 +85,10 @@ class StepCut:
         else:
             self._steps.cut = self.steps_alone * position.queue.stride
 
-    def stepped(self) -> float:
-        """Count a step, and return its factor."""
+    def stepped(self) -> tuple[float, float]:
+        """Count a step, and return its factor and its limit on the outer step's gain."""
         if self._speedup is None or self._steps.cut <= 1:
-            return 1.0
+            return 1.0, math.inf
         self._num_cut_steps += 1
         is_unseen = self._num_cut_steps == _UNSEEN_STEPS_MAX and not self._steps.has_stepped
         if is_unseen and self._steps.has_effect:
@@ -98,7 +99,7 @@ class StepCut:
                 "graph. Give a compiled one `lr=torch.tensor(...)`; or raise the "
                 "rate yourself, and set method.step_factor=off",
             )
-        return self._steps.factor
+        return self._steps.factor, self._steps.outer_gain_max
 
     def state(self) -> dict[str, Any]:
         """Return the entry for `Replica.schedule`, if there is one."""

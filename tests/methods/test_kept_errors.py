@@ -1,0 +1,135 @@
+"""The default's few bits lose nothing, and its weights move as far as one machine's.
+
+The loss is linear in the weights, so the right result is known without training.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import gossamer as gm
+from gossamer.comm.syncers import outer_step
+from gossamer.comm.syncers.precision import codec_of_payload, deserves_precision, is_overdue
+from gossamer.training.layout import BLOCK_VALUES
+from harnesses.decoupled_runs import FAST, QUIET
+
+RATE, H, START = 2.0**-17, 30, 2.0**-6
+
+
+class Slope:
+    """Each worker has a constant gradient, of unequal values; the first ten are zero."""
+
+    def __init__(self, size: int = 2000) -> None:
+        self.slopes = torch.randn(4, 1, size, generator=torch.Generator().manual_seed(0)).abs()
+        self.slopes[..., :10] = 0
+
+    def build(self) -> nn.Module:
+        model = nn.Linear(self.slopes.shape[-1], 1, bias=False)
+        nn.init.constant_(model.weight, START)
+        return model
+
+    def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
+        return 100 + model(batch).sum()
+
+    def train_batch(self, worker: int, step: int) -> Tensor:
+        return self.slopes[worker]
+
+    def eval_batches(self) -> list[Tensor]:
+        return [self.slopes[0]]
+
+
+def moved(task: Slope, training: dict[str, Any], settings: dict[str, Any], **more: Any) -> Tensor:
+    """Return how far each weight of the final model has moved, in units of the learning rate."""
+    plain = {"learning_rate": RATE, "schedule": "constant", "clip_norm": 0, "weight_decay": 0}
+    result = gm.simulate(
+        method=gm.build_method("recommended", settings),
+        task=task,
+        training=gm.Training(**plain | training),
+        timing=gm.Timing(step_time="1s"),
+        measure=QUIET,
+        **{"network": FAST} | more,
+    )
+    return (START - result.averaged["weight"][0]) / RATE
+
+
+def error_of_sgd(task: Slope, rounds: int, settings: dict[str, Any], **more: Any) -> float:
+    """Return the final model's distance from the exact mean, in steps."""
+    training = {"optimizer": "sgd", "momentum": 0, "workers": 2, "rounds": rounds}
+    found, step = moved(task, training, settings, **more), task.slopes[:2].mean(0)[0]
+    assert not found[:10].any()
+    return float((found - rounds * H * step).norm() / step.norm())
+
+
+@pytest.fixture
+def without_trend(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outer_step, "_TREND_MAX", 0.0)
+
+
+@pytest.mark.usefixtures("without_trend")
+@pytest.mark.parametrize("size", [2000, 5 * BLOCK_VALUES + 7])
+@pytest.mark.parametrize("settings", [{}, {"codec": "int8", "codec_down": "ternary"}])
+def test_rounding_errors_reach_the_final_model(size: int, settings: dict[str, Any]) -> None:
+    assert error_of_sgd(Slope(size), 1, settings) < (1 if settings else 0.2)
+
+
+@pytest.mark.usefixtures("without_trend")
+def test_a_slow_link_ends_with_few_bits_and_lacks_less_than_two_merges() -> None:
+    slow = gm.Network(bandwidth="1200bit/s", latency="1ms")  # a merge in about ten steps
+    assert 1 < error_of_sgd(Slope(), 8, {}, network=slow) < 20
+
+
+@pytest.mark.usefixtures("without_trend")
+def test_only_the_merge_after_an_outage_and_the_last_are_precise(monkeypatch) -> None:
+    precise = []
+
+    def watched(payload: Tensor, usual: str, numel: int) -> str:
+        precise.append((found := codec_of_payload(payload, usual, numel)) != usual)
+        return found
+
+    monkeypatch.setattr("gossamer.comm.syncers.messages.codec_of_payload", watched)
+    away = gm.Faults(crashes=[{"worker": 2, "start": 20.5, "return_after": 3 * H}])
+    assert error_of_sgd(Slope(), 5, {}, faults=away) < 0.2
+    assert sum(precise) == 2 * 4 and all(precise[-4:])  # two answers and two updates each
+
+
+def test_a_full_link_gets_more_bits_only_for_much_of_the_run() -> None:
+    link = {"usual_steps": 13, "wanted_steps": 3, "run_steps": 500}
+    assert not deserves_precision(13, **link) and deserves_precision(70, **link)
+    assert [is_overdue(100, usual_steps=n, round_steps=H) for n in (0, 3, 90)] == [0, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("workers", "settings"),
+    [
+        (4, {}),
+        (4, {"inner_steps": 20}),
+        (2, {"inner_steps": 20, "outer_momentum": 0.9}),
+        (2, {"syncers": 2, "syncers_divide": "learners"}),
+    ],
+)
+def test_sites_move_as_far_as_one_machine(workers: int, settings: dict[str, Any]) -> None:
+    steps = 240 * workers
+    rounds = 240 // settings.get("inner_steps", H)
+    found = moved(Slope(), {"workers": workers, "rounds": rounds, "tokens": steps}, settings)
+    assert 0.9 < float(found[10:].mean()) / steps < 1.05
+
+
+@pytest.mark.parametrize(("former_rules", "least", "most"), [(None, 0.8, 1.0), (True, 1.0, 1.2)])
+def test_the_trend_has_what_the_factor_leaves_of_the_speed_up(former_rules, least, most) -> None:
+    training = {"workers": 4, "rounds": 6, "tokens": 720, "learning_rate": 3.4 * RATE}  # factor 3
+    found = moved(Slope(), training, {"former_rules": former_rules})
+    assert least < float(found[10:].mean()) / (3.4 * 720) < most
+
+
+@pytest.mark.parametrize(("last_rate", "least", "most"), [(1.0, 1.7, 2.1), (0.1, 1.0, 1.3)])
+def test_the_trend_falls_with_the_learning_rate(last_rate, least, most, monkeypatch) -> None:
+    def rate_at(step: int, *_: object) -> float:
+        return RATE * (1 if step < 10 else last_rate)
+
+    monkeypatch.setattr("gossamer.training.engine.learning_rate_at", rate_at)
+    found = moved(Slope(), {"workers": 2, "rounds": 5}, {})
+    assert least < float(found[10:].mean()) / (10 + 140 * last_rate) < most
