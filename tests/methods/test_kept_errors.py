@@ -78,8 +78,9 @@ def test_rounding_errors_reach_the_final_model(size: int, settings: dict[str, An
 
 @pytest.mark.usefixtures("without_trend")
 def test_a_slow_link_ends_with_few_bits_and_lacks_less_than_two_merges() -> None:
-    slow = gm.Network(bandwidth="1200bit/s", latency="1ms")  # a merge in about ten steps
-    assert 1 < error_of_sgd(Slope(), 8, {}, network=slow) < 20
+    # Two payloads take about six steps each way, and an answer waits for half as many new ones.
+    slow = gm.Network(bandwidth="1200bit/s", latency="1ms")
+    assert 1 < error_of_sgd(Slope(), 8, {}, network=slow) < 2 * 18
 
 
 @pytest.mark.usefixtures("without_trend")
