@@ -34,8 +34,8 @@ def test_the_recipes_and_checkpoints_of_all_releases_have_former_rules(tmp_path:
 def test_a_new_run_is_not_taken_for_an_old_one(text: str, tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text(dump_recipe(variant(load_recipe(Path("digits")), text)))
     stored = load_recipe(tmp_path / "config.toml").method.identity()
-    resumed = with_former_defaults(build_method("recommended", {}), stored)
-    assert resumed.codec == "auto" and not resumed.former_rules
+    preset = build_method("recommended", {})
+    assert with_former_defaults(preset, stored) == preset
 
 
 @pytest.mark.parametrize("release", ["b150a6f6", "c930f9e8"])

@@ -45,11 +45,11 @@ def former_defaults_in(stored: Mapping[str, Any] | None) -> dict[str, int | str]
         stored = {_OVERLAPS: False, **stored}  # see `GASLoC.identity`
     if compresses_weights(stored):
         stored = {DIFFERENCES: False, **stored}
-    if stored.get("name") == "decoupled_diloco" and stored.get(FRAGMENTS) != 0:  # 0 since 0.6.0
-        stored = {**_UNTIL_0_5_0, **stored}
     former: dict[str, int | str] = {**_FORMER, **_UNTIL_0_5_0, DIFFERENCES: False}
     if has_former_rules(stored):
         stored, former = {**stored, RULES: True}, former | _UNTIL_0_6_0
+        if stored.get("name") == "decoupled_diloco" and stored.get(FRAGMENTS) != 0:  # 0 in 0.6.0
+            stored = {**_UNTIL_0_5_0, **stored}
     if count := former_fragments_in(stored):
         stored, former = {**stored, FRAGMENTS: count}, former | {FRAGMENTS: count}
     return {name: value for name, value in former.items() if stored.get(name) == value}
