@@ -90,6 +90,28 @@ def test_an_outdated_end_is_not_believed(gossamer: Any, prepare: Any, cause: str
     assert WAITED in gossamer("start", SITE, "recipe.toml", "--out=out").error_line
 
 
+@pytest.mark.parametrize("by_file", [True, False])
+def test_a_site_waits_after_a_rollback_on_the_coordinators_machine(
+    gossamer: Any, prepare: Any, by_file: bool
+) -> None:
+    prepare("--workers=2")
+    upload("finished")
+    start = "start", SITE, "--out=elsewhere", "--", "true"
+    assert gossamer(*start).code == 0
+    file = read_site_file(Path("run/coordinator.json"))
+    file.default_folder.mkdir(parents=True, exist_ok=True)
+    with closing(Store(file.default_folder / "coordinator.sqlite")) as store:
+        store.save(1, state_of("finished") | {"bucket": "" if by_file else file.bucket})
+    run = "run/coordinator.json" if by_file else str(store.path)
+    to = f"--to={min(json.loads(gossamer('rollback', run, '--json').out)['rounds'])}"
+    later = state_of("finished") | {"saves": 10**6}
+    Path("bucket/coordinator/state.json").write_text(json.dumps(later))
+    assert "a later state" in gossamer("rollback", run, to).error_line
+    upload("finished")
+    assert gossamer("rollback", run, to).code == 0
+    assert WAITED in gossamer(*start).error_line
+
+
 @pytest.mark.parametrize("failure", ["", "it diverged"])
 @pytest.mark.parametrize("then", ["exec sleep 600", "exit 1"])
 def test_a_site_that_loads_or_restarts_ends_with_the_run(

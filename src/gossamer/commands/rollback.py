@@ -77,8 +77,10 @@ def rollback(
         else:
             # Only here: it imports PyTorch, and meanwhile a running run would remove checkpoints.
             from gossamer.launch.rollback import roll_back
+            from gossamer.launch.site_file import names_site_file, read_site_file
 
-            reply = roll_back(store, request, is_launched=is_launched)
+            bucket = read_site_file(Path(run)).bucket if names_site_file(run) else None
+            reply = roll_back(store, request, is_launched=is_launched, bucket=bucket)
     if reply is None:
         reply = ask(run, certs, lambda client: client.roll_back(request), proxy)
         then = f"all processes are stopping; when they have ended, {then}"

@@ -1,15 +1,17 @@
 """Rolls back a run whose coordinator is not running: in its store, or in a launched run's folder.
 
-One write decides it: the store's transaction, or the folder's `rollbacks.json`.
+One write decides it: that of the store or its copy in a bucket, or the folder's `rollbacks.json`.
 """
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.coordinator.bucket import replace_state
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.settings import inner_steps_in
 from gossamer.cluster.storage.abandoned import (
@@ -18,8 +20,10 @@ from gossamer.cluster.storage.abandoned import (
     write_beside_store,
     write_rollbacks,
 )
+from gossamer.cluster.storage.owner import NotOwner
 from gossamer.cluster.storage.results import abandon_results
 from gossamer.cluster.storage.selection import read_label, worker_folders_of
+from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import ConfigError
 from gossamer.membership import persistence
 from gossamer.membership.lineage import last_generation, series_of
@@ -27,14 +31,22 @@ from gossamer.membership.protocol import RollbackReply, RollbackRequest
 from gossamer.membership.rollback import decide
 from gossamer.membership.spec import EventRefused, RunSpec, SharedSettings
 from gossamer.membership.state_machine import Membership
+from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import SUMMARY, SYNCER_GLOB, syncer_folder, worker_folder
+from gossamer.utils.urls import scrubbed, without_secrets
 
 _RESULTS = ("model", "model.json", "model.safetensors", "workers.safetensors", SUMMARY)
 
 
-def roll_back(path: Path, request: RollbackRequest, *, is_launched: bool) -> RollbackReply:
-    """Answer a request from the store at `path`. Raises `ConfigError` or `CheckpointError`."""
+def roll_back(
+    path: Path, request: RollbackRequest, *, is_launched: bool, bucket: str | None = None
+) -> RollbackReply:
+    """Answer a request from the store at `path`. Raises `ConfigError` or `CheckpointError`.
+
+    Args:
+        bucket: the run's URL; by default the one in the store, which has no password or token.
+    """
     with closing(Store(path)) as store:
         saved = store.load()
         if saved is None:
@@ -59,9 +71,26 @@ def roll_back(path: Path, request: RollbackRequest, *, is_launched: bool) -> Rol
             set_results_aside(path.parent)
         elif request.to_round is not None:
             membership.go_back(reply.rollbacks, 0.0)
-            store.save(membership.revision, saved | {"membership": persistence.dump(membership)})
+            saved.update(membership=persistence.dump(membership), saves=saved.get("saves", 0) + 1)
+            if url := bucket or saved.get("bucket"):
+                _copy_to_bucket(url, saved)
+            store.save(membership.revision, saved)
             write_beside_store(path, membership.run_id, reply.rollbacks)
     return reply
+
+
+def _copy_to_bucket(url: str, state: dict[str, Any]) -> None:
+    """Show a rollback to the sites that start before the coordinator. Raises `NotOwner`."""
+    with ThreadPoolExecutor(1) as thread:  # returns the errors of any storage library
+        error = thread.submit(lambda: replace_state(UrlStore(url), state)).exception()
+    if isinstance(error, NotOwner):
+        raise error
+    if error is not None:
+        notify(
+            "upload_failed",
+            f"cannot copy the rollback to {without_secrets(url)} ({scrubbed(str(error), url)}); "
+            f"start the coordinator before the sites, which may take the run for finished",
+        )
 
 
 def _read_folders(run: Path, membership: Membership) -> None:

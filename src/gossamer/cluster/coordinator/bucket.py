@@ -75,6 +75,18 @@ def read_state(remote: UrlStore, claim: Claim | None = None) -> dict[str, Any] |
     return json.loads(remote.read(_STATE)) if STATE in remote.names(_FOLDER) else None
 
 
+def replace_state(remote: UrlStore, state: dict[str, Any]) -> None:
+    """Replace the bucket's copy of a state while no coordinator runs. Raises `NotOwner`."""
+    if theirs := read_state(remote):
+        is_same_run = theirs["membership"]["run_id"] == state["membership"]["run_id"]
+        if not is_same_run or theirs.get("saves", 0) >= state["saves"]:
+            raise NotOwner(
+                f"{remote.shown} holds another run than this store, or a later state; start the "
+                f"coordinator, and then repeat this command"
+            )
+        remote.write(_STATE, json.dumps(state).encode())
+
+
 def _fetch(remote: UrlStore, path: Path, claim: Claim) -> bool:
     theirs, ours = read_state(remote, claim), None
     if theirs is None:

@@ -141,6 +141,7 @@ from gossamer.methods.auto_outer import outer_note
 from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.order.ledger import DataLedger, Sites
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
+from gossamer.utils.urls import without_secrets
 
 KEPT_EVENTS = 10  # in the status
 REVISIONS_PER_START = 1 << 20  # more than a coordinator gives between two starts
@@ -594,6 +595,7 @@ class Coordinator:
             self._saves += 1
             document = {
                 "saves": self._saves,
+                "bucket": without_secrets(self.settings.bucket or ""),  # for an offline rollback
                 "began_before_0_6": self._began_before_0_6,
                 "identity": self.settings.identity(),
                 "membership": stored.dump(membership),
