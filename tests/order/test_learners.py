@@ -192,6 +192,42 @@ def test_a_merge_is_trained_again_only_if_nobody_has_it(losses, is_received):
     assert run.repeated_steps == (0 if is_received or losses == "site" else 5)
 
 
+@pytest.mark.parametrize(
+    ("restarts", "is_received", "holder_merges", "repeated"),
+    [
+        ("syncer", False, False, 5),
+        ("hub", False, False, 5),
+        ("syncer", True, False, 0),
+        ("syncer", False, True, 0),
+        ("hub", False, True, 0),
+        ("nothing", False, False, 0),
+    ],
+)
+def test_a_merge_is_trained_again_if_a_new_syncer_goes_on_without_its_holder(
+    restarts, is_received, holder_merges, repeated
+):
+    run = Run()
+    other, holder = run.sites.values()
+
+    def claim(site, versions):
+        site.settle(versions=versions)
+        site.ask_soon(None)
+
+    for _ in range(5):
+        holder.step()
+    claim(holder, [4, 5])
+    claim(other, [4, 5] if is_received else [1, 2])
+    if restarts != "nothing":
+        run.syncers, run.ledger = [(2, 2)], DataLedger() if restarts == "hub" else run.ledger
+    other.ask_soon(None)
+    if holder_merges:
+        claim(holder, [10, 11])
+    claim(other, [13, 14])
+    holder.ask_soon(None)
+    run.train()
+    assert run.trained.keys() == run.each_once.keys() and run.repeated_steps == repeated
+
+
 def test_a_site_that_has_ended_alone_goes_back_to_the_runs_step():
     run = Run()
     run.train(20)

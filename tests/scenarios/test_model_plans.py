@@ -66,6 +66,21 @@ def test_a_merge_that_is_lost_with_a_syncers_disk_is_trained_again() -> None:
     assert not check_marks(random_plan(RECOMMENDED, 928)).counts[SAYS_SO]
 
 
+@pytest.mark.parametrize(("pause_s", "is_hub"), [(3, False), (3, True), (40, False)])
+def test_a_lost_merge_is_trained_again_if_only_a_paused_site_has_it(
+    pause_s: float, is_hub: bool
+) -> None:
+    plan = written_plan(
+        RECOMMENDED,
+        (1, 1),
+        outages=[{"worker": 0, "start": 1.2, "duration": 3}],
+        hangs=[{"worker": 1, "start": 4, "duration": pause_s}],
+        crashes=[{"worker": 2, "start": 4.1, "return_after": 0.3, "loses_disk": True}],
+        coordinator_restarts=[{"start": 4.1, "duration": 0.3}] * is_hub,
+    )
+    assert not check_marks(replace(plan, rounds=10)).counts[SAYS_SO]
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(("kind", "target"), FAULTS)
 def test_a_fault_in_the_last_rounds_leaves_a_good_model_and_a_true_exit_code(

@@ -2,7 +2,8 @@
 
 A syncer that restarts keeps only the merges that a remaining site has received. So a site is told
 that places are done only once its own weights have their merge. After such a restart the ledger
-believes the remaining sites alone, and the places of lost merges are free again.
+believes the remaining sites alone, and the places of lost merges are free again. So are those of
+merges that the run has gone on without, because the sites that have them were paused or had ended.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
 from itertools import zip_longest
-from operator import le
+from operator import gt, le
 
 from gossamer.order.cursor import cursors_in
 from gossamer.order.division import Division
@@ -78,7 +79,9 @@ class DataLedger:
         self._done = _Done({})
         self._untold: dict[int, _Done] = {}  # by worker: held back until it has those merges
         self._syncers: Sequence[tuple[int, int]] = ()
-        self._first_versions: dict[int, tuple[int, ...]] = {}  # by worker, under these syncers
+        self._first: dict[int, Claim] = {}  # by worker: its first claim under these syncers
+        self._suspects = set[int]()  # the sites that may have merges which these syncers lack
+        self._lost = NONE  # the places of lost merges, until they are granted again
         self._step = 0  # the run's; it stands still while lost places are trained again
 
     def answer(self, worker: int, claim: Claim, sites: Sites) -> Answer:
@@ -93,12 +96,13 @@ class DataLedger:
         ):
             return Answer(division=self._division)  # the site refuses to train, with both sizes
         self._enter(worker, claim, sites)
+        self._find_lost_merges()
         has_all = self._claims.keys() >= set(sites.running)
         self._division = division = self._division or self._divided(claim, has_all=has_all)
         if division is None:
             return Answer()
         claims = self._claims.values()
-        taken = self._done.until() | division.due_by(division.first_step)
+        taken = (self._done.until() - self._lost) | division.due_by(division.first_step)
         if claim.is_asynchronous:
             trained = Ranges.union([taken, *(Ranges(other.unmerged) for other in claims)])
             self._step = max(self._step, division.step_after(len(trained - cursors_in(trained))))
@@ -119,6 +123,7 @@ class DataLedger:
             reading = [slot for other in others for slot in other.reading]
             stream_grant = Dealer(claim.stream_wish, taken, reading).grant()
             self._claims[worker] = claim.holding_stream(stream_grant)
+        self._lost -= Ranges.of(self._claims[worker].held)
         # A grant may never arrive, so a site that goes on alone must not count on the others'.
         self._sent[worker] = Ranges(grant.places) if claim.is_asynchronous else NONE
         unsure = Ranges.union(self._sent.get(site, NONE) for site in self._claims if site != worker)
@@ -160,28 +165,56 @@ class DataLedger:
         """Forget the claims of lost sites, and the merges that may be lost with a syncer."""
         if may_lack_merges := sites.syncers != self._syncers:
             self._syncers = sites.syncers
-            self._first_versions = {site: claim.versions for site, claim in self._claims.items()}
+            self._first, self._suspects = dict(self._claims), {*sites.running, *self._claims}
         for other, incarnation in list(self._incarnations.items()):
             if sites.incarnations.get(other) != incarnation:
                 # Only a new version shows that the present syncer has that site's earlier merges.
-                last, first = self._claims.pop(other).versions, self._first_versions.pop(other)
+                last, first = self._claims.pop(other).versions, self._first.pop(other).versions
                 may_lack_merges |= any(map(le, last, first))
                 del self._incarnations[other]
                 self._served.pop(other, None)
+                self._suspects.discard(other)
         claims = self._claims.values()
         is_safe = not self._done.versions or any(map(self._done.is_received_by, claims))
         if may_lack_merges and not is_safe:
             self._done, self._untold = reduce(_Done.with_claim, claims, _Done({})), {}
+
+    def _find_lost_merges(self) -> None:
+        """Free the places of a site's merges if only sites that lacked them have merged since."""
+        for site in sorted(self._suspects & self._claims.keys()):
+            held = _Done({}).with_claim(self._first[site])
+            ahead = [
+                self._first[other]
+                for other, claim in self._claims.items()
+                if claim.versions and all(map(gt, claim.versions, held.versions))
+            ]
+            is_kept = self._claims[site].versions != held.versions  # it takes part in merges
+            if is_kept or any(map(held.is_received_by, ahead)):
+                self._suspects.remove(site)
+            elif ahead:
+                self._lost |= held.until() - reduce(_Done.with_claim, ahead, _Done({})).until()
+                self._suspects.remove(site)
+
+    def _has_slept(self, claim: Claim) -> bool:
+        """Return whether a site's first claim lacks most of the merges that this ledger has seen.
+
+        A site that only reaches a new coordinator late has received those merges meanwhile.
+        """
+        oldest = min((sum(first.versions) for first in self._first.values()), default=math.inf)
+        return oldest < sum(claim.versions) < (oldest + sum(self._done.versions)) / 2
 
     def _enter(self, worker: int, claim: Claim, sites: Sites) -> None:
         if not self._claims:  # the run begins again, without what was trained after this state
             last = claim.round if claim.division == self._division else -1
             kept = {index: done for index, done in self._done.by_round.items() if index <= last}
             self._done = _Done(kept, self._done.versions if last >= 0 else ())
-            self._untold, self._division, self._step = {}, None, 0
+            self._untold, self._division, self._step, self._lost = {}, None, 0, NONE
+        if worker not in self._claims and not self._has_slept(claim):
+            self._suspects.discard(worker)
         self._claims[worker] = claim
         self._incarnations[worker] = sites.incarnations[worker]
-        self._first_versions[worker] = self._first_versions.get(worker) or claim.versions
+        if not self._first.setdefault(worker, claim).versions:
+            self._first[worker] = claim
         done = self._done.with_claim(claim)
         oldest = min(other.round for other in self._claims.values()) - _ROUNDS_KEPT
         recent = {index: places for index, places in done.by_round.items() if index > oldest}
