@@ -1,5 +1,8 @@
-"""A program's state, as the run reads, writes and checks it.
+"""Reads, writes and checks the training state of a user's program.
 
-`parameters` copies the `models` from and to flat vectors. A joiner also gets the state of the
-`optimizer` and the `kept_state`; `user_state` and `generators` stay with their rank.
+Training methods compute on flat vectors, and checkpoints hold named tensors, but a program has its
+own modules, optimizers and loaders. `models` wraps all that it trains in one module, and
+`parameters` copies that module from and to flat vectors. A joining worker also receives the
+`optimizer` state and the tensors that change without being averaged (`kept_state`, `ema`).
+`user_state` and `generators` belong to one rank, and are never taken from another worker.
 """

@@ -1,10 +1,12 @@
-"""Checks that a parameter which is no `DTensor` is the same on all ranks of a site.
+"""Detects parameters that are treated as replicated, but differ between the ranks of a site.
 
-Each rank gives the method some rows of it, and all get the result. That would destroy weights that
-are a rank's own, such as its experts or its pipeline stage.
+A parameter that is not a `DTensor` is assumed to be the same on all ranks: each rank contributes
+some of its rows to the flat vector, and all ranks receive the result. That would destroy weights
+that belong to one rank, such as its experts or its pipeline stage. So the ranks compare samples.
 
-Ranks also begin with different weights if a program sets no seed. So in a new run such weights are
-*withheld*: they stay as they are until the first gradients show whether the ranks train one tensor.
+Ranks also begin with different weights if a program sets no seed. In a new run such weights are
+therefore *withheld*: they are not overwritten until the first gradients show that the ranks train
+the same tensor.
 """
 
 from __future__ import annotations
@@ -29,33 +31,40 @@ from gossamer.utils.streams import queue_copy
 from gossamer.utils.tensors import raw_bytes
 
 Samples = dict[int, Tensor]
-"""Some values of tensors, in host memory, by slot."""
+"""Sampled values of parameters, in host memory, by slot (the parameter's index in the layout)."""
 
 APART = 0.01
-"""The difference between ranks that rounding cannot explain, relative to the steps' change."""
+"""The largest difference between ranks that rounding explains, relative to the training update."""
 
 FAR_APART = 0.25
-"""The same for one tensor. A run that has passed its first check ends only for so much."""
+"""The limit that replaces `APART` for a single tensor once the run has passed its first check."""
 
-_ROUNDING = 1e-6  # relative to the values, as a change may be next to nothing
-_DIGESTS = 1 << 16  # so that sums of their squares are exact
+_ROUNDING = 1e-6  # relative to the values, as the training update may be almost zero
+_DIGESTS = 1 << 16  # splits a CRC into 16-bit halves, whose squares sum exactly as floats
 
 
 class CopyCheck:
-    """Compares the ranks' copies of parameters; all ranks of a site make the same calls."""
+    """Checks that replicated (non-`DTensor`) parameters agree across the ranks of a site.
+
+    The methods are collective: all ranks must make the same calls.
+    """
 
     def __init__(self, values: UserParameters, site: Site) -> None:
         self._values = values
         self._site = site
-        self._slots: set[int] = set()  # that have copies
-        self._before: Samples = {}  # as the method has left them
+        self._slots: set[int] = set()  # of the replicated parameters
+        self._before: Samples = {}  # the baseline for updates: the weights as last written
         self._gradients: Samples = {}
         self._ahead: Samples = {}  # see `sample_ahead`
         self._hook: RemovableHandle | None = None
         self._has_passed = False
 
     def begin(self, *, withholds: bool) -> None:
-        """Find the copies, and withhold those that differ."""
+        """Find the replicated parameters, before the first step.
+
+        With `withholds`, those that differ between ranks are protected from being overwritten, and
+        an optimizer hook records their gradients for `check_withheld`.
+        """
         self._slots = set(self._values.copies()) if self._site.size > 1 else set()
         if withholds:
             self._values.withheld = self._differing(self._sample(None))
@@ -69,10 +78,11 @@ class CopyCheck:
                         {id(parameter) for group in groups for parameter in group["params"]}
                     )
 
-            self._hook = register_optimizer_step_post_hook(note)  # loops may zero them after it
+            # A hook, as the loop may zero the gradients between the step and `run.step`.
+            self._hook = register_optimizer_step_post_hook(note)
 
     def frozen_warnings(self) -> list[str]:
-        """Return a warning if frozen parameters differ; they are never overwritten."""
+        """Return a warning if frozen parameters differ between ranks; nothing will sync them."""
         if self._site.size == 1:
             return []
         frozen = [
@@ -91,27 +101,30 @@ class CopyCheck:
         ]
 
     def release(self) -> set[int]:
-        """Let the withheld parameters be overwritten from now on, and return their slots."""
+        """Allow overwriting parameters that began unequal across ranks; return their indices."""
         self.close()
         slots, self._values.withheld = self._values.withheld, set()
         return slots
 
     def close(self) -> None:
-        """Stop watching the optimizers' steps."""
+        """Remove the optimizer hook that records gradients."""
         if self._hook is not None:
             self._hook.remove()
 
     def note_written(self, slots: Slots) -> None:
-        """Record parameters that the model has just been given."""
-        # A check waits for the device before it reads them.
+        """Sample parameters just written to the model, as the baseline for later drift checks."""
+        # The copy may be asynchronous, as a check waits for the device before it reads the samples.
         self._before |= self._sample(slots, lambda tensor: queue_copy(tensor, torch.device("cpu")))
 
     def sample_ahead(self, to_host: Callable[[Tensor], Tensor]) -> None:
-        """Take the samples for the next `check_weights`; later checks count changes from them."""
+        """Sample the weights now for the next `check_weights`, so that it need not read the device.
+
+        After that check, these samples are the baseline from which updates are measured.
+        """
         self._ahead = self._sample(None, to_host)
 
     def note_gradients(self, stepped: Collection[int] | None = None) -> None:
-        """Record the gradients of the parameters with these `id`s; None: of all."""
+        """Sample the gradients of the parameters whose `id` is in `stepped` (None: of all)."""
         gradients = {
             slot: parameter.grad.to_dense()
             for slot, parameter in self._values.copies(self._slots).items()
@@ -120,25 +133,32 @@ class CopyCheck:
         self._gradients |= _samples_of(gradients)
 
     def check_withheld(self) -> None:
-        """Raise `ConfigError` for weights that differ after a step, as their gradients did."""
+        """Raise `ConfigError` if parameters that began different across ranks are trained apart.
+
+        Call it after the first step. A parameter fails if both its values and its gradients differ.
+        """
         self.check_gradients(self._differing(self._sample(self._values.withheld)))
         self._has_passed = False
 
     def check_gradients(self, slots: Slots = None) -> None:
-        """Raise `ConfigError` if the recorded gradients differ; a missing one is zero."""
+        """Raise `ConfigError` if the sampled gradients differ between ranks; a missing one is 0."""
         chosen = sorted(self._slots if slots is None else slots)
         zeros = {slot: torch.zeros_like(self._before[slot]) for slot in chosen}
         gradients, self._gradients = self._gradients, {}
         self._check({slot: gradients.get(slot, zeros[slot]) for slot in chosen}, zeros)
 
     def check_weights(self, slots: Slots = None) -> None:
-        """Raise `ConfigError` if these parameters have drifted apart since they were written."""
+        """Raise `ConfigError` if replicated parameters have drifted apart between the ranks."""
         ahead, self._ahead = self._ahead, {}
         ahead = {slot: sample for slot, sample in ahead.items() if slot in self._slots}
         self._check(ahead or self._sample(slots), self._before)
         self._before |= ahead
 
     def _check(self, now: Samples, before: Samples) -> None:
+        """Raise `ConfigError` if samples differ between ranks, relative to `now - before`.
+
+        If only parameters outside the model differ, warn instead, and stop checking those.
+        """
         if now and not self._are_equal(now):
             apart = self._distances(now)
             change = {slot: float((now[slot] - before[slot]).norm()) for slot in now}
@@ -148,7 +168,7 @@ class CopyCheck:
             slots = [slot for slot, count in zip(now, counts, strict=True) if count]
             names = self._values.layout.names
             if slots and all(names[slot].startswith(f"{OUTSIDE_MODEL}.") for slot in slots):
-                self._slots.difference_update(slots)  # DDP does not know them
+                self._slots.difference_update(slots)  # DDP does not average their gradients
                 notify_of_site(
                     self._site,
                     "outside_parameters_differ",
@@ -178,14 +198,17 @@ class CopyCheck:
         return {slot for slot, distance in zip(samples, distances, strict=True) if distance > 0}
 
     def _are_equal(self, samples: Samples) -> bool:
-        """Return whether all ranks have the same bits, in one sum: their digests do not vary."""
+        """Return whether the samples are bit-identical on all ranks.
+
+        One all-reduce suffices: the ranks' checksums are equal exactly if their variance is zero.
+        """
         crc = crc32(raw_bytes(torch.cat(list(samples.values())))) if samples else 0
         digests = divmod(crc, _DIGESTS)
         *sums, squares = map(int, self._site.sum([*digests, sum(d * d for d in digests)]))
         return sum(total * total for total in sums) == self._site.size * squares
 
     def _distances(self, samples: Samples) -> dict[int, float]:
-        """Return how far each sample is from the ranks' mean, beyond rounding."""
+        """Return the L2 distance of each sample from its mean over the ranks, ignoring rounding."""
         local = torch.cat(list(samples.values())).double()
         gaps = local - local.new_tensor(self._site.sum(local.tolist())) / self._site.size
         gaps[gaps.abs() <= _ROUNDING * local.abs()] = 0.0
@@ -198,6 +221,8 @@ def _samples_of(
 ) -> Samples:
     if not tensors:
         return {}
-    few = [sampled(tensor).float() for tensor in tensors.values()]
-    joined = to_host(torch.cat([each.to(few[0].device) for each in few]))  # one wait at most
-    return dict(zip(tensors, torch.split(joined, [len(each) for each in few]), strict=True))
+    samples = [sampled(tensor).float() for tensor in tensors.values()]
+    joined = to_host(
+        torch.cat([sample.to(samples[0].device) for sample in samples])
+    )  # one device sync
+    return dict(zip(tensors, torch.split(joined, [len(sample) for sample in samples]), strict=True))

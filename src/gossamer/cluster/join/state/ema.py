@@ -1,7 +1,9 @@
-"""The moving averages of `ema=`, as named tensors in `Replica.kept`.
+"""Saves, transfers and adjusts the exponential moving averages (EMAs) passed as `ema=`.
 
-Each site updates its own from its weights, which follow the run's. So nothing is merged before the
-end (`gossamer.comm.final_average`); as buffers they would be most of each round's traffic.
+Averaging EMAs between sites like buffers would be most of each round's traffic. Instead each site
+updates its EMAs from its own weights, which follow the run's, and they are merged only at the end
+(`gossamer.comm.final_average`). Checkpoints and joining workers get them as named tensors in
+`Replica.kept`.
 """
 
 from __future__ import annotations
@@ -32,11 +34,13 @@ _SMOOTHING_STEPS = 4  # the run's step advances in jumps, and a decay should not
 
 
 class Ema:
-    """Reads and writes the tensors and counters of a program's EMAs. Raises `ConfigError`.
+    """Reads and writes the tensors and counters of a program's moving averages of weights (EMAs).
+
+    Raises `ConfigError` for an EMA without `state_dict` and `load_state_dict`.
 
     Attributes:
-        steps: of the loop that they have seen, here and at the sites that they were copied from.
-        shapes: of the tensors that sites exchange, from `begin` on.
+        steps: the training steps that the EMAs have seen, here and at sites they were copied from.
+        shapes: the shapes of the EMA tensors that sites exchange, by name; set by `begin`.
     """
 
     def __init__(self, given: object = ()) -> None:
@@ -52,7 +56,7 @@ class Ema:
         self._final: dict[str, Tensor] = {}
 
     def add_of_trainer(self, average: object) -> None:
-        """Add an average that a Trainer updates, at most once for each step of the run."""
+        """Register an EMA that a Trainer updates itself, at most once for each step of the run."""
         if not any(average is known for known in self._objects.values()):
             self._of_trainer.append(f"{EMA_WEIGHTS}.trainer_{len(self._of_trainer)}")
             self._add(self._of_trainer[-1], average)
@@ -70,7 +74,7 @@ class Ema:
         self._objects[name] = unwrapped(given, None) if isinstance(given, nn.Module) else given
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return the states' tensors, not copied, and their whole numbers as tensors."""
+        """Return the tensors in the EMAs' state dicts by name, not copied; ints become tensors."""
         found = {}
 
         def note(name: str, value: object) -> None:
@@ -78,12 +82,16 @@ class Ema:
             if isinstance(value, Tensor) and unusual_kind(value) is None:
                 found[name] = value
 
-        for name, held in self._objects.items():
-            _mapped(note, name, held.state_dict())
+        for name, average in self._objects.items():
+            _mapped(note, name, average.state_dict())
         return found
 
     def begin(self, trained: Mapping[str, Tensor]) -> None:
-        """Find the tensors to exchange; some EMAs also hold the `trained` parameters."""
+        """Find the EMA tensors that sites exchange, and the parameter that each is a copy of.
+
+        Some EMAs also hold the `trained` parameters themselves, which are left out. Raises
+        `ConfigError` if no weights remain.
+        """
         tensors = apart_from(self.tensors(), trained.values())
         if self._objects and not any(map(Tensor.is_floating_point, tensors.values())):
             raise ConfigError(
@@ -94,7 +102,10 @@ class Ema:
         self._originals = originals_of(tensors, trained) if tensors else {}
 
     def follow_start(self, model: nn.Module, site: Site) -> None:
-        """Give the run's weights to an EMA that is still a copy of this site's initial ones."""
+        """Copy the model's weights into EMAs that have not been updated yet.
+
+        Such an EMA is a copy of this site's initial weights, which the run may have replaced.
+        """
         if self.steps or not self.shapes:
             return
         weights = named_parameters(model)
@@ -105,10 +116,13 @@ class Ema:
                     site.write(tensors[name], part, site.read(weights[original], part))
 
     def keep_horizon(self, run_step: int, steps_alone: float, site: Site) -> None:
-        """Set the decays after a step of the loop, or tell the user the decay to use.
+        """Adjust the EMAs' decays so that they average over as many examples as on a single site.
+
+        Call it after each training step. If a decay cannot be set, tell the user the value to use.
 
         Args:
-            steps_alone: the steps that the program has alone for each step of the run.
+            run_step: the global step of the run.
+            steps_alone: the steps that the program would take on its own for each global step.
         """
         if self._run_step is not None:
             self._stride += (max(0, run_step - self._run_step) - self._stride) / _SMOOTHING_STEPS
@@ -129,31 +143,34 @@ class Ema:
                 )
 
     def restore_decays(self) -> None:
-        """Give the EMAs the program's own decays again."""
+        """Reset the EMAs' decays to the values that the program configured."""
         for decay in filter(None, self._decays.values()):
             decay.restore()
         self._decays.clear()
 
     def end(self) -> None:
-        """Remember the run's result for `undo_updates`."""
+        """Save a CPU copy of the EMAs at the end of the run, for `undo_updates`."""
         self._final = {
             n: local_part(value).to("cpu", copy=True) for n, value in self.kept().items()
         }
 
     def undo_updates(self) -> None:
-        """Return to the values at `end`."""
+        """Reset the EMAs to their values at the end of the run, undoing any later updates."""
         with self.writing() as tensors:
             for name, final in self._final.items():
                 local_part(tensors[name]).copy_(final)
 
     def kept(self) -> dict[str, Tensor]:
-        """Return the tensors that sites exchange, with `steps`."""
+        """Return the EMA tensors that sites exchange and their step count, by name; {} if none."""
         found = {name: tensor for name, tensor in self.tensors().items() if name in self.shapes}
         return found and found | {EMA_STEPS: torch.tensor(self.steps, device="cpu")}
 
     @contextmanager
     def writing(self) -> Iterator[dict[str, Tensor]]:
-        """Yield the `kept` tensors to write to, and then load them, as some are copies."""
+        """Yield the EMA tensors for in-place writes, and load them into the EMAs after the block.
+
+        The load is needed because some of the tensors are copies, such as those made from ints.
+        """
         tensors = self.kept()
         yield tensors
 
@@ -162,8 +179,8 @@ class Ema:
             return int(new) if type(value) is int else new
 
         self.steps = int(tensors.get(EMA_STEPS, 0))
-        for name, held in self._objects.items():
-            held.load_state_dict(_mapped(written, name, held.state_dict()))
+        for name, average in self._objects.items():
+            average.load_state_dict(_mapped(written, name, average.state_dict()))
             if self._run_step is not None and (decay := self._decays.get(name)):
                 decay.write()
 

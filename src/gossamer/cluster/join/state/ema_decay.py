@@ -1,7 +1,7 @@
-"""Keeps an EMA's horizon, in examples, as it is when the program runs alone.
+"""Keeps an EMA averaging over as many examples as when the program trains on its own.
 
-If one step of a site stands for k steps of the program alone, an EMA would average over k times as
-many examples. So its decay is raised to the power k while the run lasts.
+If one step of a site stands for k steps of the standalone program, an exponential moving average
+(EMA) would span k times as many examples. So its decay is raised to the power k during the run.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ _FUNCTIONS: dict[str, Callable[[float], object]] = {
 
 @dataclass
 class Decay:
-    """The attribute that holds an EMA's decay.
+    """Overrides and restores the attribute that holds the decay of an EMA object.
 
     Args:
-        alone: the program's own decay.
-        make: returns the attribute's value for a decay.
+        alone: the decay that the program configured.
+        make: converts a decay to the attribute's value, which may be an averaging function.
     """
 
     ema: Any
@@ -40,7 +40,10 @@ class Decay:
         self._is_in_state = has_state and self.attribute in self.ema.state_dict()
 
     def raise_to(self, power: float) -> bool:
-        """Set the decay to a power of the program's; return False if the program has changed it."""
+        """Set the EMA's decay to the configured decay raised to `power`.
+
+        Returns False, and sets nothing, if the program has changed the attribute itself.
+        """
         if getattr(self.ema, self.attribute) != self._written:
             return False
         self._written = self.make(self.alone**power)
@@ -48,19 +51,22 @@ class Decay:
         return True
 
     def write(self) -> None:
-        """Give the EMA the run's decay, as after it has loaded a state."""
+        """Write the adjusted decay to the EMA; needed again after its `load_state_dict`."""
         setattr(self.ema, self.attribute, self._written)
         if self._is_in_state:
             self.ema.state_dict = self._state_alone
 
     def restore(self) -> None:
-        """Leave the EMA as the program has made it."""
+        """Restore the EMA's original decay and `state_dict` method."""
         self.raise_to(1)
         if self._is_in_state:
             vars(self.ema).pop("state_dict", None)
 
     def _state_alone(self) -> dict[str, Any]:
-        """Return the state with the program's decay, as a restart would raise the run's again."""
+        """Return the EMA's state dict with the original decay in place of the adjusted one.
+
+        Otherwise a restart from that state would adjust the decay a second time.
+        """
         state = dict(type(self.ema).state_dict(self.ema))
         state.pop("state_dict", None)  # if the state is all attributes
         return state | {self.attribute: self.alone}
@@ -72,17 +78,19 @@ def is_uniform(average: object) -> bool:
 
 
 def decay_of(ema: object) -> Decay | None:
-    """Return an EMA's decay; None if it is out of reach, as in the code of the loop."""
-    held = getattr(ema, "__dict__", {})
+    """Return a handle to an EMA's decay; None if it cannot be set, as when the loop computes it."""
+    attributes = getattr(ema, "__dict__", {})
     if not isinstance(ema, AveragedModel):
-        numbers = {name: value for name, value in held.items() if type(value) is float}
+        numbers = {name: value for name, value in attributes.items() if type(value) is float}
         found = next((name for name in _ATTRIBUTES if 0 < numbers.get(name, 0) < 1), None)
         # An EMA that has stored `1 - decay` would not follow the attribute.
-        if found is None or any(1 - held[found] == numbers[n] for n in numbers.keys() - {found}):
+        if found is None or any(
+            1 - attributes[found] == numbers[n] for n in numbers.keys() - {found}
+        ):
             return None
-        return Decay(ema, found, held[found])
+        return Decay(ema, found, attributes[found])
     for name, make in _FUNCTIONS.items():
-        if getattr(held[name], "__qualname__", "").startswith(f"{make.__name__}."):
-            decay = inspect.getclosurevars(inspect.unwrap(held[name])).nonlocals.get("decay")
+        if getattr(attributes[name], "__qualname__", "").startswith(f"{make.__name__}."):
+            decay = inspect.getclosurevars(inspect.unwrap(attributes[name])).nonlocals.get("decay")
             return Decay(ema, name, decay, make) if isinstance(decay, float) else None
     return None

@@ -1,7 +1,10 @@
-"""A rank's global random generators: PyTorch's, NumPy's and Python's.
+"""Saves, restores and reseeds a rank's global RNGs: those of PyTorch, NumPy and Python.
 
-A new seed depends on the state with which the program entered the run. So ranks that began with
-equal generators, as tensor-parallel ones do, stay equal, and other ranks stay apart.
+Sites that run the same program must draw different random numbers, and a restarted site must
+continue its sequence. So the RNGs are saved in checkpoints, and reseeded for each epoch or round.
+
+Each new seed is derived from the RNG state with which the program entered the run. Ranks that began
+with equal RNGs, as tensor-parallel ones do, therefore stay equal, and other ranks stay different.
 """
 
 from __future__ import annotations
@@ -22,7 +25,10 @@ _in_use: weakref.WeakSet[GlobalGenerators] = weakref.WeakSet()
 
 
 class GlobalGenerators:
-    """Saves, restores and seeds the generators. Sites that share a process leave them alone."""
+    """Saves, restores and seeds the global RNGs of PyTorch, NumPy and Python.
+
+    While several sites run in one process they share the RNGs, so none restores or seeds them.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -36,11 +42,11 @@ class GlobalGenerators:
         _in_use.add(self)
 
     def close(self) -> None:
-        """Leave the generators to the process's other sites."""
+        """Stop managing the global RNGs, so that another site in this process can."""
         _in_use.discard(self)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the generators' states."""
+        """Return the global RNGs' states, with the device type and the current seed's name."""
         return {
             "torch": self._torch.states(),
             "numpy": np.random.get_state(legacy=False),
@@ -50,7 +56,10 @@ class GlobalGenerators:
         }
 
     def restore(self, state: Mapping[str, Any]) -> bool:
-        """Continue from a `state_dict`; return False if it is of another kind of device."""
+        """Restore the global RNGs from a `state_dict`, and return whether that was done.
+
+        It is not done if the state is from another device type, or other sites share the process.
+        """
         if state["device"] != self._device.type or len(_in_use) > 1:
             return False
         self._torch.restore(state["torch"])
@@ -60,13 +69,20 @@ class GlobalGenerators:
         return True
 
     def begin_stream(self, *name: int | str) -> None:
-        """Seed the generators for a named part of the run, unless they are in that part."""
+        """Reseed the global RNGs from `name`, which identifies a part of the run such as an epoch.
+
+        If the RNGs are already in that part, as after a restore, they continue unchanged.
+        """
         if list(name) != self._stream:
             self._seed(*name, *self._restart)
         self._stream, self._restart = list(name), ()
 
     def restart(self, *name: int) -> None:
-        """Seed the generators anew, and the next stream too, which the site may have begun."""
+        """Reseed the global RNGs from `name`, after a restart that could not restore their states.
+
+        `name` also enters the seed of the next `begin_stream`, as the site may have drawn that
+        stream's numbers before the restart.
+        """
         self._restart = ("restart", *name)
         self._seed(*self._restart)
 

@@ -1,8 +1,9 @@
-"""The state of a user's model that the workers do not exchange, and parameters frozen later.
+"""Tracks model tensors that change without being averaged, and parameters frozen mid-run.
 
-A frozen parameter may be a moving average of the trained ones. From the round in which it first
-changes it is *kept*: saved in checkpoints and given to joiners, by name. It is not averaged, so the
-flat vectors stay as they are, and the workers need not agree on what has changed.
+A frozen parameter may still change, for example as a moving average of the trained ones, and a
+restart would lose its values. From the round in which it first changes it is therefore *kept*:
+saved in checkpoints and sent to joining workers, by name. It is not averaged, so the flat vectors
+keep their layout, and the workers need not agree on which tensors have changed.
 """
 
 from __future__ import annotations
@@ -31,17 +32,20 @@ _MOVES_ALLOWED = 1  # the steps before a parameter was frozen may still have to 
 
 
 class KeptState:
-    """Finds, reads and writes the kept tensors; all processes of a site make the same calls.
+    """Finds, reads and writes the tensors that change in training but are not averaged.
+
+    These *kept* tensors (frozen parameters, some buffers, EMAs) go into checkpoints and to joining
+    workers. All ranks of a site must make the same calls.
 
     Args:
-        exchanged: see `StateWatch`.
+        exchanged: the names of the parameters and buffers that the workers do average.
     """
 
     def __init__(self, model: nn.Module, site: Site, exchanged: Collection[str], ema: Ema) -> None:
         self._site, self._ema = site, ema
         named = named_parameters(model)
         ema.begin({name: weight for name, weight in named.items() if name in exchanged})
-        if ema.shapes:  # it may be a frozen part of the model
+        if ema.shapes:  # an EMA may be a frozen part of the model, and must not be kept twice
             exchanged = {*exchanged, *named.keys() - apart_from(named, ema.kept().values()).keys()}
         self._watch = StateWatch(model, exchanged)
         self._shapes = {name: tuple(tensor.shape) for name, tensor in self._tensors().items()}
@@ -52,26 +56,30 @@ class KeptState:
 
     @property
     def numel_max(self) -> int:
-        """The values of the largest tensor that may be kept."""
+        """The number of elements in the largest non-averaged tensor that may have to be saved."""
         return max(map(math.prod, (self._shapes | self._ema.shapes).values()), default=0)
 
     def _tensors(self) -> dict[str, Tensor]:
-        """Return the tensors that can be kept, as the model has them now."""
+        """Return the model's non-averaged frozen parameters and buffers that can be serialized."""
         return {
-            each.name: each.value
-            for each in self._watch.values()
-            if each.kind in ("frozen parameter", "buffer") and isinstance(each.value, Tensor)
-            if unusual_kind(each.value) is None and is_sendable(each.value.dtype)
+            watched.name: watched.value
+            for watched in self._watch.values()
+            if watched.kind in ("frozen parameter", "buffer") and isinstance(watched.value, Tensor)
+            if unusual_kind(watched.value) is None and is_sendable(watched.value.dtype)
         }
 
     def take(self) -> dict[str, Tensor]:
-        """Look for changes, and return the kept tensors on a site's rank 0; not copies."""
+        """Return the non-averaged tensors that have changed so far, by name and not copied.
+
+        They include the EMAs. Only rank 0 gets them; the other ranks get an empty dict.
+        """
         tensors = self._changed() | (self._ema.kept() if self._ema.steps else {})
         kept = {name: whole_of(self._site, tensor) for name, tensor in tensors.items()}
         return kept if self._site.is_leader else {}
 
     def _changed(self) -> dict[str, Tensor]:
-        changes = {each.name: each for each in self._watch.changes()}
+        """Return the non-averaged tensors that have changed on any rank so far; warn once."""
+        changes = {change.name: change for change in self._watch.changes()}
         counts = self._site.sum([name in changes for name in self._shapes]) if self._shapes else []
         changed = [name for name, count in zip(self._shapes, counts, strict=True) if count]
         if not (changes or changed or self._kept):
@@ -81,7 +89,7 @@ class KeptState:
             for n, tensor in self._tensors().items()
             if tensor.shape == self._shapes.get(n)
         }
-        self._warn_of_lost([each for name, each in changes.items() if name not in fitting])
+        self._warn_of_lost([change for name, change in changes.items() if name not in fitting])
         new = [name for name in changed if name in fitting]
         if new and not self._kept:
             notify_of_site(
@@ -95,25 +103,26 @@ class KeptState:
         return {name: tensor for name, tensor in fitting.items() if name in self._kept}
 
     def _warn_of_lost(self, changes: Sequence[Watched]) -> None:
-        for each in changes:
-            if each.kind not in self._lost_kinds:
-                self._lost_kinds.add(each.kind)
+        """Warn, once for each kind, of model state that changes but cannot be saved or sent."""
+        for change in changes:
+            if change.kind not in self._lost_kinds:
+                self._lost_kinds.add(change.kind)
                 notify_of_site(
                     self._site,
                     "state_not_kept",
-                    f"the model's {each} changes, and is neither averaged, saved nor given to "
+                    f"the model's {change} changes, and is neither averaged, saved nor given to "
                     f"joiners. Unless it is a cache, keep its values in a dense, persistent buffer "
                     f"that has its shape before `gm.join`",
                 )
 
     def give(self, shapes: Mapping[str, Sequence[int]], wholes: Mapping[str, Tensor]) -> None:
-        """Write the kept tensors of a checkpoint or a donor to the model.
+        """Load non-averaged tensors from a checkpoint or another worker into the model and EMAs.
 
         Args:
-            shapes: the shapes of the tensors, by name, on all processes.
-            wholes: the tensors, on a site's rank 0.
+            shapes: the shapes of the tensors, by name, on all ranks.
+            wholes: the unsharded tensors, on rank 0.
 
-        Raises `ConfigError` for one that the model has no place for.
+        Raises `ConfigError` if the model has no tensor of such a name and shape.
         """
         with self._ema.writing() as of_ema:
             targets = self._tensors() | of_ema
@@ -131,9 +140,9 @@ class KeptState:
 
 
 class FrozenCheck:
-    """Finds out if a method keeps moving parameters that were frozen after the run began.
+    """Detects that synchronization keeps changing parameters that were frozen during the run.
 
-    All tensors are samples of those parameters, [n].
+    All tensor arguments are 1-D samples of those parameters.
     """
 
     def __init__(self) -> None:
@@ -142,13 +151,19 @@ class FrozenCheck:
         self._has_told = False
 
     def trained(self, sample: Tensor) -> None:
-        """Record the values after some steps; if these have changed them, they are not frozen."""
+        """Record a sample of the frozen parameters after local training steps.
+
+        If the steps have changed them, they are not really frozen, and the count of moves restarts.
+        """
         if self._last is None or not torch.equal(sample, self._last):
             self._num_moves = 0
         self._last = sample
 
     def exchanged(self, sample: Tensor) -> bool:
-        """Record the values before the next steps, and return True once if they keep moving."""
+        """Record a sample of the frozen parameters after a synchronization between workers.
+
+        Returns True, only once, when synchronizations have changed them repeatedly.
+        """
         self._num_moves += self._last is not None and not torch.equal(sample, self._last)
         self._last = sample
         is_news = self._num_moves > _MOVES_ALLOWED and not self._has_told

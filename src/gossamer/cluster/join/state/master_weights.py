@@ -9,23 +9,24 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-FAR = 4.0  # a distance is much larger than another if it is so many times as large
-EVIDENCE = 8  # values, over consecutive averages: fewer may return to their old ones by chance
-ROUNDING = 1e-6  # share of their norm by which an outer step in fp32 may move weights by itself
+FAR = 4.0  # the factor by which one distance must exceed another to count as much larger
+EVIDENCE = 8  # sampled values that must revert, over consecutive averages; fewer may be chance
+ROUNDING = 1e-6  # fraction of the weights' norm by which fp32 rounding in an outer step moves them
 
 
 class OverwriteCheck:
-    """Compares the weights after the first step of a round with those before and after the average.
+    """Detects an optimizer step that reverts the weights to their values before an averaging.
 
-    The average was overwritten if that step ends near the weights before it and far from those
-    after it, compared with the length of the second step. If the average has changed the weights by
-    less than that, the next round is checked instead. So rounds need two steps. The check ends with
-    the first average that was not overwritten. It may be of one fragment.
+    The average was overwritten if the first step after it ends near the weights before it and far
+    from those after it, compared with the length of the second step. So rounds need two steps. If
+    the average has changed the weights by less than that length, the next round is checked instead.
+    The check ends with the first average that was not overwritten, even if that average covers only
+    a part of the model.
 
     A constraint, such as pruning or clamping, also undoes the average, but only in the weights that
-    it holds. So weights that stay zero are no evidence, and those that move must return too.
+    it fixes. So weights that stay zero are no evidence, and those that move must revert too.
 
-    All tensors are the same sample of the weights, [n].
+    All tensor arguments are 1-D samples of the same weights.
     """
 
     def __init__(self) -> None:
@@ -37,27 +38,27 @@ class OverwriteCheck:
 
     @property
     def is_over(self) -> bool:
-        """Return whether the check has ended."""
+        """Return whether an average has survived the optimizer's steps, which ends the check."""
         return self._is_cleared
 
     @property
     def awaits_steps(self) -> bool:
-        """Return whether `stepped` has to be called after the next step."""
+        """Return whether `stepped` must be given a sample of the weights after the next step."""
         return self._agreed is not None
 
     @property
     def awaits_average(self) -> bool:
-        """Return whether `agreed` has to be called before the next step."""
+        """Return whether the check needs a sample of the averaged weights (`agreed`) next."""
         return self._before is not None and self._agreed is None
 
     def before(self, weights: Tensor) -> None:
-        """Record the weights after the last step of a round."""
+        """Record a sample of the weights just before they are averaged with other workers'."""
         self._before = weights
         self._agreed = None
         self._first = None
 
     def agreed(self, weights: Tensor) -> None:
-        """Record the weights that the next round begins with."""
+        """Record a sample of the weights just after they were averaged with other workers'."""
         if self._before is not None:
             self._agreed = weights
 

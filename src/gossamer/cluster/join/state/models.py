@@ -1,4 +1,9 @@
-"""All that a program trains as one module: its models, and its optimizers' other parameters."""
+"""Presents everything that a program trains as a single `nn.Module`.
+
+The flat parameter vector is laid out from one module, but a program may pass several models, and
+its optimizers may train parameters outside all of them. Container modules hold these together, and
+are taken apart again for saving.
+"""
 
 from __future__ import annotations
 
@@ -25,15 +30,18 @@ Models = nn.Module | Mapping[str, nn.Module] | Sequence[nn.Module]
 
 
 class _ModelDict(nn.ModuleDict):
-    """Several models. A program's own `ModuleDict` is one, and is saved as one."""
+    """Container for a dict of models that are saved separately, unlike a user's `ModuleDict`."""
 
 
 class _ModelList(nn.ModuleList):
-    """Several models, named by their positions."""
+    """Container for a list of models that are saved separately, named by their indices."""
 
 
 def as_module(given: Models, site: Site | None) -> nn.Module:
-    """Return `model=` as one module. Raises `ConfigError`."""
+    """Return the `model=` argument (a module, or a dict or list of them) as one module.
+
+    Raises `ConfigError` for other values, invalid names, or a DeepSpeed engine among several.
+    """
     if isinstance(given, nn.Module):
         return given
     is_list = isinstance(given, list | tuple)
@@ -43,7 +51,7 @@ def as_module(given: Models, site: Site | None) -> nn.Module:
         raise ConfigError(
             f"model: got {given!r:.60}; pass an `nn.Module`, or a dict or list of them"
         )
-    several = _ModelList() if is_list else _ModelDict()
+    container = _ModelList() if is_list else _ModelDict()
     for name, model in named.items():
         if not isinstance(model, nn.Module):
             raise ConfigError(
@@ -56,13 +64,13 @@ def as_module(given: Models, site: Site | None) -> nn.Module:
                 f"with all that is trained to `deepspeed.initialize`, and pass `model=engine`"
             )
         is_word = isinstance(name, str) and re.fullmatch(r"[\w-]+", name, re.ASCII)
-        if not is_word or hasattr(several, name) or name in (OUTSIDE_MODEL, EMA_WEIGHTS):
+        if not is_word or hasattr(container, name) or name in (OUTSIDE_MODEL, EMA_WEIGHTS):
             raise ConfigError(
                 f"model: {name!r} cannot name a model and its folder; choose another name, of "
                 f"letters, digits, _ and -"
             )
-        several.add_module(name, unwrapped(as_module(model, site), site))
-    return several
+        container.add_module(name, unwrapped(as_module(model, site), site))
+    return container
 
 
 def models_by_folder(model: nn.Module) -> dict[str, nn.Module]:
@@ -74,7 +82,10 @@ def models_by_folder(model: nn.Module) -> dict[str, nn.Module]:
 
 
 def tensors_to_save(model: nn.Module) -> dict[str, Tensor]:
-    """Return the tensors of the program's models, and those outside them, by plain name."""
+    """Return the tensors to export: the models', and the trained parameters outside the models.
+
+    Their names lack the prefixes of wrappers such as `torch.compile`.
+    """
     parts = models_by_folder(model)
     if isinstance(model, WithOutside):
         parts[OUTSIDE_MODEL] = model.get_submodule(OUTSIDE_MODEL)
@@ -87,7 +98,11 @@ def tensors_to_save(model: nn.Module) -> dict[str, Tensor]:
 
 @contextmanager
 def thawed(optimizer: object) -> Iterator[None]:
-    """Unfreeze the optimizers that only wait for their turn, as in a GAN, within the block."""
+    """Within the block, set `requires_grad` on the parameters of each wholly frozen optimizer.
+
+    This applies only with several optimizers, as in a GAN, which freezes one network while it
+    trains the other.
+    """
     trained = parameters_by_optimizer(optimizer)
     with ExitStack() as restore:
         for tensors in trained if len(trained) > 1 else ():
@@ -103,10 +118,12 @@ def outside_parameters(
     master_weights: MasterWeights | None = None,
     state: Iterable[object] = (),
 ) -> list[Tensor]:
-    """Return what the optimizers train beside the model and its master weights, in their order.
+    """Return the optimizers' trained parameters that are not in the model, in optimizer order.
+
+    Master weights, which are copies of the model's parameters, are left out.
 
     Args:
-        state: the objects of `state=`, whose parameters stay each rank's own.
+        state: the objects of `state=`; their parameters stay local to each rank, and are left out.
     """
     if is_engine(model):  # whose optimizer has only master weights
         return []
@@ -120,7 +137,8 @@ def outside_parameters(
         return []
     masters = master_weights().values() if master_weights else ()
     found = apart_from(dict(enumerate(others)), [*inside, *masters])
-    # Master weights stand in for all of the model's parameters that no optimizer has.
+    # Tensors count as master weights if they match, one to one, all of the model's trained
+    # parameters that no optimizer has.
     unclaimed = {n: p for n, p in enumerate(inside) if p.requires_grad and p not in trained}
     copies = originals_of(found, unclaimed)
     are_masters = sorted(copies.values()) == list(unclaimed)
@@ -128,7 +146,7 @@ def outside_parameters(
 
 
 def with_outside(model: nn.Module, outside: Sequence[Tensor], site: Site | None) -> nn.Module:
-    """Return a module that has these parameters too."""
+    """Return the model wrapped together with the `outside` parameters; unchanged if none."""
     return WithOutside(unwrapped(model, site), outside) if outside else model
 
 
@@ -141,19 +159,22 @@ def apart_from(tensors: Mapping[K, Tensor], others: Iterable[Tensor]) -> dict[K,
 
 
 def originals_of(copies: Mapping[K, Tensor], originals: Mapping[K, Tensor]) -> dict[K, K]:
-    """Pair tensors, in order, with originals that have their values, perhaps in another type."""
+    """Map the key of each copy to the key of an original with the same values, in any dtype.
+
+    Only samples are compared. Copies without a match are left out.
+    """
 
     def samples_of(tensors: Mapping[K, Tensor]) -> dict[K, Tensor]:
         dense = {k: t for k, t in tensors.items() if not (t.is_meta or unusual_kind(t))}
         return {key: sampled(t).cpu() for key, t in dense.items() if t.is_floating_point()}
 
-    left, pairs = samples_of(originals), {}
+    candidates, pairs = samples_of(originals), {}
     for key, sample in samples_of(copies).items():
-        for candidate, values in left.items():
+        for candidate, values in candidates.items():
             narrow, wide = sorted((sample, values), key=Tensor.element_size)
             is_alike = copies[key].numel() == originals[candidate].numel()
             if is_alike and torch.equal(narrow, wide.to(narrow.dtype)):
                 pairs[key] = candidate
-                left[candidate] = left.pop(candidate)  # equal originals take turns
+                candidates[candidate] = candidates.pop(candidate)  # equal originals match in turn
                 break
     return pairs

@@ -1,4 +1,9 @@
-"""The state of a user's optimizers and learning-rate schedulers, which is sent to joiners."""
+"""Saves and loads the state of a user's optimizers and learning-rate schedulers.
+
+A worker that joins or restarts needs that state, but nothing may be pickled, and workers may group
+and shard their parameters differently. So optimizer state becomes tensors that are named after
+their parameters, and scheduler state becomes JSON.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,7 @@ from gossamer.utils.forks import inherited
 from gossamer.utils.stored_tensors import DTYPE_NAMES
 
 ALIKE = 1e-3  # relative difference that rounding explains, between the states of a site's processes
-# Ends of the names of a schedule's lists that have a value for each group.
+# Suffixes of the keys in a scheduler's state whose lists have one value for each parameter group.
 _BY_GROUP = ("groups", "_lrs", "_lr", "_lambdas", "_moms", "_momentums", "_values")
 
 
@@ -49,19 +54,19 @@ class KeepsSchedule(Protocol):
 class UserOptimizer:
     """Reads and loads the state of a user's optimizers as named tensors.
 
-    Numbers, texts and lists of them are sent as JSON, in a tensor of their own. Each process of a
+    Numbers, strings and lists of them are sent as JSON, in a tensor of their own. Each rank of a
     site has a `UserOptimizer`, and calls the same methods.
 
     Args:
         model: gives the names of the parameters. Optimizers number them by groups, which may differ
             between workers; only parameters that are not in the model are named by their number.
-        master_weights: returns copies of the weights that are updated without this object.
+        master_weights: returns copies of the weights that other code updates, not this object.
 
-    Raises `ConfigError` for optimizers that cannot take part.
+    Raises `ConfigError` for unsupported optimizers.
     """
 
     steps_on_overflow = False
-    """The hooks of `stepping` are called also for a step that is skipped."""
+    """True if the optimizers' step hooks also run for a step skipped after a gradient overflow."""
 
     def __init__(
         self,
@@ -83,38 +88,53 @@ class UserOptimizer:
         self._num_steps = 0
         self._num_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
         self._is_unsendable = False  # the state cannot be sent
-        self._has_compared = False  # the ranks' states, which waits for the device
+        self._has_compared = False  # the ranks' states; done rarely, as it waits for the device
 
     @property
     def learning_rate(self) -> float:
-        """Return the learning rate of the first group; 0 if the optimizer chooses it itself."""
+        """Return the first parameter group's learning rate; 0 if the optimizer chooses its own."""
         return float(self.optimizers[0].param_groups[0].get("lr") or 0.0)
 
     def has_trained(self) -> bool:
-        """Return whether there is a state of earlier steps; Adagrad has one from step 0."""
-        states = (s for each in self.optimizers for s in getattr(each, "state", {}).values())
-        return any(isinstance(s, Mapping) and s and s.get("step", 1) for s in states)
+        """Return whether any optimizer has state from earlier steps.
+
+        State with a step count of 0, which Adagrad creates at construction, does not count.
+        """
+        states = (
+            state
+            for optimizer in self.optimizers
+            for state in getattr(optimizer, "state", {}).values()
+        )
+        return any(
+            isinstance(state, Mapping) and state and state.get("step", 1) for state in states
+        )
 
     def schedule_of(self, schedulers: Sequence[KeepsSchedule]) -> UserSchedule:
-        """Return the schedule of these optimizers."""
+        """Return an object that saves and loads the state of these optimizers' LR schedulers."""
         return UserSchedule(schedulers, self)
 
     def stepping(self) -> Sequence[torch.optim.Optimizer]:
-        """Return the optimizers whose hooks are called once in a step, and see all groups."""
+        """Return the optimizers to hook: their hooks run once per step and see all groups."""
         return self.optimizers
 
     def stepped(self) -> None:
-        """Look for copies of the weights after steps 1, 2, 4, ...: later they may be far away."""
+        """Count a step, and after steps 1, 2, 4, ... search the optimizers for weight copies.
+
+        Copies such as Lookahead's slow weights are recognised by lying near the weights, and may be
+        too far from them later.
+        """
         self._num_steps += 1
         if self._num_steps.bit_count() == 1:
             for points in self._points:
                 points.observe()
 
     def mark_points(self, *, looks: bool = True) -> None:
-        """Remember the weights before the method gets them; see `WeightPoints`.
+        """Snapshot the weights before a synchronization changes them, for `move_points`.
+
+        This concerns only optimizers that hold copies of the weights; see `WeightPoints`.
 
         Args:
-            looks: for further points, which waits for the device.
+            looks: also search for further copies, which waits for the device.
         """
         for points in self._points:
             if looks:
@@ -124,12 +144,15 @@ class UserOptimizer:
             points.mark()
 
     def move_points(self) -> None:
-        """Move the points by as much as the method has moved the weights."""
+        """Shift the optimizers' copies of the weights by the weights' change since `mark_points`.
+
+        Otherwise an optimizer such as Lookahead would pull the weights back, and undo the change.
+        """
         for points in self._points:
             points.follow()
 
     def _values(self) -> Iterator[tuple[str, str, Any]]:
-        """Yield optimizer, name and value of each entry in their states.
+        """Yield the optimizer's class name, the name and the value of each optimizer state entry.
 
         A name is "parameter.key", with the prefix "1:" for the second optimizer, and so on. See
         `OptimizerState` for the keys.
@@ -148,7 +171,7 @@ class UserOptimizer:
         return {} if self._model is None else named_parameters(self._model)
 
     def _trained(self) -> list[dict[str, Tensor]]:
-        """Return the parameters of each optimizer by name, in the order of its own numbers."""
+        """Return each optimizer's parameters by name, in the order in which it numbers them."""
         names = {id(parameter): name for name, parameter in reversed(self._named().items())}
         return [
             {names.get(id(p), str(index)): p for index, p in enumerate(state.parameters())}
@@ -165,7 +188,10 @@ class UserOptimizer:
         ]
 
     def check(self) -> None:
-        """Warn once of a state that cannot be sent, or that a new process could not load."""
+        """Warn once of optimizer state that cannot be saved or sent, or loaded after a restart.
+
+        A restarted process could not load the state of parameter groups added since `gm.join`.
+        """
         for index, optimizer in enumerate(self.optimizers):
             if len(optimizer.param_groups) > self._num_groups[index]:
                 self._num_groups[index] = len(optimizer.param_groups)
@@ -185,7 +211,11 @@ class UserOptimizer:
             if (kind := _unsendable_kind(value)) is not None
         ]
         compares, self._has_compared = not self._has_compared, self._num_steps > 0
-        if compares and self._site.size > 1 and _differs(self._site, _summary(values)):
+        if (
+            compares
+            and self._site.size > 1
+            and _differs_between_ranks(self._site, _summary(values))
+        ):
             faults.append(
                 f"{type(self.optimizers[0]).__name__} has another state on each process of this "
                 f"site, though not by `fully_shard`, so that it"
@@ -199,9 +229,9 @@ class UserOptimizer:
             )
 
     def state_tensors(self) -> dict[str, Tensor]:
-        """Return the optimizer state, not copied; of a site on its rank 0 (`whole_of`).
+        """Return the optimizer state as named tensors, not copied; rank 0 gets all ranks' shards.
 
-        The result is empty if `check` has warned that they cannot be sent.
+        The result is empty if `check` has warned that the state cannot be sent.
         """
         if self._site.size > 1:  # its processes must have the same tensors to combine
             self._has_compared = False
@@ -222,15 +252,16 @@ class UserOptimizer:
         copy: bool = True,
         forms: Sequence[Form] | None = None,
     ) -> None:
-        """See `KeepsMoments.load_state_tensors`.
+        """Load optimizer state that `state_tensors` has returned; an empty mapping resets it.
 
-        Values go into the optimizer's present tensors where they fit. A CUDA graph has their
-        addresses, and a device may lack the room for a second state.
+        Values are written into the optimizer's existing tensors where they fit: a CUDA graph has
+        their addresses, and a device may lack the room for a second state.
 
-        Raises `ConfigError` if they belong to other optimizers, or to these for other parameters.
+        Raises `ConfigError` if the state belongs to other optimizers or other parameters.
 
         Args:
-            forms: descriptions of all tensors, if only another process of the site has them.
+            copy: False lets the optimizer keep the given tensors.
+            forms: the name, shape and dtype of each tensor, if only rank 0 has the tensors.
         """
         trained = self._trained()
         forms = forms_of(tensors) if forms is None else forms
@@ -242,34 +273,37 @@ class UserOptimizer:
         states: list[Entries] = [{} for _ in self.optimizers]
         known = set(self._named()).union(*trained)
         for name, value in named.items():
-            number, of, key = _parts(name)
+            number, owner, key = _split_name(name)
             if number >= len(states):
                 raise ConfigError(
                     f"the state that this worker copies is of {number + 1} optimizers, "
                     f"and `optimizer=` has {len(states)}; pass the same on all workers"
                 )
-            if of in known and of not in trained[number]:
+            if owner in known and owner not in trained[number]:
                 raise ConfigError(
-                    f"the state that this worker copies has {of!r} in optimizer {number}, "
+                    f"the state that this worker copies has {owner!r} in optimizer {number}, "
                     f"which does not train it here; pass the same to `optimizer=` on all workers, "
                     f"in the same order. {_ADD_EARLY}"
                 )
-            if of not in known and of.isdecimal():  # the first release saved by position
-                of = next(islice(trained[number], int(of), None), of)
-            if of in trained[number] or of == OWN or not is_in_group(key):
-                states[number].setdefault(trained[number].get(of, of), {})[key] = value
+            if owner not in known and owner.isdecimal():  # the first release saved by position
+                owner = next(islice(trained[number], int(owner), None), owner)
+            if owner in trained[number] or owner == OWN or not is_in_group(key):
+                states[number].setdefault(trained[number].get(owner, owner), {})[key] = value
         self._load(states)
 
     def _receive(self, shares: Iterator[tuple[Form, Tensor]], *, copy: bool) -> dict[str, Tensor]:
-        """Return the site's tensors by name, given this process's share of each."""
+        """Return optimizer state tensors by name, built from this rank's shard of each.
+
+        They are sharded like their parameters, and reuse existing state tensors where these fit.
+        """
         named = {}
         trained, present = self._trained(), self._writable()
         for (name, shape, _), share in shares:
             value = share.clone() if copy else inherited(share)
-            number, of, _ = _parts(name)
-            like = trained[number].get(of) if number < len(trained) else None
-            held = self._site.hold(value, torch.Size(shape), like)
-            named[name] = _written_to(present.get(name), held)
+            number, owner, _ = _split_name(name)
+            parameter = trained[number].get(owner) if number < len(trained) else None
+            sharded = self._site.hold(value, torch.Size(shape), parameter)
+            named[name] = _written_to(present.get(name), sharded)
         return named
 
     def _load(self, states: Sequence[Entries]) -> None:
@@ -278,12 +312,15 @@ class UserOptimizer:
                 state.load(given)
 
     def _writable(self) -> dict[str, Tensor]:
-        """Return the state's tensors that share no memory with each other or with the model."""
+        """Return the optimizer state tensors that are safe to overwrite in place, by name.
+
+        These share no memory with each other, or with parameters and gradients.
+        """
         found = {name: tensor for _, name, tensor in self._values() if is_ordinary(tensor)}
         weights = [weight for state in self._states for weight in state.parameters()]
         others = filter(is_ordinary, (*weights, *(weight.grad for weight in weights)))
-        every = found | {str(index): tensor for index, tensor in enumerate(others)}
-        local = {name: local_part(tensor) for name, tensor in every.items()}
+        all_tensors = found | {str(index): tensor for index, tensor in enumerate(others)}
+        local = {name: local_part(tensor) for name, tensor in all_tensors.items()}
         shared = {name for pair in overlapping(local) for name in pair}
         return {
             n: tensor for n, tensor in found.items() if not (n in shared or unusual_kind(local[n]))
@@ -291,7 +328,10 @@ class UserOptimizer:
 
 
 def _written_to(target: Tensor | None, value: Tensor) -> Tensor:
-    """Return `target` with the values of `value`; `value` itself if the two differ in form."""
+    """Copy `value` into `target` and return `target`, if shape, dtype and sharding match.
+
+    Otherwise return `value` itself.
+    """
 
     def form(tensor: Tensor) -> tuple[object, ...]:
         return tensor.shape, tensor.dtype, getattr(tensor, "placements", None)
@@ -315,7 +355,7 @@ def _check_not_deepspeed(given: object) -> None:
 
 
 def _check_optimizer(optimizer: torch.optim.Optimizer, site: Site) -> None:
-    """Raise `ConfigError` for what is no optimizer, or divides the parameters over the site."""
+    """Raise `ConfigError` for a non-optimizer, or one that shards its own state as ZeRO does."""
     name = type(optimizer).__name__
     _check_not_deepspeed(optimizer)
     if not hasattr(optimizer, "param_groups"):
@@ -345,14 +385,17 @@ def _unsendable_kind(value: Any) -> str | None:
 
 
 def _summary(values: Sequence[tuple[str, str, Any]]) -> tuple[str, float]:
-    """Return the forms of a state's tensors, and the size of those that each process has whole."""
+    """Return a fingerprint of optimizer state, for comparing ranks.
+
+    It has the tensors' names, shapes and dtypes, and the L1 norm of samples of the unsharded ones.
+    """
     tensors = {name: value for _, name, value in values if is_ordinary(value)}
     wholes = [sample_of(tensor) for tensor in tensors.values() if not hasattr(tensor, "to_local")]
     return repr(sorted(forms_of(tensors))), sum(float(tensor.abs().sum()) for tensor in wholes)
 
 
-def _differs(site: Site, summary: tuple[str, float]) -> bool:
-    """Return whether a `_summary` is another one on any process of the site."""
+def _differs_between_ranks(site: Site, summary: tuple[str, float]) -> bool:
+    """Return whether any rank's fingerprint of the optimizer state differs from rank 0's."""
     forms, size = site.broadcast(lambda: {"summary": summary})["summary"]
     is_apart = math.isfinite(size) and not math.isclose(size, summary[1], rel_tol=ALIKE)
     return site.sum([forms != summary[0] or is_apart])[0] > 0
@@ -361,7 +404,7 @@ def _differs(site: Site, summary: tuple[str, float]) -> bool:
 def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     """Return the optimizers in a container such as torchtitan's, or else the optimizer itself.
 
-    A container's state has a form of its own, and schedulers do not set the rates of its groups.
+    A container's state has its own format, and schedulers do not set its groups' learning rates.
     """
     inner = list(optimizer) if isinstance(optimizer, Iterable) else []
     is_container = inner and all(isinstance(member, torch.optim.Optimizer) for member in inner)
@@ -369,52 +412,58 @@ def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
 
 
 def parameters_by_optimizer(given: Any) -> list[list[Tensor]]:
-    """Return the parameters of each optimizer in `optimizer=`; `UserOptimizer` refuses others."""
+    """Return a list of parameters for each optimizer in the `optimizer=` argument.
+
+    Objects that are not optimizers are skipped here; `UserOptimizer` rejects them.
+    """
     listed = given if isinstance(given, Sequence) else [given]
     optimizers = (inner for outer in listed for inner in _contained(outer))
     return [parameters_of(inner) for inner in optimizers if hasattr(inner, "param_groups")]
 
 
 def forms_of(tensors: Mapping[str, Tensor]) -> list[Form]:
-    """Return the forms of `tensors`, which all processes of a site need to load them."""
+    """Return the name, shape and dtype of each tensor, which all ranks need to load the tensors."""
     return [(n, list(t.shape), str(t.dtype).partition(".")[2]) for n, t in tensors.items()]
 
 
-def _parts(name: str) -> tuple[int, str, str]:
-    """Return the number of the optimizer, the name of the parameter, and the key."""
+def _split_name(name: str) -> tuple[int, str, str]:
+    """Split the name of an optimizer state entry into optimizer index, parameter name and key."""
     prefix, _, key = name.rpartition(".")
     number, colon, parameter = prefix.partition(":")
     return (int(number), parameter, key) if colon and number.isdecimal() else (0, prefix, key)
 
 
 class UserMoments:
-    """The state of a user's optimizers for the network thread; see `KeepsMoments`.
+    """The network thread's proxy for the state of the user's optimizers; see `KeepsMoments`.
+
+    Only the training thread may touch the optimizers, so reads are forwarded to it, and state to
+    load is held here until it takes it.
 
     Args:
-        ask: returns `UserOptimizer.state_tensors`, which the user's thread calls.
+        ask: has the training thread call `UserOptimizer.state_tensors`, and returns the result.
     """
 
     def __init__(self, ask: Callable[[], dict[str, Tensor]]) -> None:
         self._ask = ask
-        self._given: dict[str, Tensor] | None = None  # and not loaded yet
+        self._given: dict[str, Tensor] | None = None  # received, and not loaded yet
 
     def step(self, learning_rate: float) -> None:
-        """Raise `ConfigError`: the user's loop does the steps."""
+        """Raise `ConfigError`, as only the user's training loop may step the optimizer."""
         raise ConfigError("the steps of the optimizer belong to your own training loop")
 
     def state_tensors(self) -> dict[str, Tensor]:
         return self._ask() if self._given is None else self._given
 
     def load_state_tensors(self, tensors: dict[str, Tensor], *, copy: bool = True) -> None:
-        """Keep the tensors, which the user's thread loads before its next step."""
+        """Hold optimizer state for the training thread, which loads it before its next step."""
         self._given = {n: t.clone() if copy else t for n, t in tensors.items()}
 
     def forms(self) -> list[Form] | None:
-        """Return the forms of the tensors to load; None if there is nothing to load."""
+        """Return name, shape and dtype of each optimizer tensor waiting to be loaded, or None."""
         return None if self._given is None else forms_of(self._given)
 
     def taken(self) -> dict[str, Tensor]:
-        """Return the tensors to load, and forget them."""
+        """Remove and return the optimizer state that is waiting to be loaded; {} if none."""
         given = self._given
         self._given = None
         return given or {}
@@ -433,13 +482,16 @@ class UserSchedule:
         ]
 
     def state(self) -> dict[str, Any]:
-        """Return the plain values as JSON; functions and the like are not sent."""
+        """Return the schedulers' states and the parameter groups' scheduled values, as JSON data.
+
+        Values that JSON cannot hold, such as functions, are left out.
+        """
         groups = [{name: g[name] for name in SCHEDULED if name in g} for g in self._groups()]
         states = [plain_part(scheduler.state_dict()) for scheduler in self.schedulers]
         return {"schedulers": states, "groups": plain_part(groups)}
 
     def load(self, given: Mapping[str, Any]) -> None:
-        """Load what `state` has returned on another worker.
+        """Load scheduler states and parameter group values that another worker's `state` returned.
 
         Raises `ConfigError` if that worker has other schedulers or groups of parameters.
         """
@@ -466,9 +518,10 @@ class UserSchedule:
 
 
 def _regrouped(state: Any, count: int, key: str = "") -> Any:
-    """Return a schedule's state for another number of groups. Raises `ValueError` if they differ.
+    """Return scheduler state with its per-group lists resized to `count` parameter groups.
 
     Libraries group one model differently: they drop empty groups, or make one for all parameters.
+    Raises `ValueError` if the groups' values are not all equal.
     """
     if isinstance(state, Mapping):
         return {name: _regrouped(part, count, name) for name, part in state.items()}
@@ -482,8 +535,11 @@ def _regrouped(state: Any, count: int, key: str = "") -> Any:
 
 
 def plain_part(value: Any) -> Any:
-    """Return the parts of a nested value that JSON can hold; None replaces others in a list."""
-    if value is None or type(value) in (int, bool, float, str):  # it may be asked in each step
+    """Return a nested value reduced to what JSON can hold.
+
+    Other values are dropped from dicts, and become None in lists.
+    """
+    if value is None or type(value) in (int, bool, float, str):  # fast path: runs in each step
         return value
     if isinstance(value, Tensor) and value.numel() == 1:
         return value.item()
@@ -496,9 +552,12 @@ def plain_part(value: Any) -> Any:
 
 
 def _merged(current: Any, given: Any) -> Any:
-    """Return `current` with the values in `given`, a result of `plain_part` on another worker."""
+    """Return the nested value `current`, updated with `given`, its JSON form on another worker.
+
+    Values that `plain_part` dropped from `given` stay as they are in `current`.
+    """
     if isinstance(current, Mapping) and isinstance(given, Mapping):
-        if not given:  # of another kind, such as the counts of `MultiStepLR`
+        if not given:  # its keys were no strings, as in the milestones of `MultiStepLR`
             return current
         known = {key: part for key, part in given.items() if key in current}
         return {**current, **{key: _merged(current[key], part) for key, part in known.items()}}

@@ -1,4 +1,9 @@
-"""Copies the values of a user's own model from and to flat vectors."""
+"""Copies the parameters and buffers of a user's model from and to flat vectors.
+
+Training methods compute on one flat vector, while the user's model may be sharded, on any device,
+and of lower precision. Each rank keeps its *share* (some rows) of every parameter in a local flat
+vector. A *slot* is a parameter's entry in the vector's layout, and is named by its index.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +58,13 @@ from gossamer.utils.tensors import as_one_call
 MasterWeights = Callable[[], Mapping[str, Tensor]]
 Slots = Collection[int] | None
 """Some parameters, by their indices in `ParameterLayout.slots`; None: all."""
-_Link = tuple[Any, str, object]  # the modules or parameters of a module, a name, and its value
+_Link = tuple[Any, str, object]  # a module's `_modules` or `_parameters`, a key, and its value
 
 SAMPLED = 256  # values of each parameter that checks compare
 
 
 class TensorRange(NamedTuple):
-    """A tensor of the model, and where this process's part of it lies in the flat vector."""
+    """A model tensor, this rank's slice of its elements, and the matching flat-vector view."""
 
     tensor: Tensor
     part: slice  # of the tensor's elements
@@ -68,7 +73,10 @@ class TensorRange(NamedTuple):
 
 
 class ParameterPart(NamedTuple):
-    """A whole parameter, or the section of it that is in a fragment."""
+    """A whole parameter, or the range of its elements that lies in given flat-vector slices.
+
+    A parameter is split if it spans fragments, the parts of the model that are merged separately.
+    """
 
     slot: int
     extent: Extent
@@ -76,12 +84,15 @@ class ParameterPart(NamedTuple):
 
 
 def shapes_of(parts: Sequence[ParameterPart]) -> Shapes:
-    """Return the shapes or sections of parts, as a `Site` takes them."""
+    """Return each part's shape, or its `Section` (element range), as `Site` methods take them."""
     return tuple([part.extent for part in parts])
 
 
 class WithOutside(nn.Module):
-    """A program's model and the parameters outside it; `plain_name` and `unwrapped` undo it."""
+    """A wrapper module that holds a user's model and the trained parameters outside that model.
+
+    `unwrapped` returns the model again, and `plain_name` strips the wrapper's prefix from names.
+    """
 
     def __init__(self, model: nn.Module, outside: Sequence[Any]) -> None:
         super().__init__()
@@ -92,22 +103,23 @@ class WithOutside(nn.Module):
 
 
 class UserParameters:
-    """Copies a model's values from and to flat vectors, which hold this process's share of them.
+    """Copies a model's parameters and buffers from and to this rank's flat vectors.
 
     In a site of one process, parameters on the CPU become views of the flat vector if they have its
-    type and order of elements, and share no memory. The parameter objects stay, so optimizers keep
+    dtype, are contiguous, and share no memory. The parameter objects stay, so optimizers keep
     working. The user may move or cast the model later, or replace its parameters: they are looked
     up each time.
 
-    Each process of a site has one, and calls the same methods in the same order.
+    Each rank of a site has one, and calls the same methods in the same order. A *slot* is a
+    parameter's index in the layout.
 
     Attributes:
         model, runnable: the module to read, write and save, and the one to call; usually the same.
-        flat: this process's shares of the parameters, one behind the other.
-        pieces, sizes: its view for each slot, and the length of that.
-        whole: the flat vector of the site; see `Site.combine`.
+        flat: this rank's shards of the parameters, concatenated.
+        pieces, sizes: the view of `flat` for each slot, and its length.
+        whole: the flat vector of all ranks together; see `Site.combine`.
         device, device_note: where the flat vectors are, and why; see `choose_state_device`.
-        withheld: slots that `give` leaves alone; see `CopyCheck`.
+        withheld: slots that `give` does not overwrite; see `CopyCheck`.
     """
 
     _makes_views = True
@@ -130,7 +142,7 @@ class UserParameters:
         self.names = (*self.layout.names, *self._buffers.names)
         _check_buffers(self._buffers)
         sharing = _sharing_memory(self.model, self.layout.names, self._buffers.names)
-        self._by_slot: dict[int, Tensor] = {}  # by slot, as they were last looked up
+        self._by_slot: dict[int, Tensor] = {}  # the parameters, as they were last looked up
         self._paths: list[_Link] = []  # from the model to them; see `tensors`
         self._is_users, self._are_slots_current = True, False  # see `in_use`
         self.shapes = tuple(slot.shape for slot in self.layout.slots)
@@ -148,7 +160,7 @@ class UserParameters:
         small = self.device if site.size == 1 else "cpu"  # as the method sees `whole`
         self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
         self.integers = self.floats.new_empty(self._buffers.num_integers, dtype=torch.int64)
-        # Copies wait for `read`: a Trainer may yet freeze the model, and add an adapter.
+        # Parameters are copied only in `read`: a Trainer may yet freeze them, and add an adapter.
         self.take_buffers()
         self._views = WeakValueDictionary[str, Any]()  # arrays, which live while a tensor uses them
         for name, (parameter, part, flat, _) in zip(
@@ -170,16 +182,16 @@ class UserParameters:
                 and self._makes_views
             ):
                 flat.copy_(parameter.detach().view(-1))
-                # Libraries that save models take tensors with the same storage for tied.
+                # Through NumPy, as libraries that save models treat a shared storage as tied.
                 array = self._views[name] = flat.numpy()
                 parameter.data = torch.from_numpy(array).view(parameter.shape)
 
     def _stepped(self) -> list[Tensor]:
-        """Return the tensors beside which the flat vector is best kept."""
+        """Return the tensors that the optimizer updates; the flat vector is best kept nearby."""
         return [weight for weight in self.model.parameters() if weight.requires_grad]
 
     def read(self) -> None:
-        """Copy the model's values to the flat vectors, as before the first step."""
+        """Copy all of the model's parameters and buffers to the flat vectors, as at the start."""
         if not self._views:  # also if a Trainer has moved the model to its device since
             private(self.flat, surely=True)
         for parameter, part, flat, _ in self._parameters():
@@ -187,13 +199,16 @@ class UserParameters:
         self.take_buffers()
 
     def _locate(self, tensor: Tensor, index: int, flat: Tensor | None = None) -> TensorRange:
-        """Return a slot's range in `flat`, a vector like this process's own and by default that."""
+        """Pair `tensor` with the range of parameter `index` in `flat` (by default `self.flat`)."""
         start, stop = self._offsets[index : index + 2]
         values = self.pieces[index] if flat is None else flat[start:stop]
         return TensorRange(tensor, self._shares[index], values, self.shapes[index])
 
     def is_view(self, tensor: Tensor, index: int) -> bool:
-        """Return whether a parameter is its slot's memory; cheap, as it may be asked each step."""
+        """Return whether `tensor` is a view of the flat vector's range for parameter `index`.
+
+        It must be cheap, as it may be called in each step.
+        """
         flat = self.flat
         return (
             self._site.size == 1
@@ -206,7 +221,7 @@ class UserParameters:
         )
 
     def _parameters(self, slots: Slots = None) -> Iterator[TensorRange]:
-        """Yield these parameters as the model has them now.
+        """Yield the model's current parameters at `slots` (None: all), with their flat ranges.
 
         Raises `ConfigError` if their names, shapes or ties have changed since `gm.join`.
         """
@@ -219,7 +234,10 @@ class UserParameters:
 
     @contextmanager
     def in_use(self, *, by_user: bool) -> Iterator[None]:
-        """Say whose code runs in the block; without the user's, one look at the model is enough."""
+        """Declare whether user code, which may replace parameters, can run within the block.
+
+        If it cannot, the model's parameters are looked up once and cached for the block.
+        """
         before, self._is_users, self._are_slots_current = self._is_users, by_user, False
         try:
             yield
@@ -228,14 +246,14 @@ class UserParameters:
 
     @as_one_call
     def tensors(self) -> Mapping[int, Tensor]:
-        """Return the parameters by slot; it walks over the modules only if one was replaced."""
-        moved = [
+        """Return the model's parameters by layout index; cached until one is replaced."""
+        replaced = [
             name
-            for held, name, member in self._paths
-            if name not in held or held[name] is not member
+            for members, name, member in self._paths
+            if name not in members or members[name] is not member
         ]
         if (
-            moved
+            replaced
             or not self._paths
             or tuple([tensor.shape for tensor in self._by_slot.values()]) != self.shapes
         ):
@@ -246,6 +264,7 @@ class UserParameters:
         return self._by_slot
 
     def _look_up(self) -> None:
+        """Find each parameter in the model again. Raises `ConfigError` if the layout differs."""
         named = named_parameters(self.model)
         for index, slot in enumerate(self.layout.slots):
             tensor = named.get(slot.name)
@@ -259,9 +278,10 @@ class UserParameters:
         self._are_slots_current = not self._is_users
 
     def _sources(self, slots: Slots) -> Iterator[tuple[int, TensorRange, bool]]:
-        """Yield slot and stepped tensor of each parameter, and whether that is a master weight.
+        """Yield `(index, range, is_master)` of the tensor that is optimized for each parameter.
 
-        Views of the flat vector are left out.
+        That tensor is the parameter's master weight if it has one, and else the parameter itself.
+        Parameters that are views of the flat vector need no copy, and are left out.
         """
         chosen = range(len(self.shapes)) if slots is None else sorted(slots)
         masters = self.master_tensors() if chosen else {}
@@ -276,7 +296,7 @@ class UserParameters:
                 )
 
     def parts_in(self, slices: Sequence[slice]) -> list[ParameterPart]:
-        """Return the parameters and sections that these slices of the site's flat vector hold."""
+        """Return the whole or partial parameters that lie in these slices of the flat vector."""
         parts = []
         for slot, elements in self.layout.ranges_in(slices):
             shape, numel = self.shapes[slot], elements.stop - elements.start
@@ -294,7 +314,13 @@ class UserParameters:
         *,
         replaces: bool,
     ) -> None:
-        """Add joined shares to these parameters or their master weights, or replace those."""
+        """Add `shares` to the `sources` in place, or with `replaces` overwrite them.
+
+        Args:
+            slots: the parameters' indices in the layout.
+            sources: these parameters, or their master weights; the model gets the result too.
+            shares: this rank's shards of the values, concatenated.
+        """
         now = self._site.read_all(sources, shapes)
         for block, part in blocks_of(now, shares):
             (block.copy_ if replaces else block.add_)(queue_copy(part, block.device))
@@ -303,16 +329,19 @@ class UserParameters:
             self._follow_masters(slots, shapes, now)
 
     def _follow_masters(self, slots: Sequence[int], shapes: Shapes, shares: Tensor) -> None:
-        """Give the model the joined shares that its master weights have just got."""
+        """Copy new master weights (this rank's concatenated shards) to the model's parameters."""
         self._site.write_all([self._by_slot[slot] for slot in slots], shapes, shares)
 
     def drop_stale_copies(self) -> None:
-        """Make the next pass use the weights that have just been written."""
+        """Discard cached copies of the weights after a write, so the next forward pass sees it.
+
+        It does nothing here; the subclass for DeepSpeed overrides it.
+        """
 
     def master_tensors(self) -> dict[int, Tensor]:
-        """Return the optimizer's own copies of the parameters, by slot.
+        """Return the master weights (the optimizer's copies of parameters), by layout index.
 
-        Raises `ConfigError` for a copy of no trained parameter, or one that holds no floats.
+        Raises `ConfigError` for one that matches no trained parameter, or is not floating-point.
         """
         if self._master_weights is None:
             return {}
@@ -339,35 +368,42 @@ class UserParameters:
 
     @as_one_call
     def frozen(self) -> list[int]:
-        """Return the slots whose parameters have been frozen since `gm.join`."""
+        """Return the layout indices of the parameters that have been frozen since `gm.join`."""
         return [index for index, tensor in self._by_slot.items() if not tensor.requires_grad]
 
     def slices_of(self, slots: Sequence[int]) -> tuple[slice, ...]:
-        """Return the slices of the site's flat vector that hold these ascending slots."""
+        """Return the flat vector's slices that hold the parameters at these ascending indices."""
         chosen = (self.layout.slots[index] for index in slots)
         return merge(slice(slot.offset, slot.end) for slot in chosen)
 
     @as_one_call
     def rounded(self) -> set[int]:
-        """Return the slots whose parameters have fewer bits in the model than in the vector."""
+        """Return the indices of the parameters that have lower precision than the flat vector."""
         sizes = [tensor.dtype.itemsize for tensor in self.tensors().values()]
         return {index for index, size in enumerate(sizes) if size < self.layout.dtype.itemsize}
 
     @as_one_call
     def sample(self, slots: Slots = None) -> Tensor:
-        """Return some values of this process's part of each of these parameters."""
+        """Return one vector of values sampled from this rank's part of each selected parameter."""
         tensors = [tensor for tensor, *_ in self._parameters(slots)]
-        few = [sampled(tensor).to(self.device, self.flat.dtype) for tensor in tensors]
-        return torch.cat([self.flat.new_empty(0), *few])
+        samples = [sampled(tensor).to(self.device, self.flat.dtype) for tensor in tensors]
+        return torch.cat([self.flat.new_empty(0), *samples])
 
     def copies(self, slots: Slots = None) -> dict[int, Tensor]:
-        """Return those of these parameters that are no `DTensor`, by slot."""
+        """Return the selected parameters that are replicated (not `DTensor`s), by layout index."""
         indices = range(len(self.shapes)) if slots is None else sorted(slots)
         found = zip(indices, self._parameters(slots), strict=True)
-        return {index: each.tensor for index, each in found if not hasattr(each.tensor, "to_local")}
+        return {
+            index: located.tensor
+            for index, located in found
+            if not hasattr(located.tensor, "to_local")
+        }
 
     def state_dict(self, tensors: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
-        """Return these tensors, or else the model's to save, on a site's rank 0; see `whole_of`."""
+        """Gather `tensors`, by default the model's exported ones, into a CPU state dict on rank 0.
+
+        All ranks must call it; the others get an empty dict.
+        """
         if tensors is None:
             tensors = without_base(self.model, exported_tensors(self.model))
         named = {plain_name(name): whole_of(self._site, value) for name, value in tensors.items()}
@@ -375,7 +411,7 @@ class UserParameters:
         return {name: whole.cpu() for name, whole in named.items()} if self._site.is_leader else {}
 
     def about(self, tokenizer: object = None) -> dict[str, Any]:
-        """Return the description of the model that workers compare, on a site's rank 0."""
+        """Return, on rank 0, the description by which workers check that their models match."""
         return describe(
             self.model,
             self.layout,
@@ -386,7 +422,10 @@ class UserParameters:
         )
 
     def _totals(self, frozen: Tensor) -> list[float]:
-        """Return `totals_of` a frozen parameter; of a sharded one each rank reads its share."""
+        """Return the sums (`totals_of`) by which workers compare a frozen parameter's values.
+
+        If the parameter is sharded, each rank reads its shard, and the sums are all-reduced.
+        """
         if not hasattr(frozen, "to_local"):
             return totals_of(frozen.data)
         share = share_of(self._site, frozen.shape)
@@ -400,7 +439,10 @@ class UserParameters:
 
     @as_one_call
     def give(self, slots: Slots = None) -> None:
-        """Write these parameters and all buffers to the model, rounded if it has fewer bits."""
+        """Copy the selected parameters (None: all) and all buffers from flat vectors to the model.
+
+        Master weights are written too. Values are rounded if the model has lower precision.
+        """
         if self.withheld:
             slots = set(range(len(self.shapes)) if slots is None else slots) - self.withheld
         for slot, source, is_master in self._sources(slots):
@@ -420,9 +462,10 @@ class UserParameters:
 
     @contextmanager
     def replaced_by(self, whole: Tensor) -> Iterator[None]:
-        """Give the model rank 0's parameters `whole` within the block, and then its own bits again.
+        """Within the block, load rank 0's flat vector `whole` into the model's parameters.
 
-        The flat vector, which other threads may read, and the master weights are not touched.
+        Their exact values are restored afterwards. This object's own flat vector, which other
+        threads may read, and the master weights are not touched.
         """
         (shares,) = self._site.divide([(whole, self.shapes)])
         tensors = [tensor for tensor, *_ in self._parameters()]
@@ -443,47 +486,49 @@ class UserParameters:
             yield
 
     def _restorer(self, slot: int) -> Callable[[], object]:
-        """Return a function that gives a parameter its present values again."""
+        """Save a parameter's current values, and return a function that restores them."""
         weight = self._by_slot[slot]
         return partial(_put_back, weight, local_part(weight).to("cpu", copy=True))
 
     def part_from_model(self) -> None:
-        """Detach the flat vector from the model's memory, so that `give` can restore its values."""
+        """Clone the flat vector if parameters are views of it, so that training cannot change it.
+
+        `give` can then undo steps that the loop takes after the end of the run.
+        """
         self._joined_flat, first = self.flat, self.flat.data_ptr()
         tensors = [local_part(tensor) for tensor, *_ in self._parameters()]
-        on_cpu = [
-            tensor for tensor in tensors if tensor.is_cpu and self.flat.is_cpu
-        ]  # others share no memory
+        # Only parameters on the CPU are ever views.
+        on_cpu = [tensor for tensor in tensors if tensor.is_cpu and self.flat.is_cpu]
         if any(first <= tensor.data_ptr() < first + self.flat.nbytes for tensor in on_cpu):
             self.flat = self.flat.clone()
             self.pieces = self.flat.tensor_split(self._offsets[1:-1])
 
     def copy_on_host(self) -> list[Tensor]:
-        """Return a copy of the flat vectors, for `restore`."""
-        return [each.to("cpu", copy=True) for each in (self.flat, self.floats, self.integers)]
+        """Return CPU copies of the flat vectors of parameters and buffers, for `restore`."""
+        return [vector.to("cpu", copy=True) for vector in (self.flat, self.floats, self.integers)]
 
     def restore(self, copies: list[Tensor]) -> None:
-        """Give the flat vectors and the model the values of `copy_on_host`."""
+        """Load the copies that `copy_on_host` returned into the flat vectors and the model."""
         for vector, copy in zip((self.flat, self.floats, self.integers), copies, strict=True):
             vector.copy_(copy)
         self.give()
 
     def rejoin_model(self) -> None:
-        """Undo `part_from_model`."""
+        """Switch back to the original flat vector, which `part_from_model` replaced by a clone."""
         self.flat = self._joined_flat
         self.pieces = self.flat.tensor_split(self._offsets[1:-1])
 
     def take(self) -> None:
-        """Copy what training has changed since `give` to the flat vectors."""
+        """Copy the model's trained parameters and its buffers to the flat vectors."""
         self.take_parameters()
         self.take_buffers()
 
     @as_one_call
     def take_parameters(self, slots: Slots = None) -> None:
-        """Copy what training has changed in these parameters to the flat vector.
+        """Copy the selected parameters (None: all), or their master weights, to the flat vector.
 
-        For weights with fewer bits than the flat vector, their change is added to it: it keeps the
-        digits that they cannot hold, so that small outer updates add up.
+        For a parameter of lower precision than the vector, only its change is added. The vector so
+        keeps the digits that the parameter cannot hold, and small outer updates add up.
         """
         for _, (source, part, flat, shape), is_master in self._sources(slots):
             beat()
@@ -505,7 +550,7 @@ class UserParameters:
         self._buffers.store(self.model, self.floats, self.integers)
 
     def write_buffers(self, write: BufferWrite | None) -> None:
-        """Apply rank 0's write to the model's buffers, without waiting for their device."""
+        """Apply rank 0's buffer update to each rank's model, without waiting for the device."""
         write = write or BufferWrite.blank(self.floats, self.integers)
         for vector in write:
             self._site.copy_first(used_here(vector))
@@ -520,7 +565,10 @@ class UserParameters:
         self._buffers.load(self.model, floats, counters)
 
     def queue_buffers(self, device: torch.device) -> Callable[[], object]:
-        """Begin `take_buffers`; call the result when the model's device has done its work."""
+        """Start copying the model's buffers to their flat vectors, without waiting for the device.
+
+        Returns a function that completes the copy; call it when `device` has done its queued work.
+        """
         if device.type != "cuda" or not self.floats.is_cpu:
             return self.take_buffers
         vectors = [self.floats, self.integers]
@@ -532,15 +580,17 @@ class UserParameters:
 
 
 def _paths_to(wanted: Collection[int], module: nn.Module, seen: dict[int, bool]) -> list[_Link]:
-    """Return the links that lead from a module to the parameters with these `id`s.
+    """Return the `(dict, key, value)` links from a module down to the parameters with these `id`s.
+
+    Checking the links shows cheaply whether a submodule or parameter has been replaced.
 
     Args:
-        seen: by `id`, whether a module that was visited leads to any.
+        seen: for the `id` of each visited module, whether it leads to a wanted parameter.
     """
     seen[id(module)] = False
-    held = module._parameters
+    parameters = module._parameters
     links: list[_Link] = [
-        (held, name, member) for name, member in held.items() if id(member) in wanted
+        (parameters, name, member) for name, member in parameters.items() if id(member) in wanted
     ]
     for name, part in module._modules.items():
         if part is not None and id(part) not in seen:
@@ -563,7 +613,10 @@ def sampled(tensor: Tensor) -> Tensor:
 
 @as_one_call
 def add_change_(flat: Tensor, now: Tensor) -> None:
-    """Add to `flat` how far `now` is from `flat` in the fewer bits of `now`."""
+    """Add `now - flat.to(now.dtype)` to `flat` in place.
+
+    That is the training update of the low-precision weights `now`; `flat` keeps its extra digits.
+    """
     for exact, trained in blocks_of(flat, now):
         given = converted(converted(exact, now.dtype), flat.dtype)
         exact.add_(converted(trained, flat.dtype, 1).sub_(given))
@@ -581,9 +634,9 @@ def _check_buffers(buffers: BufferLayout) -> None:
 def _sharing_memory(
     model: nn.Module, trained: Collection[str], buffers: Collection[str]
 ) -> set[str]:
-    """Return the names of the tensors that share memory with another.
+    """Return the names of the model's parameters and buffers that share memory with another.
 
-    Raises `ConfigError` for an exchanged buffer that does with a trained parameter.
+    Raises `ConfigError` if an averaged buffer shares memory with a trained parameter.
     """
     named = {
         plain_name(n): tensor for n, tensor in (*model.named_parameters(), *model.named_buffers())
@@ -599,11 +652,11 @@ def _sharing_memory(
 
 
 def _common_layout(model: nn.Module, site: Site) -> ParameterLayout:
-    """Return the layout of the model, which is the same on all processes of the site.
+    """Return the model's flat-vector layout, after checking that all ranks have the same one.
 
-    Raises `ConfigError` on all of them if it differs, or if the older FSDP hides the parameters.
+    Raises `ConfigError` on all ranks if it differs, or if FSDP1 hides the parameters.
     """
-    # By the parameters, as a Trainer passes the model without its wrapper.
+    # FSDP1 is recognised by the parameters, as a Trainer passes the model without its wrapper.
     if any(hasattr(parameter, "_fsdp_flattened") for parameter in model.parameters()):
         raise ConfigError(
             "FullyShardedDataParallel (FSDP1) hides the model's parameters in flat ones; use "
@@ -653,7 +706,7 @@ def unwrapped(model: nn.Module, site: Site | None) -> nn.Module:
 
 @contextmanager
 def plain_parts(model: nn.Module) -> Iterator[None]:
-    """Remove the wrappers of a model's modules, so that it saves itself as if it had none."""
+    """Within the block, unwrap submodules (as from `torch.compile`), so saved names are plain."""
     wrapped = [
         (module._modules, name, part)
         for module in model.modules()
@@ -672,11 +725,11 @@ def plain_parts(model: nn.Module) -> Iterator[None]:
 def _check_parameter(
     name: str, parameter: nn.Parameter | None, slot: Slot, first: nn.Parameter | None
 ) -> None:
-    """Raise `ConfigError` if a parameter does not fit its slot in the flat vector any more.
+    """Raise `ConfigError` if a parameter is gone, reshaped, untied or on the meta device.
 
     Args:
-        name: one of the slot's names.
-        first: what the model has under the slot's first name.
+        name: one of the names in `slot`, the parameter's entry in the flat vector's layout.
+        first: the model's parameter under the slot's first name, to which this one must be tied.
     """
     if parameter is None or first is None:
         raise _changed(name, "is gone")

@@ -1,7 +1,8 @@
-"""Chooses where `gm.join` keeps the flat vector, and with it the method's state.
+"""Chooses between accelerator and host memory for the flat vector and the method's state.
 
-On the model's device only payloads are copied to host memory. But a program's activations are not
-known before it trains, and may fill the device, so by default the state takes only a small share.
+On the model's device the state is faster, as only outgoing messages are copied to host memory. But
+a program's activations are not known before it trains, and may fill the device. So by default the
+state goes there only if it takes a small fraction of the free memory.
 """
 
 from __future__ import annotations
@@ -27,16 +28,19 @@ _HOST = torch.device("cpu")
 
 
 class StateDevice(NamedTuple):
-    """The device of the state, and a line that says why; no line for a model on the CPU."""
+    """The device for the outer state (flat vector, momentum ...), and the reason for the user.
+
+    `note` is None for a model on the CPU.
+    """
 
     device: torch.device
     note: str | None = None
 
 
 def checked_state_on(state_on: StateOn, method: Method) -> StateOn:
-    """Return the choice for a method. Raises `ConfigError` for an unknown one.
+    """Validate the `state_on` setting, and turn "auto" into "host" for a user-defined method.
 
-    A user's own method gets host memory by default, as it may create tensors on the CPU.
+    Such a method may create tensors on the CPU. Raises `ConfigError` for an unknown value.
     """
     if state_on not in get_args(StateOn):
         raise ConfigError(f'state_on: got {state_on!r}; allowed: "auto", "device", "host"')
@@ -46,13 +50,15 @@ def checked_state_on(state_on: StateOn, method: Method) -> StateOn:
 def choose_state_device(
     state_on: StateOn, parameters: Sequence[Tensor], vector_bytes: int, site: Site
 ) -> StateDevice:
-    """Return where the state goes: on all processes of a site to their devices, or on none.
+    """Choose the model's device or host memory for the outer state, alike on all ranks of a site.
+
+    The outer state is the flat parameter vector, and the method's vectors of the same size.
 
     Args:
-        parameters: the model's trained ones.
-        vector_bytes: the size of this process's part of the flat vector.
+        parameters: the model's trained parameters.
+        vector_bytes: the size of this rank's part of the flat vector.
 
-    Raises `ConfigError` if "device" is asked for, and the parameters are on several.
+    Raises `ConfigError` if `state_on` is "device", and a rank's parameters are on several devices.
     """
     parts = [local_part(parameter) for parameter in parameters]
     devices = list(dict.fromkeys(part.device for part in parts))
@@ -87,7 +93,7 @@ def choose_state_device(
 
 
 def _lack_of_room(device: torch.device, state_bytes: int, training_bytes: int) -> str | None:
-    """Return why the state is not put on a device; None if there is clearly room."""
+    """Return a reason why `state_bytes` may not fit on a device; None if there is ample room."""
     free = free_bytes(device)[device.type]
     if free is None:
         return f"the free memory of {device} is not known"

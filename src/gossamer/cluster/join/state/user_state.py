@@ -1,4 +1,9 @@
-"""The objects of `state=`, and the global generators: each rank's own, never a donor's."""
+"""Checkpoints the objects that a program passes as `state=`, and its global RNGs.
+
+Such state, for example a data loader's position, differs between ranks, so a restarted worker
+cannot copy it from another worker. Each rank's state is encoded without pickle, gathered on rank 0
+for the checkpoint, and scattered again when the worker resumes.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +46,13 @@ class Stateful(Protocol):
 
 
 class UserState:
-    """Saves and restores the user's objects, in the user's thread of all ranks at once.
+    """Saves and restores each rank's `state=` objects and global RNGs.
+
+    All ranks of a site call its methods together, in the training thread.
 
     Attributes:
-        generators: from the run's start on.
-        num_shards: `Run.num_workers`, unless the run divides the data itself.
+        generators: the global RNGs; set when the run starts.
+        num_shards: `Run.num_workers` if the program shards its own data; None if the run does.
     """
 
     generators: GlobalGenerators | None = None
@@ -54,14 +61,17 @@ class UserState:
     def __init__(self, site: Site) -> None:
         self.objects: dict[str, Stateful] = {}
         self._site = site
-        # Until the next step. Loaders take a state up when iterated, and tell their old one before.
+        # Restored states, until the next step: a loader reports its old one until it is iterated.
         self._loaded: dict[str, Tensor] = {}
-        self._first: dict[str, Tensor] = {}  # of iterables that have not been seen to advance
+        self._first: dict[str, Tensor] = {}  # initial states of loaders not yet seen to advance
         self._places: dict[tuple[str, str], Callable[[Tensor], Tensor]] = {}  # by name and path
         self._has_stepped = False
 
     def add(self, given: Mapping[str, Stateful]) -> None:
-        """Add objects, or replace those of the same names. Raises `ConfigError`."""
+        """Register stateful objects by name, replacing any of the same name.
+
+        Raises `ConfigError` for an object without `state_dict` and `load_state_dict`.
+        """
         if not isinstance(given, Mapping) or not all(isinstance(name, str) for name in given):
             raise ConfigError(
                 f'state: give objects by name, such as {{"data": loader}}; got {given!r:.60}'
@@ -75,17 +85,20 @@ class UserState:
         self.objects = dict(sorted({**self.objects, **given}.items()))
 
     def loaders(self) -> list[Stateful]:
-        """Return the objects that yield data."""
+        """Return the `state=` objects that are data loaders or other iterables of data."""
         return [stateful for stateful in self.objects.values() if _is_loader(stateful)]
 
     def has_position_of(self, loader: object) -> bool:
-        """Return whether a data loader, or the dataset that it reads, is among the objects."""
+        """Return whether a loader's position is checkpointed: it or its dataset is in `state=`."""
         if loader is None or any(loader is stateful for stateful in self.objects.values()):
             return loader is not None
         return self.has_position_of(getattr(loader, "dataset", None))
 
     def check(self) -> None:
-        """Raise `ConfigError` on all ranks if the state of one cannot be stored."""
+        """Raise `ConfigError` on all ranks if the `state=` objects of any cannot be serialized.
+
+        The ranks must also use the same names. The loaders' initial states are recorded.
+        """
         names = list(self.objects)
         first = self._site.broadcast(lambda: {"names": names})["names"]
         if self._site.sum([names != first])[0]:
@@ -96,12 +109,15 @@ class UserState:
                 self._first[name] = encoded
 
     def stepped(self) -> None:
-        """Note that the loop has used the objects."""
+        """Record that a training step has run, so the states restored before it are out of date."""
         self._has_stepped = True
         self._loaded.clear()
 
     def take(self) -> RankStates:
-        """Return copies of all ranks' states, on rank 0. Raises `ConfigError` as `check` does."""
+        """Serialize every rank's `state=` objects and RNGs, and return the bytes on rank 0.
+
+        Raises `ConfigError` on all ranks if a state cannot be serialized.
+        """
         states = {}
         for name in self.objects:
             encoded = self._loaded[name] if name in self._loaded else self._encoded(name)
@@ -120,41 +136,45 @@ class UserState:
         return states
 
     def load(self, source: StateSource, stream: Sequence[int] = ()) -> None:
-        """Restore objects and generators. Raises `ConfigError` on all ranks if an object refuses.
+        """Restore each rank's `state=` objects and global RNGs from their saved states.
 
         Args:
-            source: only rank 0's counts, and so does its `stream`.
-            stream: names new seeds for generators that cannot go on where the model was saved.
+            source: where to read the states; only rank 0's `source` and `stream` are used.
+            stream: values to derive new seeds from, if the saved RNG states do not fit the model.
+
+        Raises `ConfigError` on all ranks if an object rejects its state.
         """
         states, origin = source.read()
         shards = decode_state(states.pop(SHARDS)[0]) if SHARDS in states else {}
-        drawn = states.pop(GENERATORS, ())
+        rng_states = states.pop(GENERATORS, ())
         lengths = self._lengths()
-        about = {
+        local_plan = {
             "origin": origin,
             "shards": shards.get("count"),
             "resliced": [k for k, n in shards.get("lengths", {}).items() if lengths.get(k) != n],
-            "goes_on": len(drawn) == self._site.size and not source.has_donor,
+            "goes_on": len(rng_states) == self._site.size and not source.has_donor,
             "stream": list(stream),
         }
-        told = self._site.broadcast(about.copy)
-        is_resized = self.num_shards is not None and told["shards"] not in (None, self.num_shards)
+        plan = self._site.broadcast(local_plan.copy)
+        is_resized = self.num_shards is not None and plan["shards"] not in (None, self.num_shards)
         if is_resized:
             notify_of_site(
                 self._site,
                 "shards_changed",
-                f"the run has {self.num_shards} workers in place of {told['shards']}: if this "
+                f"the run has {self.num_shards} workers in place of {plan['shards']}: if this "
                 f"program divides its data by `run.num_workers`, its shards have changed, so this "
                 f"epoch repeats some examples and skips others. `run.prepare(loader)` avoids that",
             )
-        self._load_objects(states, told["origin"], told["resliced"] if is_resized else None)
-        if self.generators is not None:  # last, as a loader draws from them when it is restored
-            generator_state = decode_state(self._site.hand_out(drawn)) if told["goes_on"] else None
+        self._load_objects(states, plan["origin"], plan["resliced"] if is_resized else None)
+        if self.generators is not None:  # last, as restoring a loader draws random numbers
+            generator_state = (
+                decode_state(self._site.hand_out(rng_states)) if plan["goes_on"] else None
+            )
             if generator_state is None or not self.generators.restore(generator_state):
-                self.generators.restart(*told["stream"])
+                self.generators.restart(*plan["stream"])
 
     def loader_length(self) -> int | None:
-        """Return the batches in the only loader; None if unknown."""
+        """Return the number of batches in the only loader of `state=`; None if unknown."""
         return next(iter(self._lengths().values()), None) if len(self.loaders()) == 1 else None
 
     def _lengths(self) -> dict[str, int]:
@@ -169,7 +189,13 @@ class UserState:
     def _load_objects(
         self, states: RankStates, source: str | None, resliced: Sequence[str] | None
     ) -> None:
-        """Restore the objects; after a resize, `resliced` names the loaders of another length."""
+        """Restore the `state=` objects, and warn of each one that cannot be restored.
+
+        Args:
+            source: the states' origin, for messages; None if there is no checkpoint.
+            resliced: the loaders whose length has changed with the number of workers; None if that
+                number is unchanged.
+        """
         num_ranks = self._site.broadcast(
             lambda: {name: len(by_rank) for name, by_rank in states.items()}
         )
@@ -207,7 +233,7 @@ class UserState:
                 notify_of_site(self._site, "state_not_restored", f"{anew}: {why}")
 
     def _continue(self, name: str, encoded: Tensor, source: str) -> None:
-        """Restore an object, and an iteration over it that is under way."""
+        """Load an object's saved state, and move a loader's running iterator to that position."""
         stateful = self.objects[name]
         running = _running_iterator(stateful) if self._has_stepped else None
         self._restore(name, encoded, source)
@@ -222,12 +248,13 @@ class UserState:
             )
 
     def _restore(self, name: str, encoded: Tensor, source: str) -> None:
+        """Load an object's saved state. Raises `ConfigError` on all ranks if any rank fails."""
         stateful = self.objects[name]
         advice = "build the object as when it was saved, or give it another name to begin anew"
         with self._on_all_ranks(f"state[{name!r}] cannot be restored from {source}", advice):
             stateful.load_state_dict(decode_state(encoded, partial(self._placed, name)))
             if getattr(stateful, "next_iter_state", None):
-                # A StatefulDataLoader would refuse it only in the user's loop, so it has a trial.
+                # A StatefulDataLoader loads lazily: force it, to fail here and not in the loop.
                 stateful.state_dict()
                 stateful.load_state_dict(decode_state(encoded, partial(self._placed, name)))
         self._loaded[name] = encoded
@@ -241,7 +268,7 @@ class UserState:
             return encode_state(self.objects[name].state_dict(), partial(self._local, name))
 
     def _local(self, name: str, path: str, tensor: Any) -> Tensor:
-        """Return this rank's part of a tensor, and note its device and sharding."""
+        """Return this rank's shard of a tensor, and record its device and sharding for loading."""
         if hasattr(tensor, "to_local"):
             on_mesh = partial(
                 type(tensor).from_local,
@@ -257,12 +284,13 @@ class UserState:
         return local_part(tensor)
 
     def _placed(self, name: str, path: str, local: Tensor) -> Tensor:
+        """Return a loaded shard with the device and sharding that `_local` has recorded for it."""
         place = self._places.get((name, path))
         return local if place is None else place(local)
 
     @contextmanager
     def _on_all_ranks(self, what: str, advice: str) -> Iterator[None]:
-        """Turn one rank's failure into a `ConfigError` of all, which would wait for that rank."""
+        """Raise `ConfigError` on all ranks if the block fails on any, so that no rank hangs."""
         failure = None
         try:
             yield

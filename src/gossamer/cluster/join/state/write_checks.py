@@ -1,6 +1,8 @@
-"""The checks of a turn's writes: for overwritten updates, and for frozen parameters that move.
+"""Detects two ways in which writing merged weights to a running model goes wrong.
 
-They take samples without waiting for the device, and compare them at the round's boundary.
+An optimizer with its own master weights may undo the write in its next step, and a write may keep
+moving parameters that the user has frozen. Waiting for the device would stall training, so the
+weights are sampled asynchronously around each write, and compared at the end of the round.
 """
 
 from __future__ import annotations
@@ -16,9 +18,9 @@ from gossamer.cluster.join.state.kept_state import FrozenCheck
 from gossamer.cluster.join.state.master_weights import OverwriteCheck
 from gossamer.cluster.join.state.parameters import SAMPLED, ParameterPart, UserParameters, sampled
 
-_TENSORS = 4  # in a sample
-_SAMPLES = 4  # of a trial for overwriting: before and after a write, and after two steps
-_TRIALS = 2  # in a round
+_TENSORS = 4  # tensors in a sample
+_SAMPLES = 4  # samples in a trial: before and after a write, and after each of the next two steps
+_TRIALS = 2  # trials in a round
 
 
 def _largest(parts: Iterable[ParameterPart]) -> list[ParameterPart]:
@@ -26,13 +28,17 @@ def _largest(parts: Iterable[ParameterPart]) -> list[ParameterPart]:
 
 
 class WriteChecks:
-    """The samples of one process; see `OverwriteCheck` and `FrozenCheck`.
+    """Samples a rank's weights around merged updates, to find undone or unwanted writes.
+
+    A *trial* samples them before and after a write, and after the next two steps. `OverwriteCheck`
+    judges the trials, and `FrozenCheck` judges samples of the frozen parameters.
 
     Args:
-        to_host: returns a copy that has its values when the two verdicts are asked for.
+        to_host: starts a copy to the CPU, which must be complete by the time of `is_overwritten`
+            and `moves_frozen`.
 
     Attributes:
-        frozen: the slots that were frozen at the last boundary.
+        frozen: the indices of the parameters that were frozen at the end of the last round.
         trial: the samples of an open trial; while it has any, call `stepped` after each step.
     """
 
@@ -52,7 +58,10 @@ class WriteChecks:
         self._of_frozen: list[Tensor] = []  # before and after each write
 
     def before_write(self, parts: Collection[ParameterPart]) -> None:
-        """Begin a trial with these parts, unless one of others is open."""
+        """Sample the weights before `parts` are written, to see later if a step undoes the write.
+
+        No new trial begins while one on other parts is open, or when the round has had enough.
+        """
         self._sample_frozen(parts)
         is_of_others = self.trial and self._watched.keys().isdisjoint(parts)
         if self._overwrites.is_over or len(self._trials) >= _TRIALS or is_of_others:
@@ -64,20 +73,20 @@ class WriteChecks:
         self.trial = [self._sample(map(self._weights_of, self._watched))]
 
     def after_write(self, parts: Collection[ParameterPart]) -> None:
-        """Sample the weights that the next step begins with."""
+        """Sample the weights just after `parts` were written, before the next training step."""
         self._sample_frozen(parts)
         if len(self.trial) == 1:
             self.stepped()
 
     def stepped(self) -> None:
-        """Add a sample to the open trial."""
+        """Sample the watched weights after a step, for the check that steps do not undo a write."""
         self.trial.append(self._sample(map(self._weights_of, self._watched)))
         if len(self.trial) == _SAMPLES:
             self._trials.append(self.trial)
             self.trial = []
 
     def is_overwritten(self) -> bool:
-        """Return whether a trial since the last call shows that a step has undone a write."""
+        """Return whether samples since the last call show an optimizer step undoing a merge."""
         trials, self._trials = self._trials, []
         for before, agreed, *stepped in trials:
             self._overwrites.before(before)
@@ -87,9 +96,9 @@ class WriteChecks:
         return False
 
     def moves_frozen(self) -> bool:
-        """Return True once, if the writes keep moving frozen parameters."""
+        """Return True, only once, if merged updates keep changing frozen parameters."""
         samples, self._of_frozen = self._of_frozen, []
-        # A GAN's loop unfreezes them for some steps, which need not come between each two writes.
+        # A change between any two writes means that the loop trains them at times, as in a GAN.
         if not samples or not all(map(torch.equal, samples[1::2], samples[2::2])):
             return False
         self._moves.trained(samples[0])
@@ -102,7 +111,10 @@ class WriteChecks:
             self._of_frozen.append(self._sample(tensors[slot] for slot in slots))
 
     def _weights_of(self, part: ParameterPart) -> Tensor:
-        """Return a watched part's weights; the rest of a split tensor would hide the write."""
+        """Return only the elements of a parameter that lie in `part`, on this rank.
+
+        The rest of a split tensor is not written, and would hide the write in a sample.
+        """
         tensor, extent = self._watched[part], part.extent
         if not isinstance(extent, Section):
             return tensor
@@ -111,6 +123,6 @@ class WriteChecks:
         return local[within_share(self._site, extent) if is_sharded else elements_of(extent)]
 
     def _sample(self, tensors: Iterable[Tensor]) -> Tensor:
-        few = [sampled(tensor) for tensor in tensors]
-        values = torch.cat([each.to(few[0].device) for each in few])
+        samples = [sampled(tensor) for tensor in tensors]
+        values = torch.cat([sample.to(samples[0].device) for sample in samples])
         return self._to_host(values.to(self._values.flat.dtype))

@@ -1,4 +1,7 @@
-"""The arguments of `gm.join` that a DeepSpeed engine brings along; other models pass unchanged."""
+"""Takes the process group, optimizer and scheduler for `gm.join` from a DeepSpeed engine.
+
+An engine owns all three, so its user need not pass them. Other models' arguments stay unchanged.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,16 @@ def is_engine(model: object) -> bool:
 
 
 def group_of(model: Any) -> ProcessGroup | None:
-    """Return the processes over which an engine divides its state."""
+    """Return the process group over which a DeepSpeed engine shards; None for other models."""
     return model.seq_data_parallel_group if is_engine(model) else None
 
 
 def optimizer_and_scheduler(model: Any, optimizer: Any, scheduler: Any) -> tuple[Any, Any]:
-    """Return `optimizer=` and `scheduler=` for a model. Raises `ConfigError`."""
+    """Return the optimizer and scheduler to use: a DeepSpeed engine's own, or else those given.
+
+    A given scheduler takes precedence. Raises `ConfigError` if a given optimizer is not the
+    engine's.
+    """
     if not is_engine(model):
         return optimizer, scheduler
     for given in optimizer if isinstance(optimizer, Sequence) else [optimizer]:

@@ -1,8 +1,8 @@
-"""Finds the weights that a program holds at zero, as pruning does.
+"""Keeps pruned weights at zero in the final model, by recording which weights are zero.
 
 A merge moves such weights a little, and the loop's next step sets them to zero again. No step
-follows the last merge, so the run needs to know them (`gossamer.comm.held_zeros`). Nobody knows in
-advance which step is a site's last, so the masks are renewed before each merge.
+follows the last merge, so the run needs their masks (`gossamer.comm.held_zeros`). A site's last
+step is not known in advance, so the masks are renewed before each merge.
 """
 
 from __future__ import annotations
@@ -25,18 +25,21 @@ _SAMPLE_VALUES = 4096
 
 
 class ZeroMasks:
-    """The zeros after the newest step, of those parameters in which a sample has shown any."""
+    """Masks of the weights that are exactly zero after the latest step, as in a pruned model.
+
+    Only parameters in which a sample has shown a zero get a mask.
+    """
 
     def __init__(self) -> None:
         self._masks: dict[int, Tensor] = {}  # by slot
         self._sparse_slots: list[int] = []
         self._next_search = 0
-        self._found: Tensor | None = None  # by slot; a search's result on its way from the device
-        self._arrival: Any = None  # the device's event for that
+        self._found: Tensor | None = None  # has-zeros flags by slot, being copied from the device
+        self._arrival: Any = None  # the device event that marks the end of that copy
 
     @as_one_call
     def renew(self, weights: Mapping[int, Tensor], step: int, steps_left: float = math.inf) -> None:
-        """Note the zeros of the parameters, by slot, without waiting for their device."""
+        """Record which elements of the parameters are zero now, without waiting for the device."""
         is_due = step >= self._next_search or steps_left <= _SEARCH_EVERY_STEPS
         if is_due and self._found is None:
             self._next_search = step + _SEARCH_EVERY_STEPS
@@ -50,7 +53,7 @@ class ZeroMasks:
         self._masks.update({slot: local_part(weights[slot]) == 0 for slot in self._sparse_slots})
 
     def collect(self, weights: Mapping[int, Tensor], site: Site) -> dict[int, Tensor]:
-        """Return the site's masks as bytes, by slot, on rank 0; all ranks call it."""
+        """Gather uint8 masks of the zero weights on rank 0, by parameter index; a collective."""
         masks = {}
         for slot, ranks in enumerate(site.sum([slot in self._masks for slot in weights])):
             if ranks:
@@ -61,7 +64,7 @@ class ZeroMasks:
 
 
 def _blank_mask(weight: Tensor) -> Tensor:
-    """Return a byte of 0 for each weight, divided over the ranks as the parameter is."""
+    """Return a uint8 tensor of zeros with the shape and sharding of `weight`."""
     if isinstance(weight, Partitioned):
         return Partitioned(_blank_mask(weight.local), weight.shape, weight.ranges)
     if hasattr(weight, "to_local"):
@@ -70,7 +73,7 @@ def _blank_mask(weight: Tensor) -> Tensor:
 
 
 def _sample(weight: Tensor) -> Tensor:
-    """Return values from all over this rank's part of a parameter."""
+    """Return a strided sample of this rank's shard of a parameter."""
     values = local_part(weight).reshape(-1)
     # A stride that shares a factor with the rows' length would miss whole columns.
     strides = count(max(1, len(values) // _SAMPLE_VALUES))
