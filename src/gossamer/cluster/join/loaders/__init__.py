@@ -1,9 +1,16 @@
-"""The loaders that `Run.prepare` returns.
+"""Divides a user's data loader over the sites of a run; `Run.prepare` returns these loaders.
 
-`prepared` counts the loop's batches against the site's queue of steps. `map_loader` fetches them by
-the keys of `sampling`, and `stream_loader` from `streams`; both read copies of the `user_loader`.
-`iterable_loader` reads any other iterable, whose items are `numbered`. `rank_parts` finds out
-whether the program has divided its data over the ranks.
+Every example should be trained once in an epoch, even if sites fail, join or differ in speed. So
+the run has one data order, and each site has a queue of steps that name positions in it (*places*
+in the code). A prepared loader turns these positions into the user's batches.
+
+- `prepared` is the base class, which matches the loop's batches with the queued steps.
+- `map_loader` reads a map-style dataset, at the indices that `sampling` computes.
+- `shard_loader` reads a stream whose shards the run hands out (`shards`, `shard_readers`).
+- `stream_loader` reads a fixed part of a stream (`streams`).
+- `iterable_loader` reads any other iterable in full, and picks its items by number (`numbered`).
+- `user_loader` unwraps and copies the user's `DataLoader`.
+- `rank_parts` detects data that the program has already divided over its ranks.
 """
 
 from __future__ import annotations
@@ -33,7 +40,11 @@ __all__ = ["LoaderRun", "PreparedLoader", "SiteLoader", "prepared_loader"]
 
 
 def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> PreparedLoader:
-    """Return the prepared loader of a program's. Raises `ConfigError`."""
+    """Wrap a user's loader in the `PreparedLoader` subclass that suits its kind of data.
+
+    With `shard`, all sites have the same data and divide it; without, each site has its own. Raises
+    `ConfigError` for an unsupported loader.
+    """
     if not isinstance(shard, bool):
         raise ConfigError(f"run.prepare: `shard` is True or False; got {shard!r:.60}")
     user = UserLoader(loader)
@@ -64,7 +75,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
         with suppress(EndlessSampler):
             return MapLoader(user, run, shard=shard)
     fixed = StreamLoader(user, run, shards, shard=shard)
-    # A lone reader of a stream without shards resumes from its bookmarks.
+    # A single site that reads an unsharded stream can resume from the stream's `state_dict`.
     seeks = run.sites == 1 and not (shards and shards.count > 1) and fixed.saved_objects()
     if is_divided and not seeks:
         return UnshardedLoader(user, run, ShardLoader(user, run, shards) if shards else fixed)

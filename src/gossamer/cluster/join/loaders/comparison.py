@@ -1,6 +1,7 @@
-"""A sample of what a loader reads, by which the coordinator finds sites whose data differs.
+"""Fingerprints a few examples, so that the coordinator can find sites whose data differs.
 
-Everything is read twice under one seed, and the parts that vary are left out as augmentation.
+Random augmentation would make equal data look different. So everything is read twice under one
+seed, and the fields that vary between the two readings are left out.
 """
 
 from __future__ import annotations
@@ -34,16 +35,16 @@ from gossamer.membership.protocol import SAMPLED, DataSample, Fingerprint
 from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled
 
-_Parts = dict[str, Fingerprint]  # of one item, by paths such as "['image'][0]"
+_Parts = dict[str, Fingerprint]  # the fields of one item, by paths such as "['image'][0]"
 _KEYS_COMPARED = 256
-_VALUES_MAX = 1 << 16  # of an array, evenly spread
+_VALUES_MAX = 1 << 16  # values read from an array, evenly spread
 _ROUNDING = 1e-5  # relative to an array's norm
 _DECODING = 0.03  # relative to an image's contrast: JPEG decoders differ by about one level
 _IMAGE_VALUES_MIN = 1024
 
 
 def sample_or_warn(read: Callable[[], DataSample | None]) -> DataSample | None:
-    """Return the sample that `read` takes; None, with a warning, if the data cannot be read yet."""
+    """Return the data fingerprints from `read()`; if that raises, warn and return None."""
     try:
         return read()
     except Exception as error:  # noqa: BLE001  the dataset may be readable only within the loop
@@ -53,7 +54,7 @@ def sample_or_warn(read: Callable[[], DataSample | None]) -> DataSample | None:
 
 
 def sample_of_loader(user: UserLoader) -> DataSample:
-    """Return the sample of any `DataLoader`, without a change of its position."""
+    """Return fingerprints of a few examples of any `DataLoader`, without changing its position."""
     if user.is_map_style:
         with suppress(EndlessSampler):
             if length_of(user.keys) is not None:
@@ -75,18 +76,24 @@ def sample_of_loader(user: UserLoader) -> DataSample:
 
 
 def sample_of(read: Callable[[], Iterable[Any]], among: int = SAMPLED) -> DataSample:
-    """Return a sample from `among` the first items, or shards, that a function reads."""
+    """Return fingerprints of a few of the first `among` items that `read()` yields.
+
+    The items may be examples, batches, or the names of shards.
+    """
     return _sample_of_passes(lambda: map(_parts_of, read()), among)
 
 
 def sample_of_stream(user: UserLoader, among: int = SAMPLED) -> DataSample:
-    """Return a sample from `among` an `IterableDataset`'s first examples, for any batch size."""
+    """Return fingerprints of a few of an `IterableDataset`'s first `among` examples.
+
+    The result does not depend on the batch size.
+    """
     loader = _loader(user, repeatable(user.dataset, is_whole=True), None, _parts_of_example)
     return _sample_of_passes(lambda: loader, among)
 
 
 def sample_of_map(user: UserLoader, sampling: Sampling) -> DataSample:
-    """Return the sample of a map-style dataset, from all over its first epoch."""
+    """Return fingerprints of a map-style dataset's order and of examples across an epoch."""
     length = sampling.length
     places = [shuffled(number, length, 0) for number in range(min(length, _KEYS_COMPARED))]
     keys = [sampling.key([place], 1, 1) for place in places]
@@ -98,19 +105,23 @@ def sample_of_map(user: UserLoader, sampling: Sampling) -> DataSample:
 
 
 def sample_of_keys(user: UserLoader, keys: list[Any], order: int = 0) -> DataSample:
-    """Return the sample of these examples."""
+    """Return fingerprints of the examples at the dataset indices `keys`, without random fields.
+
+    `order`, a checksum of the sampler's order, is passed on in the result.
+    """
     with generators_kept():
         _, *read = _loader(user, user.dataset, keys[:1] + keys * 2, _parts_then_seed)
     return DataSample(order=order, parts=_repeated(read[: len(keys)], read[len(keys) :]))
 
 
 def _sample_of_passes(read: Callable[[], Iterable[_Parts]], among: int) -> DataSample:
+    """Read the first `among` items' fingerprints twice, and keep the fields that repeat."""
     with generators_kept():
         first, again = (list(itertools.islice(seeded(read, 0)(), among)) for _ in range(2))
     stride = -(-len(first) // SAMPLED) or 1
     first, again = first[::stride], again[::stride]
     parts = _repeated(first, again)
-    if len(first) == 1:  # a kept batch hides its augmentation, so labels and tokens are preferred
+    if len(first) == 1:  # a cached batch repeats its augmentation, so prefer labels and tokens
         exact = {path: column for path, column in parts.items() if not column[0][1]}
         return DataSample(parts=exact or parts)
     # If nothing that repeats tells the items apart, their order itself may be random.
@@ -121,7 +132,7 @@ def _sample_of_passes(read: Callable[[], Iterable[_Parts]], among: int) -> DataS
 def _repeated(
     first: Sequence[_Parts], again: Sequence[_Parts]
 ) -> dict[str, tuple[Fingerprint, ...]]:
-    """Return the items' fingerprints for each part that two readings have in common."""
+    """Return the items' fingerprints by field, for the fields that are equal in both readings."""
     pairs = zip(first, again, strict=False)
     varying = {path for one, other in pairs for path, _ in one.items() ^ other.items()}
     paths = sorted(set().union(*first) - varying, key=lambda path: (path.count("["), path))
@@ -133,7 +144,10 @@ def _repeated(
 def _loader(
     user: UserLoader, dataset: Any, keys: list[Any] | None, collate: Callable[[Any], _Parts]
 ) -> Iterable[_Parts]:
-    """Return a loader of single examples; with a process if the dataset may open files in one."""
+    """Return a loader that yields `collate` of each single example.
+
+    It uses one worker process if the user's loader has any, as the dataset may open files there.
+    """
     loader = DataLoader(
         dataset,
         sampler=keys,
@@ -160,12 +174,12 @@ def _parts_of_example(batch: Any) -> _Parts:
 
 
 def _parts_then_seed(batch: Any) -> _Parts:
-    """Return an example's parts, and seed the next one's augmentation in the reading process."""
+    """Return an example's fingerprints, and reseed the RNGs for the next one's augmentation."""
     return _parts_of_example(seeded(batch, 0))
 
 
 def _parts_of(value: Any, path: str = "") -> _Parts:
-    """Return a fingerprint of each array, text and number in an item."""
+    """Return a fingerprint of each array, string and number in a nested item, by its path."""
     if is_dataclass(value):
         value = {field.name: getattr(value, field.name) for field in fields(value)}
     elif callable(getattr(value, "to_dict", None)):  # a graph, or a row of a table
@@ -193,7 +207,11 @@ def _parts_of(value: Any, path: str = "") -> _Parts:
 
 
 def _projected(array: Any, noise: float) -> Fingerprint:
-    """Return a random projection, which differs between two arrays by about their distance."""
+    """Return a fixed random projection of an array to one number, and a tolerance for it.
+
+    Two arrays' projections differ by about their L2 distance. The tolerance allows for rounding,
+    and for `noise` relative to the array's variation around its mean.
+    """
     values = array.ravel()[:: 1 + array.size // _VALUES_MAX].astype(float)
     values[~(abs(values) < 1e30)] = 0  # not finite, or a mask's stand-in for that
     direction = np.random.RandomState(0).standard_normal(values.size)

@@ -1,6 +1,7 @@
-"""The prepared loaders of data that can only be read in its order.
+"""Divides data that can only be read sequentially over the sites of a run.
 
-Every site reads all of it. Its n-th item is place n of the run's data order.
+A site cannot seek in such data, so every site reads all of it, and skips the other sites' items.
+The n-th item is position (*place*) n of the run's data order.
 """
 
 from __future__ import annotations
@@ -37,20 +38,23 @@ from gossamer.order.ranges import Ranges
 from gossamer.utils.private import get_private
 from gossamer.utils.seeding import derive_seed
 
-_CHUNK = 32  # examples that a loader process gives in its turn; not the batch, which may differ
+_CHUNK = 32  # examples from one loader worker at a time; fixed, as sites' batch sizes may differ
 _SETTINGS = ("worker_init_fn", "multiprocessing_context", "persistent_workers", "timeout")
-_FAR_STEPS = 100  # of all sites; reading past more is announced
+_FAR_STEPS = 100  # skipping the data of more global steps than this is announced to the user
 
 
 class _Itself:
-    """A dataset whose keys are its examples."""
+    """A dataset that returns its key, so that a `DataLoader` can collate examples already read."""
 
     def __getitem__(self, example: Any) -> Any:
         return example
 
 
 class _AsArray:
-    """A tensor on its way from a loader process, without a shared-memory file for each example."""
+    """Pickles a tensor as a NumPy array, so a loader worker sends it without shared memory.
+
+    Otherwise each example would need a shared-memory file.
+    """
 
     def __init__(self, tensor: torch.Tensor) -> None:
         self._array = tensor.numpy()
@@ -70,23 +74,27 @@ def _packed(examples: list[Any]) -> Any:
 
 
 def _shuffled_turns(items: Iterable[Any], processes: int) -> Iterator[Any]:
-    """Vary the loader processes' turns, or each site could get the files of only one process."""
+    """Yield the items, shuffled with a fixed seed within each group of `processes` items.
+
+    Loader workers yield in rotation, so otherwise a site could get the files of only one worker.
+    """
     generator, rest = random.Random(0), (item for item in items)
     while turn := list(itertools.islice(rest, processes)):
         yield from generator.sample(turn, len(turn))
 
 
 class IterableLoader(KeyedLoader):
-    """Reads the items at the places of the site's steps, past those of the other sites."""
+    """Base of the loaders that read all data in order, and skip the items of other sites."""
 
     _is_interleaved = True
-    _parts = 1  # the ranks, if each reads its own items; then item n is at place n * ranks + rank
+    # The number of ranks if each reads its own items; item n is then at position n * ranks + rank.
+    _parts = 1
 
     def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
         super().__init__(user, run, batch, shard=shard)
         self._items = NumberedItems(self._read)
         self._generators = SwappedGenerators([self._seed] * 3)
-        self._newest = [0]  # the places of the newest batch
+        self._newest = [0]  # the latest batch's positions in the data order
         self._first: int | None = None  # the checksum of the first item
 
     def sample(self) -> DataSample:
@@ -100,9 +108,10 @@ class IterableLoader(KeyedLoader):
 
     @abstractmethod
     def _passes(self) -> Iterator[Iterable[Any]]:
-        """Yield the passes over the data, from the first on."""
+        """Yield one iterable of items for each pass over the data, from the first pass on."""
 
     def _read(self) -> Iterator[Any]:
+        """Yield the items of all passes from the start. Raises `ConfigError` at an empty pass."""
         self._generators.seed()
         total = 0
         for items in self._passes():
@@ -129,6 +138,7 @@ class IterableLoader(KeyedLoader):
                 )
 
     def _check_beginning(self, first: list[Any]) -> None:
+        """Raise `GossamerError` if the data, when read again, begins with a different item."""
         checksum = zlib.crc32(repr(sample_of(lambda: first)).encode())
         if self._first not in (None, checksum):
             # No `ConfigError`: the launcher restarts the site, which makes its iterable anew.
@@ -140,6 +150,7 @@ class IterableLoader(KeyedLoader):
         self._first = checksum
 
     def _items_at(self, queue: StepQueue, places: list[int]) -> list[Any]:
+        """Return the items at these positions of the data order; free cached ones that are done."""
         division, self._newest = queue.settings.division, places
         places, parts = [place // self._parts for place in places], self._parts
         with ExitStack() as stack:
@@ -162,10 +173,11 @@ class IterableLoader(KeyedLoader):
 
 
 class UnshardedLoader(IterableLoader):
-    """The loader of a stream that each site reads whole, or of an endless sampler.
+    """The loader of a stream that every site reads in full, or of an endless sampler.
 
     Args:
-        fixed: reads as a stored run does: by fixed parts before 0.6.0, and then by shards.
+        fixed: the loader to delegate to when resuming a run that an earlier release began. It reads
+            fixed parts for a run from before 0.6.0, and shards for a later one.
     """
 
     _is_former = False  # the run began up to 0.6.0
@@ -219,7 +231,10 @@ class UnshardedLoader(IterableLoader):
         return former._beyond_end() if former else super()._beyond_end()
 
     def _former_reader(self, queue: StepQueue) -> StreamLoader | None:
-        """Return `fixed` at the loop's position, if the run began with its way of reading."""
+        """Return the loader to delegate to if an earlier release began this run; else None.
+
+        That loader (`fixed`) divides the stream as that release did, and gets this one's counts.
+        """
         fixed = self._fixed
         fixed.stand_in_for(self)
         return fixed if queue.settings.has_cursor or queue.settings.shards else None
@@ -290,7 +305,10 @@ class UnshardedLoader(IterableLoader):
 
 
 class BatchesLoader(IterableLoader):
-    """The loader of any iterable of batches. Each rank has its own, so a place is one of each."""
+    """The loader of any iterable of ready-made batches, such as a list.
+
+    Each rank has its own iterable, so a position in the data order is one batch of each rank.
+    """
 
     def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
         super().__init__(user, run, 1, shard=shard)
@@ -339,7 +357,10 @@ class BatchesLoader(IterableLoader):
 
 
 class IteratorLoader(BatchesLoader):
-    """The loader of an iterator, such as a generator: `next` and all loops share one position."""
+    """The loader of an iterator of batches, such as a generator.
+
+    As with the iterator itself, `next` and all `for` loops share one position.
+    """
 
     _running: Iterator[Any] | None = None
 

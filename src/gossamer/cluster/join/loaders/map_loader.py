@@ -1,4 +1,9 @@
-"""The prepared loader of a map-style dataset, and its base for data with a key at each place."""
+"""Reads a map-style dataset at the positions that the run assigns to this site.
+
+A site's positions (*places*) in the data order change as sites fail or join, so no fixed sampler
+fits. The positions of each batch are converted to a *key*, such as a list of dataset indices, and
+the keys are fed to a copy of the user's `DataLoader`.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +33,9 @@ from gossamer.order.queue import QueuedStep, QueueSettings, StepQueue
 
 @dataclass
 class _SeededKey:
-    """A batch's key on its way to a loader process, which seeds its generators as it arrives.
+    """A batch's indices, wrapped so that unpickling them in a loader worker seeds its RNGs.
 
-    So random augmentations depend on the batch, and not on when the process was started.
+    Random augmentations then depend on the batch, and not on when the worker was started.
     """
 
     key: Any
@@ -41,7 +46,7 @@ class _SeededKey:
 
 
 class _GivenKeys:
-    """A sampler whose next iteration is given to it."""
+    """A sampler that yields from the iterator in `keys`, which is set before each iteration."""
 
     keys: Iterator[Any]
     has_ended = False
@@ -70,19 +75,22 @@ def _seed_of(run: LoaderRun, *, shard: bool) -> int:
 
 
 class KeyedLoader(PreparedLoader):
-    """Reads the examples at the places of the site's steps, or at the cursor in its own data."""
+    """Base of the loaders that can fetch a batch by its positions in the run's data order.
+
+    If the site has data of its own, it reads on from its own position (`cursor`) instead.
+    """
 
     def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
         super().__init__(user, run, batch, shard=shard)
         self.cursor = None if shard else Cursor(run.site)
         self._batch, self._seed = batch, _seed_of(run, shard=shard)
-        self._share = run.rank, run.ranks  # of a step's places
+        self._share = run.rank, run.ranks  # this rank's share of a step's positions
         self._has_key_processes = user.loader.num_workers > 0
-        self._previewed: list[int] = []  # the places of the newest batch before the run
+        self._previewed: list[int] = []  # the positions of the latest batch before the run
 
     @abstractmethod
     def _key(self, queue: StepQueue, places: list[int]) -> Any:
-        """Return what the dataset is asked for in the batch of these places."""
+        """Return the sampler's output, usually dataset indices, for a batch at these positions."""
 
     def _copy(self, keys: Iterable[Any], seed: int) -> Any:
         return self._user.copy(self._user.dataset, keys, seed)
@@ -140,7 +148,7 @@ class KeyedLoader(PreparedLoader):
         return self._load(sample())
 
     def _load(self, keys: Iterator[Any]) -> Iterator[Any]:
-        """Yield the batches of these keys, from a copy of the user's loader."""
+        """Yield one batch for each key (a sampler's output), from a copy of the user's loader."""
         if not self._idle:
             given, seed = _GivenKeys(length_of(self) or 0), self._run.site << 16 | self._run.rank
             self._idle.append((self._copy(given, seed), given))
@@ -153,7 +161,10 @@ class KeyedLoader(PreparedLoader):
                 self._idle.append((loader, given))
 
     def _batches_of(self, queue: StepQueue, index: int) -> list[list[int]]:
-        """Return this rank's places in each batch of a queued step; repeated if there are few."""
+        """Return this rank's data positions for each micro-batch of the queued step `index`.
+
+        Positions are repeated if the step has too few to fill the batches.
+        """
         *before, step = (
             queued for queued in map(queue.peek, range(index + 1)) if queued is not None
         )
@@ -169,6 +180,7 @@ class KeyedLoader(PreparedLoader):
         return [places[count * n // parts : count * (n + 1) // parts] for n in numbers]
 
     def _sent_key(self, queue: StepQueue, index: int, within: int) -> Any:
+        """Return the key of batch `within` of queued step `index`, seeded for loader workers."""
         places = self._batches_of(queue, index)[within]
         key = self._key(queue, places)
         if not self._has_key_processes:
@@ -177,10 +189,10 @@ class KeyedLoader(PreparedLoader):
 
 
 class MapLoader(KeyedLoader):
-    """The loader of a map-style dataset, whose keys are those of `Sampling`.
+    """The prepared loader of a map-style dataset; `Sampling` maps positions to its indices.
 
-    If the ranks have their own parts, a place stands for one item of each part. A shorter part is
-    spread evenly over the places of the longest, so its batches are smaller.
+    If each rank has its own part of the data, a position stands for one item of each part. A
+    shorter part is spread evenly over the positions of the longest, so its batches are smaller.
     """
 
     def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
@@ -207,7 +219,7 @@ class MapLoader(KeyedLoader):
     def _key(self, queue: StepQueue, places: list[int]) -> Any:
         division, length = queue.settings.division, self._sampling.length
         scaled = [divmod(place * length, self._longest) for place in places]
-        # Of the places that fall on one item, the first takes it, unless batches have to be full.
+        # If several positions map to one item, only the first is kept, unless batches must be full.
         kept = [place for place, rest in scaled if rest < length or self._drops_last]
         stride = division.stride if self._is_shared else 1
         block = division.block if division.version or self._sampling.is_listed else 1

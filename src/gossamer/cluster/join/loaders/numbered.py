@@ -1,7 +1,8 @@
-"""The items of an iterable by their numbers, which go on from pass to pass.
+"""Gives access by index to the items of an iterable that can only be read in order.
 
-A site reads past the other sites' items. It keeps copies until they are in the model, because it
-may have to train those of a lost site, and a generator cannot go back.
+A site skips the other sites' items, but may have to train those of a lost site later, and a
+generator cannot go back. So it caches copies of items until their training has reached the model.
+The indices continue from one pass over the data to the next.
 """
 
 from __future__ import annotations
@@ -19,12 +20,15 @@ import torch
 from gossamer.order.ranges import NONE, Ranges
 
 KEPT_BYTES_MAX = 1 << 30
-SPARE_BYTES = 4 << 20  # up to which items stay that are done, for a short rollback
+SPARE_BYTES = 4 << 20  # a cache up to this size keeps trained items too, for a short rollback
 _OVERHEAD_BYTES = 256  # of an entry, or of a tensor
 
 
 def map_leaves(change: Callable[[Any], Any], item: Any) -> Any:
-    """Return a copy of a batch's containers, with changed contents. A list of numbers is a leaf."""
+    """Return a copy of a nested batch with `change` applied to each leaf.
+
+    Dicts, lists, tuples and dataclasses are containers, but a list of numbers is one leaf.
+    """
     if isinstance(item, dict | UserDict):
         mapping = copy.copy(item)
         for name, value in item.items():
@@ -49,7 +53,7 @@ class _HostTensor:
 
 
 class _Copy:
-    """An item in host memory, safe from an iterable that fills the same buffers again."""
+    """A CPU copy of an item, which stays valid if the iterable reuses its buffers."""
 
     def __init__(self, item: Any) -> None:
         self.num_bytes = _OVERHEAD_BYTES
@@ -75,10 +79,12 @@ class _Copy:
 
 
 class NumberedItems:
-    """Reads on to an item, or takes its copy, or else reads from the start again.
+    """Access by index to a sequential iterable, with a cache of the items that were read.
+
+    An item comes from the cache, or by reading forward, or else by reading from the start again.
 
     Args:
-        read: returns the items from the first on, without an end.
+        read: returns a new, endless iterator over the items from the first on.
     """
 
     def __init__(self, read: Callable[[], Iterator[Any]]) -> None:
@@ -90,13 +96,13 @@ class NumberedItems:
         self._done = NONE
 
     def distance_to(self, number: int) -> int:
-        """Return the items that have to be read before this one."""
+        """Return how many items must be read and skipped to reach item `number`; 0 if cached."""
         if number in self._copies:
             return 0
         return number if self._items is None or number < self._next else number - self._next
 
     def get(self, number: int) -> Any:
-        """Return an item."""
+        """Return item `number`, from the cache or by reading the iterable up to it."""
         if number in self._copies:
             return self._copies[number].item()
         items, self._items = self._items, None  # after an error, reading begins again
@@ -111,7 +117,7 @@ class NumberedItems:
         return item
 
     def release(self, done: Ranges) -> None:
-        """Drop the copies of items that no site will train again."""
+        """Mark items that no site will train again, and evict them if the cache is large."""
         newly, self._done = done - self._done, done
         for number in list(self._copies) if newly and self._num_bytes > SPARE_BYTES else ():
             if self._num_bytes <= SPARE_BYTES // 2:
@@ -120,7 +126,7 @@ class NumberedItems:
                 self._num_bytes -= self._copies.pop(number).num_bytes
 
     def close(self) -> None:
-        """Drop the copies and the present pass, which ends its loader processes."""
+        """Clear the cache and drop the running iterator, which ends its loader workers."""
         self._items, self._num_bytes = None, 0
         self._copies.clear()
 

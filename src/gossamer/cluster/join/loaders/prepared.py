@@ -1,4 +1,9 @@
-"""The loader that `Run.prepare` returns: a user's batches, in the run's data order."""
+"""The base class of the loaders that `Run.prepare` returns.
+
+The run must know which examples each step has trained, but a loop may prefetch, accumulate or only
+peek at batches. So the loader yields the batches of the site's queued steps in order, counts those
+drawn and those trained, and matches them with the calls of `run.step`.
+"""
 
 from __future__ import annotations
 
@@ -26,20 +31,22 @@ _EMPTY_STEPS_MAX = 100
 
 @dataclass(frozen=True, kw_only=True)
 class LoaderRun:
-    """A prepared loader's view of its run.
+    """The facts and callbacks that a prepared loader needs from its run.
 
     Args:
         site, sites: this site's index, and the number of planned sites.
         rank, ranks: this process among the site's data-parallel ranks, and their number.
-        exchange: returns each planned site's loader, given this site's; it may wait for them.
-        queue: returns the site's queue; None before and after the run.
+        exchange: takes the description of this site's loader, and returns those of all planned
+            sites; it may wait for them.
+        queue: returns the site's queue of upcoming steps; None before and after the run.
         on_draw: called with False for each batch, and with True when an iteration has ended.
         busy: announces a long read to the other sites.
-        of_all_ranks: returns the JSON value that each of the site's processes passes.
+        of_all_ranks: all-gathers a JSON value over the site's processes.
         has_rank_parts: each rank's loader yields that rank's own part of the data, which is
             therefore divided over the sites only.
         part, num_parts: the first rank that has this rank's part; the number of different parts.
-        compares_ranks: False if the program alone would still divide the loader over its ranks.
+        compares_ranks: False if the standalone program would still divide the loader over its
+            ranks, so that their data need not be compared.
     """
 
     seed: int
@@ -61,18 +68,20 @@ class LoaderRun:
 
 
 class PreparedLoader(DataLoader[Any], ABC):
-    """Yields this rank's batches for the rest of the run's present epoch.
+    """A `DataLoader` that yields this rank's batches for the rest of the run's current epoch.
 
-    Before and after the run it yields the site's shard of the first epoch, which counts for
-    nothing. Other attributes are those of the user's loader.
+    Before and after the run it yields the site's shard of the first epoch, and these batches are
+    not counted as trained. Unknown attributes are forwarded to the user's loader.
 
     Attributes:
-        accumulate, optimizer_steps: the batches, and the optimizer's steps, in one step.
-        has_ended: the newest iteration has come to the end of its epoch.
-        has_told_length: the program has asked for `len`.
-        shown_length: what `len` gives for now, in place of the site's share.
-        cursor: of examples that only this site reads; None if any site can train them.
-        parts_per_place: the ranks' parts of which each place stands for one item.
+        accumulate, optimizer_steps: the batches, and the optimizer's steps, for each `run.step`.
+        has_ended: the latest iteration has reached the end of its epoch.
+        has_told_length: the program has called `len` on this loader.
+        shown_length: a temporary override of `len`, which is otherwise the site's share.
+        cursor: tracks the position in data that only this site reads; None if any site can train
+            the examples.
+        parts_per_place: the number of ranks' parts from which one position in the data order takes
+            an item each.
         former_cursor, former_shards_max, dealt_shards, counts_batches, examples_per_place: see
             `DataPlan`.
     """
@@ -86,7 +95,7 @@ class PreparedLoader(DataLoader[Any], ABC):
     _examples: int | None
     _drops_last: bool
     _is_by_epochs = _is_closed = _is_interleaved = _has_run = False
-    _holds_uncounted = False  # the loop has drawn a batch ahead that is of no queued step
+    _holds_uncounted = False  # the loop has prefetched a batch that belongs to no queued step
     _is_accelerate_prepared = True  # so that `accelerator.prepare` does not divide it again
 
     def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
@@ -94,9 +103,9 @@ class PreparedLoader(DataLoader[Any], ABC):
         self.site_batch = batch * run.ranks
         self._idle: list[Any] = []  # copies of the loader, which keep their persistent processes
         self._sites: dict[bool, tuple[SiteData, ...]] = {}  # by whether they are final
-        self._queue: StepQueue | None = None  # that the counts below are of
+        self._queue: StepQueue | None = None  # the queue that the counts below refer to
         self._num_drawn = self._num_trained = 0  # batches
-        self._backlogs = deque([0], _STEPS_CHECKED + 1)  # of drawn batches, after the last steps
+        self._backlogs = deque([0], _STEPS_CHECKED + 1)  # drawn minus trained, after recent steps
         self._num_empty_steps = 0
         vars(self).update(user.settings())  # Fabric's wrapper copies them from here
 
@@ -126,14 +135,14 @@ class PreparedLoader(DataLoader[Any], ABC):
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """Return nothing, for programs that save their loader: the run has its position."""
+        """Return an empty dict for programs that save their loader; the run saves the position."""
         return {}
 
     def load_state_dict(self, state: object) -> None:
-        """Do nothing; see `state_dict`."""
+        """Ignore the state, as the run itself restores the position in the data."""
 
     def saved_objects(self) -> dict[str, Any]:
-        """Return what the run adds to `state=` for this loader."""
+        """Return the stateful objects that checkpoints must include for this loader, by name."""
         return {}
 
     def close(self) -> None:
@@ -146,7 +155,7 @@ class PreparedLoader(DataLoader[Any], ABC):
         self._idle.clear()
 
     def use_epochs(self) -> None:
-        """Note that the program counts epochs, which then need a length."""
+        """Record that the program trains by epochs, so the data must have a known length."""
         self._is_by_epochs = True
 
     def check_rank(self, rank: int, ranks: int) -> None:
@@ -171,14 +180,16 @@ class PreparedLoader(DataLoader[Any], ABC):
         )
 
     def sample(self) -> DataSample | None:
-        """Return what must be equal at all sites that share the data; see `comparison`."""
+        """Return fingerprints of a few examples, to check that the sites have the same data."""
         return None
 
     def batching(self, *, is_final: bool = True) -> Batching:
-        """Return the sizes of the data and of all sites' steps. Raises `ConfigError`.
+        """Return the dataset's size and every site's batch size, after exchanging them.
+
+        Raises `ConfigError` if the data is too small for a step, or epochs need a length it lacks.
 
         Args:
-            is_final: `accumulate` is known; until then the others are assumed to have the same.
+            is_final: `accumulate` is known; until then other sites are assumed to have the same.
         """
         if is_final not in self._sites:
             self._sites[is_final] = self._run.exchange(self.site_data, is_final=is_final)
@@ -209,12 +220,15 @@ class PreparedLoader(DataLoader[Any], ABC):
         )
 
     def _agree_on_readers(self, sites: tuple[SiteData, ...]) -> tuple[int, ...]:
-        """Read a stream in a way that all these sites can, and return `Batching.readers`."""
+        """Adopt a way of reading a stream that suits all these sites' ranks and loader workers.
+
+        Returns the numbers on which the stream's order then depends (`Batching.readers`).
+        """
         return ()
 
     @property
     def prefetched_steps(self) -> int:
-        """The steps whose batches the loader's processes prepare ahead."""
+        """The number of training steps whose batches the loader prefetches."""
         loader = self._user.loader
         batches = loader.num_workers * (loader.prefetch_factor or 0) + self._user.is_wrapped
         return -(-batches // self.accumulate)
@@ -226,10 +240,10 @@ class PreparedLoader(DataLoader[Any], ABC):
         return self._num_drawn - self._num_trained >= self.accumulate
 
     def count_step(self) -> int | None:
-        """Count the oldest drawn batches as trained, and return this rank's examples in them.
+        """Count one step's oldest drawn batches as trained; return this rank's examples in them.
 
-        Returns None if they are no whole step. Raises `ConfigError` if the loop's steps do not fit
-        its batches.
+        Returns None if the loop has not drawn the batches of a whole step. Raises `ConfigError` if
+        the loop keeps stepping without batches, or draws more than `accumulate` for each step.
         """
         if not self.has_drawn_step:
             self._num_empty_steps += 1
@@ -271,6 +285,7 @@ class PreparedLoader(DataLoader[Any], ABC):
         self._run.on_draw(True)
 
     def _iterate(self) -> Iterator[Any]:
+        """Yield the batches of one epoch, or of the first epoch's preview outside the run."""
         num_previewed = 0
         if self._follow() is None:
             for batch in self._preview():
@@ -278,8 +293,8 @@ class PreparedLoader(DataLoader[Any], ABC):
                 yield batch
                 if self._follow() is not None:  # the program drew its first batch before the run
                     break
-        # A loop that looks ahead into the next epoch has yet to count its last step. Any other
-        # batches that are drawn and not counted were only looked at, and come again.
+        # A loop that prefetches into the next epoch has yet to count its last step. Any other
+        # batches that are drawn and not counted were only peeked at, and are yielded again.
         backlog = self._num_drawn - self._num_trained
         is_ahead = self.has_ended and backlog <= self._backlogs[-1] + self.accumulate
         self._num_drawn = self._num_trained + (backlog if is_ahead else 0)
@@ -289,10 +304,12 @@ class PreparedLoader(DataLoader[Any], ABC):
             self._adopt_previewed(self._queue, num_previewed)
         while (queue := self._follow()) is not None:
             step = self._next_step(queue, self._num_drawn)
-            run = queue.settings
-            is_cut = run.division.end_of(epoch or 0) > run.last_step and not self._is_by_epochs
+            settings = queue.settings
+            is_cut = (
+                settings.division.end_of(epoch or 0) > settings.last_step and not self._is_by_epochs
+            )
             if step is None and (epoch is None or is_cut):
-                # The loop looks ahead beyond the run's last step, and would fail or spin.
+                # The loop prefetches beyond the run's last step; with no batch it fails or spins.
                 for batch in self._beyond_end():
                     yield batch
                     index = (self._num_drawn - self._num_trained) // self.accumulate
@@ -300,7 +317,7 @@ class PreparedLoader(DataLoader[Any], ABC):
                         break
                 else:
                     break
-                self._holds_uncounted = True  # if the run goes on, for a lost site's places
+                self._holds_uncounted = True  # the run may go on, with a lost site's examples
                 continue
             if step is None or epoch not in (None, step.epoch):
                 break
@@ -309,22 +326,22 @@ class PreparedLoader(DataLoader[Any], ABC):
         self.has_ended = True
 
     def _follow(self) -> StepQueue | None:
-        """Return the site's queue; a new one begins at another position, with nothing drawn."""
+        """Return the site's current queue of steps, and reset the batch counts if it is new."""
         if (queue := self._run.queue()) is not self._queue:
             self._queue, self._num_drawn, self._num_trained = queue, 0, 0
             self._has_run = True
         return queue
 
     def _next_step(self, queue: StepQueue, number: int) -> QueuedStep | None:
-        """Return the step of a batch that the loop is about to draw."""
+        """Return the queued step that batch `number` belongs to, requesting more data if needed."""
         index, within = divmod(number - self._num_trained, self.accumulate)
         if index and not within:
             queue.top_up(index - 1)
         return queue.peek(index)
 
     def _draw(self, queue: StepQueue, epoch: int) -> Iterator[Any]:
-        """Yield an epoch's batches, until the queue differs from what was prefetched."""
-        number = self._num_drawn  # its own count, as the loop may begin another iteration meanwhile
+        """Yield an epoch's batches, and stop early if the queue no longer matches the prefetch."""
+        number = self._num_drawn  # a local count, as the loop may begin another iteration meanwhile
         batches = self._fetch(queue, epoch, number)
         while self._follow() is queue and number >= self._num_trained:
             self._num_drawn = number
@@ -337,7 +354,7 @@ class PreparedLoader(DataLoader[Any], ABC):
             yield batch
 
     def _ahead(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[int, QueuedStep]]:
-        """Yield the numbers of an epoch's known batches from `first` on, with their steps."""
+        """Yield `(batch number, queued step)` from batch `first` to the epoch's last known one."""
         for number in itertools.count(first):
             step = queue.peek((number - self._num_trained) // self.accumulate)
             if step is None or step.epoch != epoch:
@@ -345,20 +362,20 @@ class PreparedLoader(DataLoader[Any], ABC):
             yield number, step
 
     def _adopt_previewed(self, queue: StepQueue, count: int) -> None:
-        """Account for the batches that this iteration has yielded before the run."""
+        """Account for the `count` batches that this iteration yielded before the run started."""
 
     def _beyond_end(self) -> Iterator[Any]:
-        """Return batches for a loop that draws ahead of the run's last step."""
+        """Return extra batches for a loop that prefetches beyond the run's last step."""
         return self._preview()
 
     @abstractmethod
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
-        """Yield the steps of `_ahead`, with their batches."""
+        """Yield `(queued step, batch)` for the epoch's known batches, from number `first` on."""
 
     @abstractmethod
     def _preview(self) -> Iterator[Any]:
-        """Yield the batches with which a new run begins."""
+        """Yield the batches with which a new run would begin, for use outside the run."""
 
     @abstractmethod
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
-        """Advance the cursor over a trained step, and return this rank's examples in it."""
+        """Advance the data position past a trained step; return this rank's examples in it."""

@@ -18,7 +18,10 @@ from gossamer.notices import notify
 
 
 def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
-    """Return `run` with the ranks' parts, if their loaders differ. All ranks call this."""
+    """Detect whether the ranks' loaders yield different data, and return `run` with the result.
+
+    If they do, the run does not divide the data over the ranks again. All ranks must call this.
+    """
     sample = sample_of_loader(user)
     # Tensor-parallel processes have the same `run.rank`, and count once.
     by_rank = dict(run.of_all_ranks([run.rank, sample.model_dump_json()]))

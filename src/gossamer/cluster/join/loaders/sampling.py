@@ -1,4 +1,9 @@
-"""The keys of a map-style dataset at the places of the data order, by the user's sampler."""
+"""Maps positions in the run's data order to dataset indices, following the user's sampler.
+
+Every site, also a restarted one, must find the same index at a position, but samplers are random
+and stateful. So the libraries' own samplers are replaced by a seeded permutation, and any other is
+copied, seeded and listed for each epoch.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ _DISTRIBUTED = ("DistributedSampler", "StatefulDistributedSampler")
 
 
 def seeded(value: Any, seed: int) -> Any:
-    """Seed the global generators of the CPU, and return `value`."""
+    """Seed the global CPU RNGs of Python, NumPy and PyTorch, and return `value` unchanged."""
     random.seed(seed)
     np.random.seed(seed)
     torch.default_generator.manual_seed(seed)
@@ -38,7 +43,7 @@ def seeded(value: Any, seed: int) -> Any:
 
 @contextmanager
 def generators_kept() -> Iterator[None]:
-    """Put the global generators of the CPU back afterwards, also after an error."""
+    """Restore the states of the global CPU RNGs after the block, also after an error."""
     with torch.random.fork_rng(devices=[]), ExitStack() as stack:
         stack.callback(random.setstate, random.getstate())
         stack.callback(np.random.set_state, np.random.get_state())
@@ -46,13 +51,16 @@ def generators_kept() -> Iterator[None]:
 
 
 def stock_name(sampler: object) -> str | None:
-    """Return the library's class by which a sampler iterates; None for a custom sampler."""
+    """Return the name of the library class that provides a sampler's `__iter__`.
+
+    The libraries are PyTorch, torchdata and Accelerate. Returns None for a custom sampler.
+    """
     kind = next((base for base in type(sampler).__mro__ if "__iter__" in vars(base)), object)
     return kind.__name__ if kind.__module__.partition(".")[0] in _LIBRARIES else None
 
 
 class _SamplerCopy:
-    """A sampler's copy with newly seeded generators, which shares only its data with the original.
+    """A copy of a sampler with freshly seeded RNGs; it shares only its data with the original.
 
     Attributes:
         layers: the copy's inner samplers at any depth, and last the copy itself.
@@ -65,7 +73,7 @@ class _SamplerCopy:
         self.sampler = self._copy_layer(sampler)
 
     def at(self, epoch: int, rank: int | None) -> Any:
-        """Return the copy, set to an epoch and perhaps to another rank."""
+        """Return the copied sampler, set to `epoch` and, unless that is None, to `rank`."""
         for layer in self.layers:
             if rank is not None and {"rank", "num_replicas"} <= _fields(layer).keys():
                 layer.rank = rank
@@ -74,7 +82,10 @@ class _SamplerCopy:
         return self.sampler
 
     def position(self) -> object:
-        """Return a value that changes if the copy moves on, as it may with any live iterator."""
+        """Return a value that changes if iterating the sampler changes its internal state.
+
+        A sampler that holds a live iterator always counts as changed.
+        """
         if any(isinstance(part, Iterator) for part in self._copies.values()):
             return object()
         return [_position(part) for layer in self.layers for part in _fields(layer).values()]
@@ -118,7 +129,7 @@ def _fields(value: object) -> dict[str, Any]:
 
 
 def _is_layer(part: object) -> bool:
-    """Return whether a sampler's attribute iterates or draws numbers, and is no data."""
+    """Return whether a sampler's attribute is an inner sampler or RNG holder, and not data."""
     if hasattr(type(part), "__getitem__") or isinstance(part, IOBase | ModuleType | type):
         return False
     fields = _fields(part).values()
@@ -126,7 +137,7 @@ def _is_layer(part: object) -> bool:
 
 
 def _position(part: Any) -> int:
-    """Return a hash of the numbers in an attribute, which a shuffle does not change."""
+    """Return an order-independent hash of the numbers in a sampler's attribute."""
     if isinstance(part, list | dict | deque | set):
         return len(part) + sum(map(_position, part.values() if isinstance(part, dict) else part))
     if type(part) is np.ndarray and part.dtype.kind in "biu":
@@ -141,7 +152,10 @@ def replicas_of(sampler: Any) -> int:
 
 
 def draws_share(user: UserLoader, ranks: int) -> bool:
-    """Return whether each rank draws its share of an epoch at random, which one seed would hide."""
+    """Return whether a random sampler draws just `len(dataset) / ranks` examples an epoch.
+
+    Each rank then has its own random share, which comparing the ranks under one seed would hide.
+    """
     sampler = getattr(user.loader.batch_sampler, "sampler", None)
     if stock_name(sampler) not in _RANDOM or not isinstance(user.dataset, Sized):
         return False
@@ -150,7 +164,7 @@ def draws_share(user: UserLoader, ranks: int) -> bool:
 
 
 def spare_copy(source: Any) -> Any:
-    """Return a copy of a stream, a sampler or their holder, whose reading leaves `source` as it is.
+    """Return a copy of a stream, sampler or loader that can be read without advancing `source`.
 
     Raises `ConfigError` if `source` reads from an open file, or from a similar object.
     """
@@ -168,34 +182,36 @@ def spare_copy(source: Any) -> Any:
 
 
 def sampler_at(sampler: Any, epoch: int, seed: int, rank: int | None = None) -> Any:
-    """Return a copy of a sampler that is seeded for an epoch, and perhaps for another rank."""
+    """Return a freshly seeded copy of a sampler, set to `epoch` and, if given, to `rank`."""
     return _SamplerCopy(sampler, seed).at(epoch, rank)
 
 
 class EndlessSampler(ConfigError):
-    """A sampler that has a `__len__` and no end."""
+    """Raised for a sampler that has a `__len__` but never stops yielding."""
 
 
 def _one_pass(sampler: Any) -> list[Any]:
-    """Return a sampler's items. Raises `EndlessSampler`."""
-    most = 4 * len(sampler) + 100_000  # a length may be an estimate, or that of one rank
-    if most >> 31 or len(items := list(itertools.islice(sampler, most))) == most:
+    """Return a list of a sampler's items. Raises `EndlessSampler` if it does not stop."""
+    limit = 4 * len(sampler) + 100_000  # a length may be an estimate, or that of one rank
+    if limit >> 31 or len(items := list(itertools.islice(sampler, limit))) == limit:
         raise EndlessSampler(f"run.prepare: the loader's {type(sampler).__name__} does not end")
     return items
 
 
 class Sampling:
-    """An epoch's *items*: indices, or whole batches if the loader does not form them as usual.
+    """Maps positions in the run's data order to the items that the user's sampler would yield.
 
-    Stock samplers are replaced by a permutation that needs no memory. Any other is listed for each
-    epoch, with the same seed at all sites. One that keeps a position of its own goes through all
-    earlier epochs first, so that a restarted site has the same list.
+    An *item* is a dataset index, or a whole batch of them with a custom batch sampler. Stock
+    samplers are replaced by a permutation that needs no memory. Any other is listed for each epoch,
+    with the same seed at all sites. A stateful one first goes through all earlier epochs, so that a
+    restarted site has the same list.
 
     Args:
-        part: varies the seed of a rank's own part; None: the ranks' known division is undone.
+        part: identifies this rank's own part of the data, and varies the seed. With None, a known
+            division over ranks, such as a DistributedSampler's, is undone.
 
     Attributes:
-        batch: items in a rank's batch.
+        batch: the number of items in a rank's batch.
     """
 
     def __init__(self, user: UserLoader, seed: int, part: int | None = None) -> None:
@@ -229,12 +245,19 @@ class Sampling:
             raise ConfigError("run.prepare: the loader has no examples; give it at least one")
 
     def examples_per_item(self) -> float:
-        """Return the mean size of the first items, without a short last one; 0 if it is unknown."""
+        """Return the mean number of examples in the sampler's first items; 0 if unknown.
+
+        The epoch's last item is left out, as it may be a short batch.
+        """
         keys = [self.key([place], 1, 1) for place in range(min(100, self.length - 1) or 1)]
         return sum(len(key) for key in keys if isinstance(key, list)) / len(keys)
 
     def key(self, places: Sequence[int], stride: int, block: int) -> Any:
-        """Return what the dataset is asked for in the batch of these places; see `strided`."""
+        """Return the dataset indices of the batch at these positions in the data order.
+
+        Without automatic batching the result is a single item. `stride` and `block` interleave the
+        sites' shards unless the order is a computed shuffle; see `strided`.
+        """
         items = []
         for place in places:
             if self._shuffles:
@@ -252,6 +275,7 @@ class Sampling:
         return items if self.is_batched else items[0]
 
     def _listed(self, epoch: int) -> Sequence[Any]:
+        """Return an epoch's items from a cache, first replaying a stateful sampler up to it."""
         while epoch not in self._lists:
             number = epoch
             if self._moved:
@@ -261,7 +285,10 @@ class Sampling:
         return self._lists[epoch]
 
     def _list(self, epoch: int) -> Sequence[Any]:
-        """Return an epoch's items; those of all ranks in turn, if the sampler divides them."""
+        """Run copies of the sampler for one epoch, and return their items.
+
+        If the sampler divides the data over ranks, the batches of all ranks are interleaved.
+        """
         seed = shuffled(epoch, 1 << 32, self._seed)
         ranks = replicas_of(self._sampler) if self._is_whole else 1
         samplers = (self._moved if epoch else []) or [self._sampler] * ranks

@@ -1,4 +1,8 @@
-"""The prepared loader of a stream whose shards the run hands out."""
+"""Divides a sharded stream over the sites, so that each downloads only the shards it trains.
+
+The coordinator grants ranges of positions (*places*) within shards, and each rank's readers open
+just those shards. A *slot* is the range of positions of one shard in one pass over the stream.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +24,19 @@ from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.stream_places import RankReport, StreamSupply
 
 _STEPS_HELD_MAX = 256  # each grant costs a round trip
-_PARTS_LEAST = 16  # into which grants cut the rest of a run, so that a slow site trains its last
-# With fewer, the readers of a few sites would open most of the stream at once, out of its order.
+_PARTS_LEAST = 16  # a site holds at most 1/16 of the remaining steps, so a slow one can finish
+# With fewer shards, a few sites' readers would open most of the stream at once, out of its order.
 # The limits are fixed, so that a run keeps its division when its sites change.
 _SHARDS_LEAST = 32  # and as many groups, if their order matters
 _SHUFFLED_LEAST = 8  # groups of shuffled shards
 
 
 def group_shards(shards: Shards | None, user: UserLoader, run: LoaderRun) -> str | None:
-    """Form the groups of a stream's shards, or return why each site has to read all of it."""
+    """Decide how many shards a reader mixes at once, and store that in `shards.in_group`.
+
+    Returns None if the stream can be divided by shards, and else the reason why every site has to
+    read all of it.
+    """
     if shards is None:
         return f"its class {type(user.dataset).__name__} has no shards that Gossamer knows"
     if obstacle := shards.obstacle():
@@ -46,8 +54,8 @@ def group_shards(shards: Shards | None, user: UserLoader, run: LoaderRun) -> str
     return None
 
 
-def _choose(shards: Shards, seed: int, stride: int, slot: int) -> tuple[int, int]:
-    """Return the shard of a slot, and the seed of its shuffles."""
+def _shard_and_seed(shards: Shards, seed: int, stride: int, slot: int) -> tuple[int, int]:
+    """Return the shard index and the shuffle seed for `slot`, which is `pass * shards + n`."""
     count = shards.count
     is_in_order = shards.is_in_order and (slot < count or not shards.is_shuffled)
     index = strided(slot, count, stride) if is_in_order else shuffled(slot, count, seed)
@@ -55,9 +63,10 @@ def _choose(shards: Shards, seed: int, stride: int, slot: int) -> tuple[int, int
 
 
 class ShardLoader(StreamLoader):
-    """Reads the places that the site is granted; see `order.stream_places`.
+    """The prepared loader of a sharded stream; it reads only the ranges granted to this site.
 
-    A run that began with cursors has no supply of places, and reads as a `StreamLoader`.
+    See `order.stream_places`. A run that began with a fixed part of the stream for each site gets
+    no grants, and reads as a `StreamLoader` does.
     """
 
     def __init__(self, user: UserLoader, run: LoaderRun, shards: Shards) -> None:
@@ -66,7 +75,7 @@ class ShardLoader(StreamLoader):
         # litdata's chunks were never grouped, and those of its mixtures cannot be opened.
         self.former_shards_max = 0 if shards.library == "litdata" else shards.count
         self.cursor, self.former_cursor = None, self.cursor
-        self._supply: StreamSupply | None = None  # that the readers and batches are of
+        self._supply: StreamSupply | None = None  # the source of grants for the current readers
         self._readers: ShardReaders | None = None
         self._batches: dict[int, tuple[Ranges, Any]] = {}  # by number, until they are trained
         self._newest: list[Any] = []
@@ -96,11 +105,12 @@ class ShardLoader(StreamLoader):
             yield step, self._shards.finish(self._batches[number][1])
 
     def _begin(self, queue: StepQueue, supply: StreamSupply) -> None:
+        """Start new shard readers, and skip the examples that a rollback has left to skip."""
         run, shards = self._run, self._shards
         if not queue.settings.division.version:
             shards.use_former_order()
             shards.form_groups(queue.settings.shards, processes=1)
-        choose = partial(_choose, shards, run.seed, queue.settings.division.stride)
+        choose = partial(_shard_and_seed, shards, run.seed, queue.settings.division.stride)
         seed = hash((run.seed, run.site, run.rank, queue.settings.step))
         self._supply, self._batches = supply, {}
         self._readers = ShardReaders(shards, choose, self._user.loader, seed)
@@ -108,12 +118,15 @@ class ShardLoader(StreamLoader):
             self._read(queue, 0)
 
     def _read(self, queue: StepQueue, number: int) -> Any:
-        """Return the rank's next batch. The ranks ask for places together, until each has one."""
-        readers, size, run = self._readers, self._shards.batch, queue.settings
+        """Return this rank's next batch, requesting more of the stream as needed.
+
+        The ranks exchange their requests together, and repeat that until each has a batch.
+        """
+        readers, size, settings = self._readers, self._shards.batch, queue.settings
         assert readers is not None and self._supply is not None
-        steps_left = run.last_step - queue.step
+        steps_left = settings.last_step - queue.step
         wanted = self._steps_to_hold(queue) * self.accumulate - (number - self._num_trained)
-        prefetched = run.prefetched * self.accumulate * size
+        prefetched = settings.prefetched * self.accumulate * size
         places, batch, all_have_batches = NONE, None, False
         while not all_have_batches:
             if not places:
@@ -124,16 +137,16 @@ class ShardLoader(StreamLoader):
                 self._run.rank, places.spans, readers.take_ends(), readers.wishes(missing), is_short
             )
             granted, all_have_batches = self._supply.exchange(
-                report, steps_left * sum(run.division.batching.sizes)
+                report, steps_left * sum(settings.division.batching.sizes)
             )
             readers.add(granted)
         return batch
 
     def _steps_to_hold(self, queue: StepQueue) -> int:
-        """Return the steps to have places for; near the run's end only those that are certain."""
-        run = queue.settings
-        likely = min(_STEPS_HELD_MAX, (run.last_step - queue.step) // _PARTS_LEAST)
-        most = max(likely, GRANT_STEPS_MAX + 2 * run.prefetched)
+        """Return for how many steps ahead to reserve data; near the run's end, only queued ones."""
+        settings = queue.settings
+        likely = min(_STEPS_HELD_MAX, (settings.last_step - queue.step) // _PARTS_LEAST)
+        most = max(likely, GRANT_STEPS_MAX + 2 * settings.prefetched)
         return next((count for count in range(likely, most) if queue.peek(count) is None), most)
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
@@ -144,6 +157,6 @@ class ShardLoader(StreamLoader):
         return self._shards.batch * self.accumulate
 
     def _preview(self) -> Iterator[Any]:
-        if self._newest and self._queue is not None:  # a look beyond the end needs no download
+        if self._newest and self._queue is not None:  # so prefetching downloads nothing more
             return map(self._shards.finish, itertools.cycle(self._newest))
         return super()._preview()

@@ -1,4 +1,9 @@
-"""A rank's readers of shards: its loader processes, or itself."""
+"""Reads given ranges of a sharded stream in a rank's loader workers.
+
+A library's own iteration would decide by itself which worker reads which shard. Here each *reader*
+(a loader worker, or the rank itself if it has none) is sent the positions to read, and reports
+where shards end, which is not known in advance.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +31,12 @@ _SETTINGS = ("prefetch_factor", "multiprocessing_context", "pin_memory", "timeou
 
 
 class _Result(NamedTuple):
-    """The places that a reader has found, and the first place beyond each shard that has ended.
+    """A reader's answer to a request for positions in a sharded stream.
 
-    The `content` is a batch, or a list of the examples if they are too few for one.
+    Attributes:
+        found: the requested positions that have an example.
+        content: their batch, or a list of the examples if they are too few for one.
+        ends: the first position beyond each shard that has ended.
     """
 
     found: Ranges
@@ -37,7 +45,10 @@ class _Result(NamedTuple):
 
 
 class _Reader(Dataset[_Result]):
-    """Reads on in one shard, and opens another when a place lies elsewhere."""
+    """A dataset indexed by stream positions, which reads sequentially within the open shard.
+
+    It opens a shard anew when a position lies in another shard, or before the current position.
+    """
 
     def __init__(self, shards: Shards, choose: Callable[[int], tuple[int, int]]) -> None:
         self._shards, self._choose = shards, choose
@@ -80,7 +91,7 @@ class _Reader(Dataset[_Result]):
 
 
 def shards_in(user: UserLoader) -> Shards | None:
-    """Return the shards of a loader's stream; None if its library is not known."""
+    """Return a `Shards` adapter for a loader's stream; None if its library is not supported."""
     if is_of(user.dataset, "datasets", "IterableDataset"):
         return DatasetsShards(user)
     if is_of(user.dataset, "webdataset", "DataPipeline"):
@@ -90,7 +101,10 @@ def shards_in(user: UserLoader) -> Shards | None:
 
 
 def measure_group_size(shards: Shards, loader: DataLoader[Any]) -> int:
-    """Call `Shards.group_size` where the program reads, as a stream may need its process."""
+    """Return how many shards the stream mixes at once (`Shards.group_size`).
+
+    It runs in a loader worker if the user's loader has any, as the stream may depend on that.
+    """
     with generators_kept():
         return int(*_load([shards], [0], loader, min(1, loader.num_workers), Shards.group_size))
 
@@ -98,7 +112,7 @@ def measure_group_size(shards: Shards, loader: DataLoader[Any]) -> int:
 def _load(
     dataset: Any, tasks: Any, like: DataLoader[Any], processes: int, convert: Any, *, seed: int = 0
 ) -> Iterator[Any]:
-    """Return the tasks' results, from processes that are set up `like` the user's loader's."""
+    """Yield `convert(dataset[task])` for each task, from a `DataLoader` configured as `like`."""
     loader = DataLoader(
         dataset,
         batch_size=None,
@@ -114,7 +128,10 @@ def _load(
 
 
 def _begin_process(stream: object, user_init: Callable[[int], None] | None, index: int) -> None:
-    """Run the user's `worker_init_fn`, and keep the library from dividing shards again."""
+    """Run the user's `worker_init_fn`, then make this loader worker appear to be the only one.
+
+    The stream's library then does not divide the shards over the workers again.
+    """
     set_private(loader_process, "_worker_info", info := copy.copy(get_worker_info()))
     object.__setattr__(info, "dataset", stream)
     if user_init is not None:
@@ -124,20 +141,25 @@ def _begin_process(stream: object, user_init: Callable[[int], None] | None, inde
 
 
 def _in_turn(tasks: Sequence[deque[Ranges]], sent: deque[tuple[int, Ranges]]) -> Iterator[Ranges]:
-    """Yield a task of each reader in turn, which is how a loader feeds its processes."""
+    """Yield the readers' tasks round-robin, as a `DataLoader` assigns them to its workers.
+
+    A reader without tasks gets an empty one. Each task is also recorded in `sent`.
+    """
     for reader, waiting in itertools.cycle(enumerate(tasks)):
         sent.append((reader, waiting.popleft() if waiting else NONE))
         yield sent[-1][1]
 
 
 class ShardReaders:
-    """The readers of a rank, with the settings of the user's loader.
+    """A rank's pool of loader workers, which turn granted stream positions into batches.
+
+    The workers have the settings of the user's loader.
 
     Args:
-        choose: returns the arguments of `Shards.open` for a slot.
+        choose: maps a slot (one shard in one pass) to the arguments of `Shards.open`.
 
     Attributes:
-        held: the number of places that were granted, and are in no batch yet.
+        held: the number of positions that were granted, and are in no batch yet.
     """
 
     def __init__(
@@ -151,14 +173,17 @@ class ShardReaders:
         self._shards, self._choose, self._loader, self._seed = shards, choose, loader, seed
         self._tasks = [deque[Ranges]() for _ in range(max(1, loader.num_workers))]
         self._after: list[int | None] = [None] * len(self._tasks)
-        self._odd: list[tuple[int, Any]] = []  # places and examples that have filled no batch
+        self._odd: list[tuple[int, Any]] = []  # positions and examples of incomplete batches
         self._ends: list[int] = []
         self._known_ends = deque[int](maxlen=len(self._tasks))
         self._sent: deque[tuple[int, Ranges]] = deque()  # readers and tasks without results yet
         self._results: Iterator[_Result] | None = None
 
     def wishes(self, count: int) -> list[tuple[int | None, int]]:
-        """Return each `ReaderRequest`, such that `count` more places even out the readers' work."""
+        """Divide a request for `count` more examples over the readers, to even out their work.
+
+        Returns `(end of its last grant, number of examples)` for each reader; see `ReaderRequest`.
+        """
         batch, counts = self._shards.batch, [0] * len(self._tasks)
         loads = [len(waiting) for waiting in self._tasks]
         for left in range(count, 0, -batch):
@@ -168,7 +193,7 @@ class ShardReaders:
         return list(zip(self._after, counts, strict=True))
 
     def add(self, granted: Sequence[Ranges]) -> None:
-        """Give each reader its places."""
+        """Queue the stream positions granted to each reader, in tasks of one batch each."""
         for reader, places in enumerate(granted):
             if places:
                 self._tasks[reader] += places.chunks(self._shards.batch)
@@ -176,12 +201,12 @@ class ShardReaders:
                 self.held += len(places)
 
     def take_ends(self) -> list[int]:
-        """Return the first place beyond each shard that has ended since the last call."""
+        """Return the end positions (exclusive) of the shards that ended since the last call."""
         ends, self._ends = self._ends, []
         return ends
 
     def next_batch(self) -> tuple[Ranges, Any]:
-        """Return a full batch after its places, which are none if too few are held."""
+        """Return `(positions, batch)` of the next full batch; `(NONE, None)` if too few remain."""
         size = self._shards.batch
         while len(self._odd) < size <= self.held:
             results, self._results = self._results, None  # after an error, reading begins again
@@ -203,6 +228,7 @@ class ShardReaders:
         return places, self._shards.collate([example for _, example in taken])
 
     def _start(self) -> Iterator[_Result]:
+        """Start the loader workers, after queueing again any tasks that have no result yet."""
         while self._sent:
             index, task = self._sent.pop()
             self._tasks[index].appendleft(task)
@@ -210,7 +236,10 @@ class ShardReaders:
         return _load(reader, tasks, self._loader, self._loader.num_workers, tuple, seed=self._seed)
 
     def _end_shard(self, end: int) -> None:
-        """Drop the tasks beyond a shard's end. Raises `ConfigError` if no shard has examples."""
+        """Record a shard's end, and drop the queued positions beyond it.
+
+        Raises `ConfigError` if no shard has any examples.
+        """
         if end not in self._known_ends:  # prefetched tasks find it again
             self._known_ends.append(end)
             self._ends.append(end)

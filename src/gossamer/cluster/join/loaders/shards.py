@@ -1,7 +1,8 @@
-"""Running a pipeline on each shard saves downloads, and can change its examples and their mixture.
+"""Opens single shards of a Hugging Face `datasets` or litdata stream, where that is safe.
 
-So a stream is divided by shards only if its source and all stages are listed as safe, and each
-reader opens a *group* of as many shards as the program mixes. `web_shards` has WebDataset's list.
+Running a pipeline on each shard saves downloads, but can change its examples and their mixture. So
+a stream is divided by shards only if its source and all stages are listed as safe, and each reader
+opens a *group* of as many shards as the program mixes. `web_shards` does the same for WebDataset.
 """
 
 from __future__ import annotations
@@ -19,17 +20,20 @@ from gossamer.cluster.join.loaders.streams import length_of, stages_of, unsplit
 from gossamer.cluster.join.loaders.user_loader import UserLoader, is_of, shallow_copy
 from gossamer.utils.private import set_private
 
-_MARGIN = 8  # a buffer runs empty at a group's end, so a group is so many buffers, or shards more
+# A shuffle buffer drains at the end of each group. So a group holds this many times the buffer's
+# examples, or the buffer's examples plus this many shards, whichever is less.
+_MARGIN = 8
 
 
 class Shards(ABC):
-    """A stream of a known library, which can be read in `count` groups of shards.
+    """An adapter that reads a library's stream as `count` independent groups of shards.
 
     Attributes:
         batch, examples: the examples in a rank's batch, and in an epoch if that is known.
         buffer, interleaved: the examples in the shuffle buffers, and the shards that feed them.
-        is_shuffled, is_in_order: the program shuffles the shards; the groups have that order.
-        is_split: WebDataset or litdata gives each rank other shards, which `open` does not.
+        is_shuffled: the program shuffles the shards.
+        is_in_order: the groups' indices already follow the program's order of shards.
+        is_split: WebDataset or litdata gives each rank different shards, which `open` does not.
     """
 
     library: str
@@ -56,7 +60,10 @@ class Shards(ABC):
         return part and f"its {part} may give other examples on single shards"
 
     def group_size(self) -> int:
-        """Return the number of shards that a reader mixes. This reads the start of one shard."""
+        """Return how many shards a reader must open together to keep the stream's shuffling.
+
+        This reads the start of one shard, to estimate the shards' length.
+        """
         seeded(None, 0)  # so that all sites count the same after a random filter
         shards = (self.open(index, 0) for index in range(self.count if self.buffer else 0))
         lengths = (sum(1 for _ in itertools.islice(s, _MARGIN * self.buffer)) for s in shards)
@@ -64,11 +71,14 @@ class Shards(ABC):
         return max(self.interleaved, math.ceil(min(_MARGIN * in_buffer, _MARGIN + in_buffer)))
 
     def form_groups(self, groups: int, processes: int) -> None:
-        """Set `count`, which is less than `groups` if a batch mixes several loader processes."""
+        """Set `count`, the number of shard groups, to `groups`.
+
+        A subclass sets fewer if the program's batches mix the output of several loader workers.
+        """
         self.count = groups
 
     def use_former_order(self) -> None:
-        """Order the shards as runs do that began up to 0.6.0."""
+        """Switch to the order of shards that runs begun with release 0.6.0 or earlier use."""
         self.is_in_order = not self.is_shuffled
 
     def collate(self, examples: list[Any]) -> Any:
@@ -76,20 +86,20 @@ class Shards(ABC):
         return self._collate(examples if self._is_batched else examples[0])
 
     def finish(self, batch: Any) -> Any:
-        """Return a batch after what the user's loader does to it in the loop's process."""
+        """Apply the pipeline's last stages, which run in the main process, to a batch."""
         return batch
 
     @abstractmethod
     def open(self, index: int, seed: int) -> Iterable[Any]:
-        """Return a group's examples, in an order that depends only on the seed."""
+        """Return the examples of shard group `index`, in an order that depends only on `seed`."""
 
     @abstractmethod
     def names(self) -> list[Any]:
-        """Return what tells the shards apart, without a download."""
+        """Return values that identify the shards, such as their URLs, without downloading any."""
 
     @abstractmethod
     def _unsafe_parts(self) -> Iterator[str]:
-        """Yield the stages and arguments that are not known to be safe."""
+        """Yield the names of pipeline stages and arguments not known to be safe on one shard."""
 
 
 def _kind(stage: Any) -> str:
@@ -99,7 +109,7 @@ def _kind(stage: Any) -> str:
 
 
 def _without_repeat(stage: Any) -> Any:
-    """Return a stage of a `datasets` stream without `repeat`, which the run's passes replace."""
+    """Return a `datasets` pipeline without `repeat` stages, as the run repeats the data."""
     if hasattr(stage, "ex_iterable"):
         stage = copy.copy(stage)
         stage.ex_iterable = _without_repeat(stage.ex_iterable)
@@ -125,7 +135,7 @@ class DatasetsShards(Shards):
     def _unsafe_parts(self) -> Iterator[str]:
         if self._stream._starting_state_dict:
             yield "`load_state_dict`"
-        is_mixed = False  # by a later stage, as the last one comes first
+        is_mixed = False  # a later stage shuffles; the stages are listed from last to first
         for stage in self._stages:
             match kind := _kind(stage):
                 case "" | "Arrow" | "Formatted" | "SelectColumnsIterable":  # the first are sources
@@ -142,7 +152,7 @@ class DatasetsShards(Shards):
                     yield "interleaving" if "Cycling" in kind else f"stage {kind}"
 
     def open(self, index: int, seed: int) -> Any:
-        # A shuffle that interleaves reads shards together that are equally far apart.
+        # An interleaving shuffle reads evenly spaced shards together, so its groups are strided.
         is_contiguous = self.is_in_order and self.interleaved == 1
         group = self._stream.shard(self.count, index, contiguous=is_contiguous)
         group.set_epoch(seed)
@@ -159,7 +169,7 @@ class DatasetsShards(Shards):
 
 
 class LitShards(Shards):
-    """The chunks of a litdata stream, whose shuffle mixes examples only within a chunk."""
+    """The chunks of a litdata stream, as shards; litdata mixes examples only within a chunk."""
 
     library, tested = "litdata", ("0.2.78",)
 

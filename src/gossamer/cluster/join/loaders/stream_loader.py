@@ -1,4 +1,8 @@
-"""The prepared loader of a stream."""
+"""Reads a stream of which each rank has a fixed part, without help from other sites.
+
+This serves where no other site can take over the examples, as with a site's own data. The site's
+position is a count of the examples that it has read (`Cursor`).
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from gossamer.order.queue import QueuedStep, StepQueue
 
 
 class StreamLoader(PreparedLoader):
-    """Reads on in the rank's part of a stream, which begins again whenever it ends."""
+    """The prepared loader that reads this rank's fixed part of a stream, restarting at its end."""
 
     def __init__(
         self, user: UserLoader, run: LoaderRun, shards: Shards | None, *, shard: bool
@@ -65,11 +69,11 @@ class StreamLoader(PreparedLoader):
             yield step, self.batch_at(queue, number)
 
     def stand_in_for(self, loader: PreparedLoader) -> None:
-        """Take over the counts of the loader that the loop iterates."""
+        """Copy the batch counters of `loader`, which delegates its reading to this loader."""
         self.accumulate, self._num_trained = loader.accumulate, loader._num_trained
 
     def batch_at(self, queue: StepQueue, number: int) -> Any:
-        """Return a batch by its number since the queue's beginning."""
+        """Return the batch at index `number`, counted from the position where `queue` began."""
         self._stream.has_safe_shards |= not queue.settings.division.version  # as up to 0.6.0
         return self._stream.batch(queue.settings.read // self._cursor_batch + number)
 

@@ -1,7 +1,8 @@
-"""A rank's part of a stream, as numbered batches that go on from pass to pass.
+"""Finds a rank's batch by its index in a stream, so that reading can resume after a restart.
 
-A stream is an `IterableDataset`, or a sampler without a length. A position is found by reading up
-to it: from the start, which also restores a shuffle buffer, or from a *bookmark*, a saved state.
+A stream is an `IterableDataset`, or a sampler without a length, and cannot seek. A batch is found
+by reading up to it: from the start, which also restores a shuffle buffer, or from a *bookmark*, a
+saved `state_dict`. The indices continue from one pass over the data to the next.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ from gossamer.notices import notify, notify_once
 from gossamer.utils.private import set_private
 
 BOOKMARK_EVERY = 1000  # batches
-_UNEVEN_SHARDS_MIN = 8  # for each reader; with fewer, one more shard is too unequal a part
-_KEPT = 4  # batches that a loop may look at and draw again
+_UNEVEN_SHARDS_MIN = 8  # shards for each reader; with fewer, one extra shard is too uneven
+_KEPT = 4  # recent batches that are cached, as a loop may peek at them and draw them again
 
 
 def length_of(data: Any) -> int | None:
@@ -35,13 +36,13 @@ def length_of(data: Any) -> int | None:
 
 
 class _Strided(IterableDataset[Any]):
-    """Every `count`th item of an iterable."""
+    """Every `count`th item of an iterable, starting at item `index`."""
 
     def __init__(self, whole: Any, index: int, count: int) -> None:
         self._whole, self._index, self._count = whole, index, count
 
     def __iter__(self) -> Iterator[Any]:
-        # Loader processes begin at different readers, who thus share their odd items.
+        # Each loader worker starts at another offset, which spreads the leftover items evenly.
         process = get_worker_info()
         first = (self._index + (0 if process is None else process.id)) % self._count
         return itertools.islice(self._whole, first, None, self._count)
@@ -60,7 +61,7 @@ class _Strided(IterableDataset[Any]):
 
 
 class Stream:
-    """Reads one part of a user's stream.
+    """Reads this rank's part of a user's stream, and returns its batches by index.
 
     Attributes:
         has_rank_parts: the program has divided the stream over the ranks already.
@@ -72,7 +73,7 @@ class Stream:
     def __init__(self, user: UserLoader, run: LoaderRun, *, shard: bool) -> None:
         self._user, self._seed = user, run.seed
         self._parts = [(run.site, run.sites if shard else 1), (run.rank, run.ranks)]
-        # A newcomer reads a planned site's part, so it takes the shuffles of far later passes.
+        # An added site reads a planned site's part, so it uses the shuffles of far later passes.
         self._first_epoch = shard * (run.site // run.sites) << 16
         self._layout = str((self._parts, user.batch, user.loader.num_workers))
         self._batches: Iterator[Any] | None = None
@@ -82,7 +83,7 @@ class Stream:
 
     @property
     def has_bookmarks(self) -> bool:
-        """Return whether the stream's state can be read in this process."""
+        """Return whether the stream's position can be saved, by a `state_dict` in this process."""
         user = self._user
         is_stateful = hasattr(user.dataset, "state_dict") and not user.is_map_style
         is_reached = not user.loader.num_workers or hasattr(user.loader, "state_dict")
@@ -90,15 +91,18 @@ class Stream:
         return is_stateful and is_reached and is_plain
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the bookmarks."""
+        """Return the stream's saved positions (bookmarks), keyed by how the stream is divided."""
         return {self._layout: list(self._bookmarks.items())}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take the bookmarks, unless the stream was divided in another way."""
+        """Load saved stream positions, unless the stream was divided differently at the time."""
         self._bookmarks = dict(state.get(self._layout, ()))
 
     def batch(self, number: int) -> Any:
-        """Return a batch by its number. Raises `ConfigError` if this part is empty."""
+        """Return batch `number`, by reading on, or again from a saved position or the start.
+
+        Raises `ConfigError` if this rank's part of the stream is empty.
+        """
         if self._batches is None or number < self._next - len(self._recent):
             self._next = max((at for at in self._bookmarks if at <= number), default=0)
             self._batches = self._read(*self._bookmarks.get(self._next, (0, None)))
@@ -117,11 +121,11 @@ class Stream:
         return self._recent[number - self._next]
 
     def close(self) -> None:
-        """Drop the present pass, which ends its loader processes."""
+        """Drop the running iterator, which ends its loader workers."""
         self._batches = None
 
     def first_pass(self) -> Iterator[Any]:
-        """Return the batches of the first pass, without a change of position."""
+        """Return a separate iterator over the first pass's batches; the position is unchanged."""
         return iter(self._loader(self._part()))
 
     def _read_until(self, number: int) -> None:
@@ -153,7 +157,10 @@ class Stream:
             state = None
 
     def _mark(self, pass_number: int, stateful: Any) -> None:
-        """Add a bookmark. The one before stays, as the loop may not have trained this far."""
+        """Save the stream's `state_dict` as a bookmark from which reading can resume.
+
+        The previous bookmark is kept too, as the loop may not have trained this far.
+        """
         try:
             state = encode_state(stateful.state_dict())
         except (TypeError, ValueError) as error:
@@ -185,7 +192,7 @@ class Stream:
         user, seed = self._user, self._seed
         if user.of_library is not None:
             return part
-        if user.is_map_style or not isinstance(part, _Strided):  # or readers shuffle alike
+        if user.is_map_style or not isinstance(part, _Strided):  # strided parts share a seed
             for index, _ in self._parts[: 1 if self.has_rank_parts else 2]:
                 seed = seed << 16 | index
         if user.is_map_style:
@@ -198,7 +205,7 @@ class Stream:
 
 
 def stages_of(stage: Any) -> Iterator[Any]:
-    """Yield a stage of a `datasets` stream, and all that it reads from."""
+    """Yield a stage of a Hugging Face `datasets` stream, and all stages upstream of it."""
     yield stage
     inner = getattr(stage, "ex_iterable", None)
     for source in getattr(stage, "ex_iterables", ()) if inner is None else [inner]:
@@ -206,7 +213,10 @@ def stages_of(stage: Any) -> Iterator[Any]:
 
 
 def set_pass(stream: Any, number: int) -> None:
-    """Reshuffle a stream for a pass, unless a stage picks or labels examples by their position."""
+    """Call a stream's `set_epoch(number)`, so that it reshuffles for that pass.
+
+    This is skipped if a stage selects or labels examples by their position, as `take` does.
+    """
     stream = stream._whole if isinstance(stream, _Strided) else stream
     is_by_position = any(
         getattr(stage, "with_indices", False)
@@ -219,12 +229,15 @@ def set_pass(stream: Any, number: int) -> None:
 
 
 def nodes_of(stream: Any) -> int:
-    """Return the parts into which `datasets.distributed.split_dataset_by_node` has cut a stream."""
+    """Return the `world_size` with which `split_dataset_by_node` has split a stream; else 1."""
     return getattr(getattr(stream, "_distributed", None), "world_size", 1)
 
 
 def declared_length(stream: Any) -> int | None:
-    """Return the examples that the metadata of a `datasets` stream has, before any filter."""
+    """Return the number of examples in a `datasets` stream's metadata; None if not stated.
+
+    Filters are not taken into account.
+    """
     splits = getattr(getattr(stream, "info", None), "splits", None) or {}
     return getattr(splits.get(str(getattr(stream, "split", ""))), "num_examples", 0) or None
 
@@ -237,5 +250,5 @@ def unsplit(stream: Any) -> Any:
 
 
 def in_turn(parts: Sequence[Iterable[Any]]) -> Iterator[Any]:
-    """Yield an item of each part in turn, until all parts have ended."""
+    """Interleave the iterables round-robin, until all of them are exhausted."""
     return (item for turn in itertools.zip_longest(*parts) for item in turn if item is not None)

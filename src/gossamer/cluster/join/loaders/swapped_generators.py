@@ -1,6 +1,7 @@
-"""A second state of the CPU's global generators, for an iterable that shuffles with them.
+"""Gives an iterable that shuffles with the global CPU RNGs a private state of them.
 
-The loop's state differs between sites and restarts, and the iterable's order must not.
+The iterable's order must be the same at all sites and after restarts, but the training loop's RNG
+state is not. So the private state is swapped in while the iterable is read.
 """
 
 from __future__ import annotations
@@ -20,16 +21,16 @@ def _states() -> tuple[Any, Any, torch.Tensor]:
 
 
 def generator_checksums() -> list[int]:
-    """Return a number for the state of each generator: Python's, NumPy's and PyTorch's."""
+    """Return checksums of the states of the global RNGs of Python, NumPy and PyTorch (CPU)."""
     of_python, of_numpy, of_torch = _states()
     return [zlib.crc32(repr(state).encode()) for state in (of_python, of_numpy, of_torch.tolist())]
 
 
 class SwappedGenerators:
-    """Holds the states that are not in place.
+    """A private state of the global CPU RNGs, which is swapped in while data is read.
 
     Args:
-        seeds: in the order of `generator_checksums`; None leaves the generators alone.
+        seeds: for the RNGs of Python, NumPy and PyTorch; None disables seeding and swapping.
     """
 
     def __init__(self, seeds: Sequence[int] | None) -> None:
@@ -37,7 +38,7 @@ class SwappedGenerators:
         self._other = _states()
 
     def seed(self) -> None:
-        """Seed the generators; inside `in_place`."""
+        """Seed the global RNGs; call it inside `in_place`, so that it seeds the private state."""
         if self._seeds is not None:
             of_python, of_numpy, of_torch = (seed % (1 << 32) for seed in self._seeds)
             random.seed(of_python)
@@ -46,7 +47,7 @@ class SwappedGenerators:
 
     @contextmanager
     def in_place(self) -> Iterator[None]:
-        """Give the global generators the iterable's states meanwhile."""
+        """Within the block, replace the global RNGs' states with this object's private ones."""
         self._swap()
         try:
             yield

@@ -1,4 +1,8 @@
-"""A user's `DataLoader` inside its wrappers, and copies of it that read other examples."""
+"""Unwraps a user's `DataLoader`, and makes copies of it that read other examples.
+
+The run must choose the examples, but keep the loader's class, settings and wrappers (Accelerate,
+Fabric, prefetchers). So it finds the innermost `DataLoader`, and copies it with another sampler.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from gossamer.errors import ConfigError
 from gossamer.utils.private import set_private
 
 _SETTINGS = ("batch_size", "drop_last", "collate_fn", "num_workers", "pin_memory")
-_MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # which a copy replaces
+_MAY_ITERATE = ("_iterator", "dataset", "sampler", "batch_sampler")  # a copy replaces these
 
 
 def shallow_copy(original: Any) -> Any:
@@ -32,7 +36,7 @@ def shallow_copy(original: Any) -> Any:
 
 
 def is_of(value: object, library: str, name: str) -> bool:
-    """Return whether a value is of a library's class, without importing that library."""
+    """Return whether `value` is an instance of `library.name`, without importing the library."""
     return isinstance(value, getattr(sys.modules.get(library), name, ()))
 
 
@@ -41,8 +45,11 @@ def _is_of_accelerate(value: object) -> bool:
 
 
 def start_on_cpu(loader: DataLoader[Any]) -> None:
-    """Let a loader draw its seed from a CPU generator, whatever the default device is."""
-    reference = weakref.ref(loader)  # a cycle would keep its processes
+    """Make a loader create its iterators with the CPU as the default device.
+
+    It draws its seed from a CPU generator, which would fail under another default device.
+    """
+    reference = weakref.ref(loader)  # a reference cycle would keep its workers alive
 
     def start() -> Any:
         started: Any = reference()
@@ -53,7 +60,10 @@ def start_on_cpu(loader: DataLoader[Any]) -> None:
 
 
 class _DividedSampler(DistributedSampler[Any]):
-    """A view of the program's sampler, by whose class Fabric knows not to divide it again."""
+    """A proxy that makes a sampler look like a `DistributedSampler`, so Fabric leaves it alone.
+
+    Fabric would otherwise divide the data over the ranks again.
+    """
 
     def __init__(self, sampler: Any) -> None:
         vars(self)["_sampler"] = sampler
@@ -75,13 +85,13 @@ class _DividedSampler(DistributedSampler[Any]):
 
 
 def _begun_part(layer: object) -> str | None:
-    """Return the attribute in which a loader or its wrapper holds a running iteration."""
+    """Return the name of a loader's attribute that holds a running iterator; None if none does."""
     running = (name for name, value in vars(layer).items() if isinstance(value, Iterator))
     return next((name for name in running if name not in _MAY_ITERATE), None)
 
 
 def _is_wrapper(layer: object) -> bool:
-    """Return whether each iteration of an object may be one of its `.loader`."""
+    """Return whether an object wraps a `.loader`, and may iterate it anew for each iteration."""
     has_loader = isinstance(layer, Iterable) and "loader" in getattr(layer, "__dict__", ())
     if not has_loader or isinstance(layer, DataLoader) or _begun_part(layer):
         return False
@@ -101,17 +111,20 @@ def _check_iterable(given: object) -> None:
 
 
 class SiteLoader(DataLoader[Any]):
-    """A loader of the whole site's batches, so that all of its ranks read the same."""
+    """A `DataLoader` of a whole site's batches, which the run does not divide over the ranks."""
 
 
 class UserLoader:
-    """The parts of a loader, without Accelerate's division over ranks. Raises `ConfigError`.
+    """A user's loader taken apart into `DataLoader`, dataset, sampler and wrappers.
+
+    Accelerate's division over ranks is undone. Raises `ConfigError` for an object that is no
+    iterable of batches, or a loader that has begun to read.
 
     Attributes:
         given: the program's object: a loader, or a wrapper with a `.loader`, such as a prefetcher.
         of_library: the loader, if it is WebDataset's or litdata's; these divide by rank themselves.
         is_plain: `given` is any other iterable of batches, and `loader` an empty stand-in.
-        keys: the sampler that yields what the dataset is asked for in each batch.
+        keys: the batch sampler, or without one the sampler; it yields each batch's dataset indices.
         batch: examples in a rank's batch; 1 if that is unknown.
     """
 
@@ -155,7 +168,7 @@ class UserLoader:
             )
 
     def settings(self) -> dict[str, Any]:
-        """Return the attributes of a `DataLoader`, as the program's object has them."""
+        """Return the user's loader's standard attributes (`batch_size`, `sampler` ...) by name."""
         names = () if self.is_plain else (*_SETTINGS, "dataset", "sampler", "batch_sampler")
         found = {name: getattr(self.given, name, getattr(self.loader, name)) for name in names}
         has_ranks = torch.distributed.is_available() and torch.distributed.is_initialized()
@@ -164,7 +177,10 @@ class UserLoader:
         return found
 
     def _undo_accelerate(self) -> int:
-        """Unwrap the dataset and the sampler; return the ranks over which a batch is split."""
+        """Remove Accelerate's wrappers from the dataset and the sampler.
+
+        Returns the number of ranks over which Accelerate splits each batch; 1 if it does not.
+        """
         if self._accelerated is None:
             return 1
         ranks: int = sys.modules["accelerate"].PartialState().num_processes
@@ -184,7 +200,13 @@ class UserLoader:
         seed: int,
         changes: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Return a loader of the same class and settings, in copies of the same wrappers."""
+        """Return a copy of the user's loader and its wrappers, with another dataset and sampler.
+
+        Args:
+            keys: the new sampler, or batch sampler if the loader has one.
+            seed: of the copy's own generator.
+            changes: further attributes to set on the copy.
+        """
         # With the global generator each iteration would draw a number from it, and a resumed run
         # would have other dropout masks.
         loader = shallow_copy(self.loader)
@@ -205,7 +227,7 @@ class UserLoader:
         return loader
 
     def begin_epoch(self, epoch: int) -> None:
-        """Tell the dataset its epoch, if the loader would."""
+        """Call the dataset's `set_epoch`, if the user's loader is Accelerate's and would do so."""
         if self._accelerated is not None and hasattr(self.dataset, "set_epoch"):
             self.dataset.set_epoch(epoch)
 

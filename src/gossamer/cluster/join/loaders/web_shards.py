@@ -1,6 +1,7 @@
-"""WebDataset's pipelines shuffle by the clock, and any function can be one of their stages.
+"""Makes a WebDataset pipeline reproducible, and opens its shards singly where that is safe.
 
-This module gives a pipeline one order at all sites, and lists the stages that are safe on shards.
+WebDataset seeds its shuffles from the clock, and any function can be one of its stages. This module
+gives a pipeline the same order at all sites, and lists the stages that are safe on single shards.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ def _name(stage: Any) -> str:
 
 
 def _arguments(stage: Any) -> dict[str, Any]:
-    """Return the arguments of one of WebDataset's own stages by name, without the data."""
+    """Return the arguments of a built-in WebDataset stage by name, without its input iterator."""
     if not hasattr(stage, "f"):
         return dict(vars(stage))
     bound = inspect.signature(stage.f).bind(None, *stage.args, **stage.kw)
@@ -53,6 +54,7 @@ def _arguments(stage: Any) -> dict[str, Any]:
 
 
 def _flat(pipeline: Any) -> list[Any]:
+    """Return a pipeline's stages, with a nested pipeline at its start expanded."""
     first, *rest = pipeline.pipeline
     is_nested = _name(first) in ("DataPipeline", "WebDataset") and first.nsamples <= 0
     return [*(_flat(first) if is_nested else [first]), *rest]
@@ -73,10 +75,12 @@ def _global_seed(of_rank: Callable[[], int]) -> int:
 
 
 def repeatable(part: Any, *, is_whole: bool = False) -> Any:
-    """Return a copy of any stream, in which WebDataset takes its seeds from the global generator.
+    """Return a copy of a stream whose WebDataset stages take their seeds from the global RNG.
+
+    Its order is then reproducible. `part` may be any stream, or a single stage.
 
     Args:
-        is_whole: leave out the library's division over ranks.
+        is_whole: also remove the library's division over ranks.
     """
     if _name(part) == "_shuffle" and _arguments(part)["seed"] is _arguments(part)["rng"] is None:
         return partial(_globally_seeded, part)
@@ -105,7 +109,11 @@ def repeatable(part: Any, *, is_whole: bool = False) -> Any:
 
 
 class WebShards(Shards):
-    """The stages of a WebDataset, its loader and a `WebLoader`, cut where batches are last made."""
+    """Reads a WebDataset pipeline by groups of shards.
+
+    The stages of the dataset, its `DataLoader` and any `WebLoader` form one list, which is split at
+    the last batching stage into stages that read examples, that collate, and that finish a batch.
+    """
 
     library, tested = "webdataset", ("1.0",)
     _first_seed = 0  # runs that began up to 0.6.0 counted the shuffles of URLs too
@@ -159,7 +167,7 @@ class WebShards(Shards):
                 allowed = _ON_BATCHES if name == "_batched" else _ON_EXAMPLES
 
     def _ordered_urls(self) -> list[str]:
-        """Return the shards in the order of the program's first pass."""
+        """Return the shards' URLs in the order of the program's first pass."""
         if self._is_resampled:
             return random.Random(0).sample(self._source.urls, len(self._source.urls))
         source, *stages = _flat(repeatable(self._stream, is_whole=True))
@@ -168,7 +176,7 @@ class WebShards(Shards):
             return [shard["url"] for shard in _through(stages, seeded(source, 0))]
 
     def _declared_examples(self, user: UserLoader) -> int | None:
-        """Return the examples that `with_length` or `with_epoch` gives an epoch."""
+        """Return the examples in an epoch as set by `with_length` or `with_epoch`; else None."""
         outer, stream = user.of_library, self._stream
         if outer is not None and (batches := length_of(outer) or max(0, outer.nsamples)):
             return batches * self.batch
@@ -197,7 +205,7 @@ class WebShards(Shards):
         return _through(stages[cut:], in_turn(parts))
 
     def _for_group(self, stage: Any, seed: int) -> Any:
-        """Return a stage that shuffles by the seed, and drops nothing at a group's end."""
+        """Adapt a stage to one group of shards: shuffle by `seed`, and keep a short last batch."""
         # Shards are mixed only by a full buffer, and it begins empty with each group.
         filled = {"initial": sys.maxsize} if self.count < len(self._urls) else {}
         match _name(stage):

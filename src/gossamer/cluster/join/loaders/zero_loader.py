@@ -1,4 +1,7 @@
-"""The loader that `deepspeed.initialize(training_data=...)` returns."""
+"""Converts the loader of `deepspeed.initialize(training_data=...)` to a plain `DataLoader`.
+
+DeepSpeed's loader is not a `DataLoader`, so the run could not otherwise reach its sampler.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,10 @@ from torch.utils.data import DataLoader
 
 
 def as_data_loader(given: Any) -> Any:
-    """Return the `DataLoader` that DeepSpeed's loader makes for each epoch; any other as it is."""
+    """Return a `DataLoader` equivalent to a `DeepSpeedDataLoader`; other objects unchanged.
+
+    A DeepSpeed loader with curriculum learning is also returned unchanged.
+    """
     if type(given).__name__ != "DeepSpeedDataLoader" or given.curriculum_learning_enabled:
         return given
     return DataLoader(
