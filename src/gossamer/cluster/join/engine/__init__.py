@@ -1,7 +1,8 @@
-"""The engines that present a user's loop to the worker as a replica.
+"""Lets a training method, which runs in the network thread, drive the user's own training loop.
 
 Only the user's thread touches the model: the network thread asks it for steps or state through
-`handoff`. `turns` and `closure` extend `engine`.
+`handoff`. `engine` serves these requests. `turns` extends it for methods that communicate during
+training, and `closure` for methods that replace `optimizer.step()`.
 """
 
 from gossamer.migrations.modules import former_names

@@ -1,4 +1,8 @@
-"""The engine of `gm.join` for methods that make their own steps: a closure gives the gradients."""
+"""Lets `gm.join` run methods that replace `optimizer.step()` and need gradients at other weights.
+
+The user passes `run.step` a closure that computes the loss and its gradient. The engine loads each
+*point* (a set of weights that the method has chosen) into the model, and calls the closure there.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +35,9 @@ _PLAIN_SGD = "`optimizer=torch.optim.SGD(model.parameters(), lr=...)`"
 
 
 class PointParameters(UserParameters):
-    """The values of a model that computes gradients at a method's points.
+    """Access to a user's model, for computing gradients at weights that the method chooses.
 
-    The model shares no memory with the flat vector, which only the method writes to.
+    The model shares no memory with the flat parameter vector, which only the method writes to.
     """
 
     def __init__(
@@ -49,21 +53,21 @@ class PointParameters(UserParameters):
                 parameter.data = parameter.data.clone()
 
     def take_parameters(self, slots: Slots = None) -> None:
-        """Do nothing: training changes no parameter of this model."""
+        """Do nothing: the optimizer never steps, so the model has no new weights to copy back."""
 
     def evaluate(self, closure: Closure, points: Sequence[Tensor]) -> tuple[list[Tensor], float]:
-        """Return the closure's gradient at each point, and its loss at the first one.
+        """Return the closure's gradient at each weight vector in `points`, and the first loss.
 
-        Points and gradients are this process's shares, like `flat`.
-        All calls begin with the same buffers and random state, and the buffers of the first one are
-        kept. Afterwards the model has the method's parameters again, also after an error.
+        Weights and gradients are this rank's flat shards, like `flat`. All calls of the closure
+        begin with the same buffers and RNG state, and the buffers of the first call are kept.
+        Afterwards the model has the method's parameters again, also after an error.
         """
         parameters = [parameter for parameter, *_ in self._parameters()]
         generators = [
             Generators(device)
             for device in dict.fromkeys(parameter.device for parameter in parameters)
         ]
-        drawn = [each.states() for each in generators]
+        rng_states = [generator.states() for generator in generators]
         self.take_buffers()
         floats, integers = torch.empty_like(self.floats), torch.empty_like(self.integers)
         gradients: list[Tensor] = []
@@ -71,8 +75,8 @@ class PointParameters(UserParameters):
         try:
             for point in points:
                 self._put(parameters, point)
-                for each, states in zip(generators, drawn, strict=True):
-                    each.restore(states)
+                for generator, states in zip(generators, rng_states, strict=True):
+                    generator.restore(states)
                 with torch.enable_grad():
                     losses.append(_loss_of(closure()))
                 if not gradients:
@@ -85,7 +89,7 @@ class PointParameters(UserParameters):
         return gradients, losses[0]
 
     def _put(self, parameters: Sequence[Tensor], point: Tensor) -> None:
-        """Give the model the parameters `point` [P] and the stored buffers, and no gradients."""
+        """Load the flat weights `point` and the stored buffers into the model; clear gradients."""
         named_parameters(self.model)  # which makes `fully_shard` drop its whole copies
         for index, parameter in enumerate(parameters):
             _, part, values, _ = self._locate(parameter, index, point)
@@ -95,7 +99,7 @@ class PointParameters(UserParameters):
         torch.clear_autocast_cache()  # it holds casts of the last point's weights
 
     def _gradient(self, parameters: Sequence[Tensor]) -> Tensor:
-        """Return the model's gradient [P]; 0 for parameters that the loss does not depend on."""
+        """Return the model's gradient as a flat vector, with zeros for unused parameters."""
         if all(parameter.grad is None for parameter in parameters):
             raise ConfigError(
                 "run.step: the closure has left no gradient in the model; it must call "
@@ -111,7 +115,7 @@ class PointParameters(UserParameters):
 
 
 def _loss_of(returned: object) -> float:
-    """Return the result of a closure as a number. Raises `ConfigError` if it is none."""
+    """Return a closure's loss as a float. Raises `ConfigError` unless it is a single number."""
     if isinstance(returned, Tensor) and returned.numel() == 1:
         return float(returned.detach())
     if isinstance(returned, int | float):
@@ -122,21 +126,22 @@ def _loss_of(returned: object) -> float:
 
 
 class ClosureEngine(UserEngine):
-    """The engine of a user's loop whose steps the method makes.
+    """The training engine for methods that replace `optimizer.step()` with `run.step(closure)`.
 
-    A turn is one call of `Context.gradients`. The user's thread calls `step_with` once for each of
-    the turn's batches, which calls the closure once for each point. The user's optimizer never
-    steps: it only holds the learning rate, which the user's scheduler may change.
+    The method asks for gradients at several weight vectors over some batches (`Context.gradients`).
+    The user's thread calls `step_with` for each batch, which calls the closure at each of those
+    weights. The user's optimizer never steps: it only holds the learning rate, which the user's
+    scheduler may change.
     """
 
     _values_type = PointParameters
     values: PointParameters
     _method: Method
     _points: Sequence[Tensor] = ()
-    _sums: Sequence[Tensor] = ()  # of the turn's gradients at each point
-    _own_points: Sequence[Tensor] = ()  # this process's shares of both, during the turn
+    _sums: Sequence[Tensor] = ()  # the gradients at each point, summed over the turn's batches
+    _own_points: Sequence[Tensor] = ()  # this rank's shards of points and sums, during the turn
     _own_sums: Sequence[Tensor] = ()
-    _announced_rate: float | None = None  # what the method was told of the next step
+    _announced_rate: float | None = None  # the next step's learning rate, as told to the method
     _hooks: Sequence[RemovableHandle] = ()
 
     @classmethod
@@ -151,7 +156,7 @@ class ClosureEngine(UserEngine):
         site: Site,
         state_on: StateOn = "auto",
     ) -> ClosureEngine:
-        """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
+        """Build the engine from the arguments of `gm.join`. Raises `ConfigError` for bad ones."""
         engine = cls.of(
             model,
             optimizer,
@@ -172,7 +177,7 @@ class ClosureEngine(UserEngine):
     # --------------------------------------------------------------------------- the network thread
 
     def learning_rate(self, replica: Replica) -> float:
-        """Return the rate of the next step; `step_with` checks that it still holds then."""
+        """Return the next step's learning rate; `step_with` later checks that it is unchanged."""
         self._announced_rate = self._rate()
         return self._announced_rate
 
@@ -183,7 +188,10 @@ class ClosureEngine(UserEngine):
         num_batches: int,
         on_step: Callable[[], None] | None = None,
     ) -> tuple[list[Tensor], TrainReport]:
-        """Return the mean gradients [P] at `points` over the next batches of the user's loop."""
+        """Return the mean flat gradient at each weight vector in `points`, and a training report.
+
+        The means are over the next `num_batches` batches of the user's loop.
+        """
         self._points = points
         try:
             report = self.train(replica, num_batches, on_step)
@@ -205,25 +213,28 @@ class ClosureEngine(UserEngine):
     # --------------------------------------------------------------------------- the user's thread
 
     def begin(self) -> None:
-        """Read the model again, and refuse steps of the optimizer from now on."""
+        """Prepare for training, and make any later call of `optimizer.step()` raise an error."""
         self._check_optimizer()
         super().begin()
         self._hooks = [
             optimizer.register_step_pre_hook(self._refuse_step) for optimizer in self._optimizers()
         ]
-        for (
-            optimizer
-        ) in self._optimizers():  # or a scheduler warns that the optimizer has not stepped
+        # Otherwise a scheduler warns that the optimizer has not stepped.
+        for optimizer in self._optimizers():
             vars(optimizer)["_opt_called"] = True
 
     def close(self) -> None:
-        """Stop watching the user's loop."""
+        """Remove the engine's hooks, including the one that forbids `optimizer.step()`."""
         super().close()
         for hook in self._hooks:
             hook.remove()
 
     def step_with(self, closure: Closure, num_samples: Tensor | int) -> bool:
-        """Add the gradients of one batch, and continue as `step` does."""
+        """Accumulate one batch's gradients from the closure; return whether the run continues.
+
+        The closure is called at each weight vector that the method has asked for. The step is then
+        counted as in `step`.
+        """
         points = self._own_points
         if self.outcome is not None or self._num_steps == 0 or not points:  # no turn is under way
             return self.step(math.nan, num_samples)
@@ -236,10 +247,10 @@ class ClosureEngine(UserEngine):
                 f"{self._announced_rate:g} to {rate:g}. Remove the scheduler, or use a recipe"
             )
         if self.values.withheld:
-            self._try_own_weights(closure)
+            self._check_initial_weights(closure)
         is_checked = self._num_done + 1 == self._num_steps and self.site.size > 1
         gradients, loss = self.values.evaluate(
-            partial(self._call_and_note, closure) if is_checked else closure, points
+            partial(self._call_and_record_gradients, closure) if is_checked else closure, points
         )
         if is_checked:  # the weights are the method's, so only gradients can differ
             self._copies.check_gradients()
@@ -249,19 +260,23 @@ class ClosureEngine(UserEngine):
         else:
             for total, gradient in zip(self._own_sums, gradients, strict=True):
                 total.add_(gradient)
-        del points, gradients  # `step` may wait for a whole exchange
+        del points, gradients  # free the memory, as `step` may wait for a whole exchange
         return self.step(loss, num_samples)
 
-    def _call_and_note(self, closure: Closure) -> Tensor | float:
+    def _call_and_record_gradients(self, closure: Closure) -> Tensor | float:
         loss = closure()
         self._copies.note_gradients()
         return loss
 
-    def _try_own_weights(self, closure: Closure) -> None:
-        """Decide on withheld weights by one more call of the closure, before any point is set."""
+    def _check_initial_weights(self, closure: Closure) -> None:
+        """Check that ranks with different initial weights train one model, then synchronise them.
+
+        The check compares the gradients of an extra call of the closure, before the method's
+        weights are loaded.
+        """
         self.values.take_buffers()
         with leaving_no_trace(self.values.model), torch.enable_grad():
-            self._call_and_note(closure)
+            self._call_and_record_gradients(closure)
         self._give_withheld()
 
     def _begin_turn(self, command: SiteCommand) -> None:
@@ -290,7 +305,7 @@ class ClosureEngine(UserEngine):
         )
 
     def _check_optimizer(self) -> None:
-        """Raise `ConfigError` unless the optimizer describes the steps that the method makes."""
+        """Raise `ConfigError` unless the optimizer is plain SGD on the model's trained weights."""
         name = self._method.name
         if self.optimizer is None:
             raise ConfigError(
@@ -312,7 +327,11 @@ class ClosureEngine(UserEngine):
             self._method.validate_training(Training(learning_rate=rate))
 
     def _rate(self) -> float:
-        """Return the learning rate. Raises `ConfigError` for a setting that would be ignored."""
+        """Return the optimizer's learning rate.
+
+        Raises `ConfigError` if the optimizer has settings that the method would ignore, such as
+        momentum or several learning rates.
+        """
         ignored: list[str] = []
         rates: set[float] = set()
         for optimizer in self._optimizers():

@@ -1,4 +1,9 @@
-"""The training engine of `gm.join`: the user's own loop, model and optimizer do the steps."""
+"""Lets a training method run its inner steps in the user's own loop, model and optimizer.
+
+The method runs in the network thread, and works on a *flat vector* of all trainable parameters, in
+which each parameter has a *slot*. `UserEngine` passes its requests to the user's thread, and copies
+values between that vector and the model. A *turn* is the series of steps for one request.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +79,7 @@ Predict = Callable[[nn.Module], Tensor]
 Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer] | None
 Schedulers = KeepsSchedule | Sequence[KeepsSchedule] | None
 
-OVER_READS_MAX = 1000  # reads of `Run.over` without a step between them: the loader is empty
+OVER_READS_MAX = 1000  # so many reads of `Run.over` without a step suggest an empty loader
 OVERWRITTEN = (
     "the optimizer has overwritten the average of the workers: it keeps its own copy of the "
     "weights (master weights), and writes that to the model. Pass `master_weights=`, a function "
@@ -83,18 +88,19 @@ OVERWRITTEN = (
 
 
 class UserEngine:
-    """The engine of a worker process whose training loop is the user's.
+    """Serves a training method's requests for steps and state from the user's own training loop.
 
-    Two threads take turns. The network thread asks for a number of inner steps (`train`) and waits.
-    The user's thread does them and calls `step` after each; after the last one `step` waits until
-    more are asked for. Only the user's thread touches the model: the network thread asks it for
-    values.
+    Two threads alternate. The network thread, which runs the method, asks for a number of optimizer
+    steps (`train`) and waits. The user's thread does them and calls `step` after each; after the
+    last one `step` blocks until more are requested. Only the user's thread touches the model: the
+    network thread asks it for values.
 
-    Each process of a site has a `UserEngine`, whose user's thread does the same. Only rank 0 has a
-    network thread, and broadcasts its requests to the others.
+    Each rank of a site has a `UserEngine`. Only rank 0 has a network thread, and broadcasts its
+    requests to the other ranks.
 
-    After `train_in_parts` the model is ahead of the flat vector, and only the parameters that the
-    method asks for are copied. Each process derives from the commands which those are.
+    After `train_in_parts` the model has newer weights than the method's flat parameter vector, and
+    only the parameters that the method asks for are copied. Each rank derives from the broadcast
+    requests which those are.
     """
 
     own_data = OwnData()
@@ -102,25 +108,28 @@ class UserEngine:
     _turn_goes_on = False
     evaluate: Evaluate | None = None
     length: RunLength | None = None
-    """Set before the first step, on all processes of a site."""
+    """The run's planned length; set on all ranks before the first step."""
     position: Position | None = None
-    """Turns the method's steps into the loop's, if the program has given its length or loader."""
+    """The site's position in the run's data, which maps the method's steps to the loop's.
+
+    None unless the program has given its length or loader.
+    """
     has_whole_data: bool | None = None
-    """See `StepCut`."""
+    """True if the program alone would read all sites' data; None without a prepared loader."""
     share_of_run: float | None = None
-    """Of the tokens that end the run, as of this turn; None if rounds end it."""
+    """The fraction of the token budget used when this turn began; None without a budget."""
     step_offset: int | None = None
-    """See `gossamer.cluster.changes.step_offset`; known once the worker has a state."""
+    """Steps beyond rounds times `inner_steps`, if that setting has changed; None until loaded."""
     on_changes: Callable[[Changes], object] | None = None
     """Announces the program's changed hyperparameters; set on a site's rank 0."""
     ranks_per_batch = 1
-    """Processes of the site that train on the same batch; known from `begin` on."""
+    """The number of ranks that train on the same batch (tensor parallelism); set by `begin`."""
     is_concluding = False
-    """The run is over for the loop, while its worker waits for `conclude`."""
+    """True while training is over, and the network thread waits for a call of `conclude`."""
     tokenizer: object = None
-    """A Trainer's, whose vocabulary workers compare."""
+    """A Trainer's tokenizer, whose vocabulary the workers compare."""
     lacks_outside = False
-    """See `gossamer.migrations.outside_parameters`."""
+    """True in a run from before 0.6.0, which exchanges no parameters outside the model."""
 
     def __init__(
         self,
@@ -136,13 +145,13 @@ class UserEngine:
     ) -> None:
         self.site = site
         self.user_state, self.ema = UserState(site), Ema()
-        self._to_load = StateSource()  # of a request to load it
+        self._to_load = StateSource()  # where a "load" request finds the `state=` objects
         self._predict = predict
         self.optimizer = optimizer
         self.rates = LoopRates(optimizer, schedule, site)
         self._tokens, self._samples = TokenCheck(), SampleCounts()
         self.values = values or self._values_type(model, master_weights, site, state_on)
-        self._has_copies = master_weights is not None  # the optimizer may have only these
+        self._has_copies = master_weights is not None  # the optimizer may hold only master weights
         self.layout = self.values.layout
         self._turns = Handoff()
         self._moments = None if optimizer is None else UserMoments(self._ask_moments)
@@ -155,38 +164,38 @@ class UserEngine:
             optimizer=self._moments,
             buffer_sizes=self.values.buffer_sizes,
         )
-        # Any other was copied from a donor or checkpoint.
+        # If the replica later holds other objects, they came from another worker or a checkpoint.
         self._own_schedule = self.replica.schedule
         self._own_kept = self.replica.kept
         self._kept: KeptState | None = None  # from `begin` on
-        self._cut = StepCut(model, None, site, None, has_whole_data=None)  # likewise
+        self._cut = StepCut(model, None, site, None, has_whole_data=None)  # replaced in `begin`
         self._frozen, self._zeros = FrozenCheck(), ZeroMasks()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
-        self._watched: set[int] | None = None  # slots that the check samples; None: all
+        self._watched: set[int] | None = None  # slots that the overwrite check samples; None: all
         self._all_slots = frozenset(range(len(self.layout.slots)))
-        self._behind: set[int] = set()  # slots that the model has newer values of than the vector
+        self._behind: set[int] = set()  # slots that are newer in the model than in the flat vector
         self._written = set(self._all_slots)  # slots that the method may have changed
         self.copies_parameters = True
-        self._in_parts = False  # of the present turn
-        self._method_is_new = False  # and the site's processes have not been told
+        self._in_parts = False  # the current turn was requested by `train_in_parts`
+        self._method_is_new = False  # `begin_method` was called, and the ranks do not know yet
         self._copies = CopyCheck(self.values, site)
         self.outcome: EndOfPart | None = None
-        """How this worker's part has ended; set on all processes of a site at the same step."""
+        """The worker's summary or error once it has ended; set on all ranks at the same step."""
         self.rounds_completed = 0
         self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's rank 0
         self.scales_steps: Callable[[], bool] = lambda: False  # likewise
         self.always_scales: Callable[[], bool] = lambda: False  # likewise
         self.shared_model: Callable[[bool], Tensor | None] = lambda _: None
-        """See `WorkerProcess.shared_model`; set on a site's rank 0."""
+        """Returns the agreed weights to evaluate instead of the site's, or None; set on rank 0."""
         self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
-        """Counts copies from and to the model as progress; set on a site's rank 0."""
+        """Returns a context in which copying weights counts as progress; set on rank 0."""
         self.loop_s = 0.0
         self._turn_began_s = 0.0
         self._on_step: Callable[[], None] = lambda: None
         self._num_done = 0  # steps of the loop in this turn
         self._is_stopped = False  # no more steps are wanted in this turn
-        self.steps_here = 0  # that this process has done
+        self.steps_here = 0  # steps that this process has done itself
         self._loss_sum: Tensor | float = 0.0
         self._num_steps = self._num_samples = 0
         self._is_overwritten = False
@@ -205,8 +214,8 @@ class UserEngine:
         site: Site,
         state_on: StateOn = "auto",
     ) -> UserEngine:
-        """Return the engine for the arguments of `gossamer.join`. Raises `ConfigError` likewise."""
-        optimizers, schedulers = _each(optimizer), _each(scheduler)
+        """Build the engine from the arguments of `gm.join`. Raises `ConfigError` for bad ones."""
+        optimizers, schedulers = _as_tuple(optimizer), _as_tuple(scheduler)
         state: UserOptimizer | None = None
         schedule = values = None
         if is_engine(model):
@@ -243,11 +252,11 @@ class UserEngine:
     # --------------------------------------------------------------------------- the network thread
 
     def new_replicas(self, num_workers: int) -> tuple[Tensor, list[Replica]]:
-        """Return the flat parameters, and the process's only replica.
+        """Return the flat parameters and this process's only replica, reset to step 0.
 
-        If it has trained, the run begins again from its first round, and so do the step count, the
-        schedule and the optimizer. The weights stay: a copy of the first ones would take as much
-        memory again in every run, and training has only brought them forward.
+        If the replica has already trained, the run is restarting from its first round, so the step
+        count, the schedule and the optimizer state are reset. The weights stay: a copy of the
+        initial ones would double their memory in every run, and training has only improved them.
         """
         replica = self.replica
         if replica.steps_completed:
@@ -268,20 +277,29 @@ class UserEngine:
         return self._train(EngineRequest("train", num_steps, on_step or (lambda: None)))
 
     def train_in_parts(self, num_steps: int, on_step: Callable[[], None]) -> TrainReport:
-        """Do steps as `train` does, but leave the new parameters in the model; see `refresh`."""
+        """Let the user's loop do `num_steps` steps, without copying the new weights from the model.
+
+        The method later copies those that it needs to its flat vector with `refresh`.
+        """
         return self._train(EngineRequest("train", num_steps, on_step, in_parts=True))
 
     def refresh(self, slices: Sequence[slice] | None, *, to_write: bool) -> None:
-        """See `gossamer.cluster.job.PartsEngine`."""
+        """Copy slices of the model's parameters to the flat vector; None: all, with other state.
+
+        With `to_write` the method may change them, so they are copied back before the next step.
+        """
         slots = None if slices is None else self.layout.slots_in(slices)
         self._ask(EngineRequest("refresh", slots=slots, to_write=to_write))
 
     def begin_method(self) -> None:
-        """See `gossamer.cluster.job.PartsEngine`."""
+        """Mark the flat vector as current, so that it overwrites the model before the next step."""
         self._method_is_new = True
 
     def _ask(self, asked: EngineRequest) -> Any:
-        """Return the answer of the user's thread, which may use another stream of the device."""
+        """Send a request to the user's thread, and wait for its answer.
+
+        This thread's device work is finished first, as the user's thread may use another stream.
+        """
         self.site.finish_arithmetic(self.values.device)
         return self._turns.submit(asked).result()
 
@@ -295,7 +313,7 @@ class UserEngine:
         return TrainReport(num_steps, loss, num_samples)
 
     def check_finite(self, parts: Sequence[Tensor]) -> None:
-        """See `gossamer.cluster.job.PartsEngine`."""
+        """Raise `NonFiniteError` if any of these parameter tensors has a NaN or an infinity."""
         replica = self.replica
         if not all(map(is_finite, parts)):
             raise NonFiniteError(
@@ -306,7 +324,10 @@ class UserEngine:
             )
 
     def scratch(self) -> Tensor:
-        """Return a vector [P] for temporary values; the gradients belong to the user's loop."""
+        """Return a reusable temporary vector of the size of the flat parameters.
+
+        It is allocated separately, as the gradients' memory belongs to the user's loop.
+        """
         if self._scratch is None:
             self._scratch = new_like(self.replica.parameters)
         return self._scratch
@@ -328,11 +349,14 @@ class UserEngine:
         return to_device(log_probs.cpu(), self.replica.parameters.device)
 
     def held_out(self) -> Sums | None:
-        """See `gossamer.cluster.process.evaluation.EvaluatingEngine`."""
+        """Run the user's `evaluate=`, and return each metric's sum and count; None without it."""
         return None if self.evaluate is None else self._ask(EngineRequest("evaluate"))
 
     def probe(self, positions_max: int) -> Tensor | None:
-        """See `gossamer.cluster.process.evaluation.EvaluatingEngine`."""
+        """Return log-probabilities from the user's `predict=`, to compare workers' predictions.
+
+        Returns None without that function, or if its output has no class dimension.
+        """
         if self._predict is None:
             return None
         logits = self._ask(EngineRequest("probe"))
@@ -345,23 +369,26 @@ class UserEngine:
         return named
 
     def zero_masks(self) -> Masks | None:
-        """Return the masks of the weights that the loop holds at zero; None before any step."""
+        """Return masks of the weights that training keeps at zero (pruning); None before a step."""
         return self._ask(EngineRequest("zeros")) if self.steps_here else None
 
     def take_user_state(self) -> RankStates:
-        """See `gossamer.cluster.job.StatefulEngine`."""
+        """Return a copy of each `state=` object's state, by name and rank, for a checkpoint."""
         states: RankStates = self._ask(EngineRequest("save"))
         return states
 
     def load_user_state(
         self, checkpoint: Path | None, copy: bytes = b"", *, has_donor: bool = False
     ) -> None:
-        """See `gossamer.cluster.job.StatefulEngine`."""
+        """Restore the `state=` objects from a checkpoint, or from the coordinator's `copy`."""
         self._to_load = StateSource(checkpoint, copy, has_donor)
         self._ask(EngineRequest("load"))
 
     def await_conclusion(self, summary: dict[str, Any]) -> float | None:
-        """End the run for the loop, and return what the program passes to `conclude`."""
+        """Tell the user's loop that training is over, and wait for its call of `conclude`.
+
+        Returns the score that was passed to `conclude`.
+        """
         score: float | None = self._ask(EngineRequest("conclude", summary=summary))
         return score
 
@@ -372,7 +399,10 @@ class UserEngine:
     # --------------------------------------------------------------------------- the user's thread
 
     def begin(self) -> None:
-        """Read the model again: the user may have loaded weights since `gm.join`."""
+        """Prepare for the first step: read the model's weights, and set up the checks of the loop.
+
+        The weights are read again, as the user may have loaded others since `gm.join`.
+        """
         self.user_state.check()
         self.values.read()
         self.copies_parameters = not self.values.is_shared()
@@ -403,7 +433,7 @@ class UserEngine:
         self.site.barrier()
 
     def close(self) -> None:
-        """Stop watching the user's loop."""
+        """Remove the engine's hooks from the user's optimizers, schedulers, EMAs and RNGs."""
         self._copies.close()
         self.rates.close()
         self.ema.restore_decays()
@@ -414,7 +444,7 @@ class UserEngine:
             self._cut.close()
 
     def is_over(self) -> bool:
-        """Return whether the run is over; warn a loop that asks again and again without a step."""
+        """Return whether the run is over; warn if a loop keeps asking without doing a step."""
         self._num_over_reads += 1
         if self.outcome is None and self._num_over_reads == OVER_READS_MAX:
             warnings.warn(
@@ -450,10 +480,11 @@ class UserEngine:
             )
 
     def begin_pass(self, epoch: int | None) -> None:
-        """Prepare the schedule and the generators for a pass of `Run.epochs` or `Run.steps`.
+        """Prepare the schedulers and RNGs for one iteration of `Run.epochs` or `Run.steps`.
 
-        Each epoch, or else each round, has seeds of its own. So sites draw different numbers, and
-        a restart misses none that the loop draws after `run.step`, as for an evaluation.
+        The RNGs are reseeded for each epoch, or without epochs for each round. So sites draw
+        different numbers, and a restart misses none that the loop draws after `run.step`, as for an
+        evaluation.
         """
         if epoch is not None:
             self.rates.begin_epoch(epoch)
@@ -463,7 +494,11 @@ class UserEngine:
         generators.begin_stream(replica.worker, replica.skipped_steps, part)
 
     def step(self, loss: Tensor | float, num_samples: Tensor | int) -> bool:
-        """Count an inner step, and return whether the run continues; wait between rounds."""
+        """Count one optimizer step of the user's loop, and return whether the run continues.
+
+        After the last of the steps that the method has requested, this blocks until it requests
+        more.
+        """
         self._num_over_reads = 0
         if self.outcome is not None:  # undo further steps, to keep the run's result
             self.values.give()
@@ -471,7 +506,7 @@ class UserEngine:
             return False
         if self._num_steps == 0:
             raise ConfigError("run.step: enter the run first, with `with gm.join(...) as run:`")
-        if not self.steps_here:  # the first batch may resize them: do not waste a round
+        if not self.steps_here:  # the first batch may resize buffers: fail now, not after a round
             self.values.check_buffers()
         if self.values.withheld:
             self.values.take_buffers()
@@ -514,11 +549,12 @@ class UserEngine:
         return self.wait()
 
     def conclude(self, score: float | None = None) -> None:
-        """Let the worker finish, after a Trainer's last evaluation and save.
+        """Let the network thread finish the run, after a Trainer's last evaluation and save.
 
         Args:
-            score: offers the model as the run's result, which the lowest score becomes; infinite:
-                only takes that result; None: the program keeps no best model.
+            score: offers the current weights as the run's final model; the site with the lowest
+                score wins. Infinity offers nothing, but receives the winner's weights. None: the
+                program keeps no best model.
         """
         self.is_concluding = False
         if score is not None:
@@ -529,7 +565,10 @@ class UserEngine:
         self.wait()
 
     def skip_turn(self) -> bool:
-        """End the turn without its remaining steps, and wait as `step` does."""
+        """Skip the rest of the requested steps, and wait for the method's next request for steps.
+
+        Returns False if the run is over.
+        """
         self._turn_goes_on = False
         if self._num_done:
             self._note_zeros()
@@ -539,6 +578,7 @@ class UserEngine:
         return self.wait()
 
     def _note_zeros(self) -> None:
+        """Update the masks of the weights that training keeps at zero, as pruning does."""
         last_step = math.inf if self.length is None else self.length.num_steps
         if self.position is not None and self.position.queue is not None:
             last_step = self.position.queue.settings.last_step
@@ -546,7 +586,7 @@ class UserEngine:
         self._zeros.renew(self.values.tensors(), self.steps_here, steps_left)
 
     def _advance(self) -> None:
-        """Advance the run's step after one of the loop's, and the schedule with it."""
+        """Advance the step count, data position and learning-rate schedule by one step."""
         self._num_done += 1
         self.rates.after_step()
         if self.position is None:
@@ -562,7 +602,7 @@ class UserEngine:
                 self._cut.prepare_step()
 
     def wait(self) -> bool:
-        """Wait until more steps are asked for. Returns False if the run is over."""
+        """Serve the network thread's requests until it asks for steps; False if the run is over."""
         while True:
             command = SiteCommand(**self.site.broadcast(lambda: vars(self._next_command())))
             if command.what == "wait":
@@ -608,7 +648,7 @@ class UserEngine:
                 self._kept.give(command.kept, self.replica.kept)
 
     def _serve(self, command: SiteCommand) -> None:
-        """Answer a request that takes no steps."""
+        """Answer a request of the network thread that needs no training, such as an evaluation."""
         if command.what == "refresh":
             with self.copying():
                 self._refresh(command.slots, to_write=command.to_write)
@@ -645,18 +685,24 @@ class UserEngine:
             self._answer(None)
 
     def _answer(self, value: object) -> None:
-        """Answer the network thread, which may use another stream of the device."""
+        """Send the network thread its answer, once all ranks have finished their device work.
+
+        The network thread may use another stream of the device.
+        """
         finish_queued(self.values.device)
-        self.site.barrier()  # it is about to use the shares of all processes
+        self.site.barrier()  # the network thread is about to use the shards of all ranks
         self._turns.answer(value)
 
     def _next_command(self) -> SiteCommand:
-        """Return the next command for the site's processes; called on rank 0 only."""
-        asked = self._turns.next(self.site.sign_every_s)
-        if asked is None:
+        """Wait for the network thread's next request, and return it as a command for all ranks.
+
+        Called on rank 0 only. If no request comes in time, the command is "wait", a keepalive.
+        """
+        request = self._turns.next(self.site.sign_every_s)
+        if request is None:
             return SiteCommand("wait")
-        if isinstance(asked, EndOfPart) and self.site.size > 1:
-            with suppress(RunFailed) if asked.error else nullcontext():  # the first error counts
+        if isinstance(request, EndOfPart) and self.site.size > 1:
+            with suppress(RunFailed) if request.error else nullcontext():  # the first error counts
                 self.site.finish_arithmetic(self.values.device)
         replica = self.replica
         kept = None
@@ -664,39 +710,42 @@ class UserEngine:
             self._own_kept = replica.kept
             kept = {name: list(tensor.shape) for name, tensor in replica.kept.items()}
         command = SiteCommand(
-            asked.what if isinstance(asked, EngineRequest) else "over", self._method_is_new, kept
+            request.what if isinstance(request, EngineRequest) else "over",
+            self._method_is_new,
+            kept,
         )
         command = replace(command, rounds_completed=self.count_rounds())
         self._method_is_new = False
-        if isinstance(asked, EngineRequest):
-            command = self._command_for(asked, command)
-            if asked.what not in ("train", "conclude"):
+        if isinstance(request, EngineRequest):
+            command = self._command_for(request, command)
+            if request.what not in ("train", "conclude"):
                 return command
-        is_new = self.optimizer is not None and replica.schedule is not self._own_schedule
+        has_new_schedule = self.optimizer is not None and replica.schedule is not self._own_schedule
         command = replace(
             command,
             steps_completed=replica.steps_completed,
             share_of_run=replica.share_of_run,
             speedup=replica.speedup if self.scales_steps() else None,
             always_scales=self.always_scales(),
-            schedule=replica.schedule if is_new else None,
+            schedule=replica.schedule if has_new_schedule else None,
             entry=None if self.position is None else self.position.take_entry(),
             worker=replica.worker,
             skipped_steps=replica.skipped_steps,
             step_offset=self.step_offset,
             moments=None if self._moments is None else self._moments.forms(),
         )
-        if isinstance(asked, EndOfPart):
-            error = None if asked.error is None else described(asked.error)
-            return replace(command, summary=asked.summary, error=error)
-        self._on_step = asked.on_step
-        command = replace(command, summary=asked.summary)
-        return replace(command, num_steps=asked.num_steps, in_parts=asked.in_parts)
+        if isinstance(request, EndOfPart):
+            error = None if request.error is None else described(request.error)
+            return replace(command, summary=request.summary, error=error)
+        self._on_step = request.on_step
+        command = replace(command, summary=request.summary)
+        return replace(command, num_steps=request.num_steps, in_parts=request.in_parts)
 
     def _command_for(self, asked: EngineRequest, command: SiteCommand) -> SiteCommand:
         return replace(command, slots=asked.slots, to_write=asked.to_write)
 
     def _give_written(self, command: SiteCommand) -> None:
+        """Copy the parameters that the method has changed from the flat vector to the model."""
         if command.steps_completed:  # a trained state replaces whatever the ranks began with
             self._written |= self._copies.release()
         self.values.give(self._written)
@@ -704,7 +753,7 @@ class UserEngine:
         self._written = set()
 
     def _load_state(self, command: SiteCommand) -> None:
-        """Copy the state that the network thread has left to model, optimizer and schedule."""
+        """Load the network thread's state into the model, the optimizer and the schedulers."""
         self._give_written(command)
         self.ema.follow_start(self.values.model, self.site)
         self.replica.steps_completed = command.steps_completed
@@ -717,7 +766,7 @@ class UserEngine:
             # The optimizer moves moments to their parameters' device; step counts stay on the host.
             given = {name: to_host(value) for name, value in self._moments.taken().items()}
             self.optimizer.load_state_tensors(given, copy=False, forms=command.moments)
-            self.optimizer.move_points()  # from the weights that they were saved with
+            self.optimizer.move_points()  # the loaded state refers to the weights saved with it
         self.step_offset = command.step_offset
         self.replica.worker, self.replica.skipped_steps = command.worker, command.skipped_steps
         self.share_of_run = command.share_of_run
@@ -760,7 +809,7 @@ class UserEngine:
         self._num_samples = 0
 
     def _end_turn(self) -> None:
-        """Return the changed state and the losses of the steps to the network thread."""
+        """End a series of requested steps: give the network thread the new state and mean loss."""
         if self.optimizer is not None:
             self.optimizer.mark_points()
         if self._turn_goes_on and not self._is_overwritten:
@@ -787,23 +836,34 @@ class UserEngine:
         self._answer(Stopped() if self._is_stopped else report)
 
     def _correct_samples(self, spare: int) -> None:
-        """Wait for the numbers of samples that are still on the device."""
+        """Replace estimated sample counts with the true ones, which waits for the device.
+
+        At most `spare` samples are subtracted.
+        """
         correction = self._samples.correction(spare, waits=True)
         self._num_samples += correction
         self.replica.samples_completed += correction
 
     def _count_turn(self, samples_of_ranks: float) -> int:
-        """Note the time of the turn's steps, check the first ones, and return their samples."""
+        """Record the duration of the steps just done, and return the site's samples in them.
+
+        The run's first steps are also checked: against the token budget, and for ranks whose
+        weights drift apart.
+        """
         self.loop_s = time.monotonic() - self._turn_began_s
         num_samples = math.ceil(samples_of_ranks / self.ranks_per_batch)
         if self.length and (warning := self._tokens.add(self.length, self._num_done, num_samples)):
             notify_of_site(self.site, "token_budget", warning)
-        if self.steps_here == self._num_done:  # the first turn; later ones when they are copied
+        if self.steps_here == self._num_done:  # the first turn; `_refresh` checks later ones
             self._copies.check_weights()
         return num_samples
 
     def _refresh(self, slots: Sequence[int] | None, *, to_write: bool) -> None:
-        """Copy parameters to the flat vector; with None all of them, and the schedule's state."""
+        """Copy the parameters with the indices `slots` from the model to the flat vector.
+
+        None copies all of them, and also the schedulers' state and the tensors that are saved but
+        not averaged. With `to_write` they are copied back to the model before the next step.
+        """
         wanted = set(self._all_slots if slots is None else slots)
         self._copies.check_weights(wanted & self._behind)
         if to_write:
@@ -821,7 +881,10 @@ class UserEngine:
             self.replica.schedule = self._own_schedule = state
 
     def _watch(self, slots: set[int]) -> None:
-        """Begin a check for overwritten weights with these slots, unless one of others is open."""
+        """Sample these parameters, to detect later if the optimizer overwrites their average.
+
+        Does nothing if that check has already passed, or is under way for other parameters.
+        """
         check = self._overwrites
         is_of_others = self._watched is not None and self._watched.isdisjoint(slots)
         if check.is_over or (check.awaits_steps and is_of_others):
@@ -839,7 +902,11 @@ class UserEngine:
         return self.values.sample(self._watched)
 
     def _give_withheld(self) -> None:
-        """Give the run's first values to copies that began apart. Raises `ConfigError`."""
+        """Synchronise the parameters whose initial values differed between the site's ranks.
+
+        They were left alone until the first gradients were known. Raises `ConfigError` if those
+        show that the ranks train them separately.
+        """
         self._copies.check_withheld()
         slots = self._copies.release()
         if self.optimizer is not None:
@@ -851,7 +918,7 @@ class UserEngine:
             self.optimizer.move_points()
 
     def _call_on_model(self, function: Callable[[nn.Module], T] | None) -> T:
-        """Return a user's function of the model, which has the method's present values."""
+        """Give the model the method's current weights, and call `function` on it in eval mode."""
         assert function is not None
         with self.copying():
             self.values.give(self._all_slots - self._behind)
@@ -859,6 +926,7 @@ class UserEngine:
             return function(unwrapped(self.values.runnable, None))
 
     def _measure(self, function: Callable[[nn.Module], T] | None) -> T:
+        """Call the user's `evaluate=` or `predict=` on the model, without affecting training."""
         if function is None:
             raise ConfigError("give `evaluate=` and `predict=` on all ranks of a site, or on none")
         with leaving_no_trace(self.values.runnable):
@@ -871,9 +939,10 @@ class UserEngine:
 
     @contextmanager
     def using_shared_model(self, *, is_at_boundary: bool) -> Iterator[None]:
-        """Give the model the values of `shared_model`, if any, within the block; on all ranks.
+        """Give the model the weights that the sites last agreed on, within this context.
 
-        An update may arrive during the copy. Each value is then the syncers' old or new one.
+        All ranks must enter it. The model keeps its own weights if `shared_model` returns None. If
+        an update arrives during the copy, each value is either the syncers' old or their new one.
         """
         shared = self.shared_model(is_at_boundary)
         with ExitStack() as stack:
@@ -884,13 +953,13 @@ class UserEngine:
             yield
 
     def over_site(self, sums: Sums) -> Sums:
-        """Return the ranks' held-out sums added up; a batch that they share counts once."""
+        """Sum evaluation results over the site's ranks; a batch that ranks share counts once."""
         return over_ranks(
             sums, lambda each: [v / self.ranks_per_batch for v in self.site.sum(each)]
         )
 
 
-def _each(given: T | Sequence[T] | None) -> tuple[T, ...]:
+def _as_tuple(given: T | Sequence[T] | None) -> tuple[T, ...]:
     """Return an argument as a tuple: one item, several or none."""
     if given is None:
         return ()

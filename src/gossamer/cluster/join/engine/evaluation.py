@@ -1,4 +1,8 @@
-"""Calls a user's evaluation so that training continues as it would without it."""
+"""Keeps the user's `evaluate=` function from affecting training, and checks what it returns.
+
+The module modes and RNG states are restored after the call. The result becomes a sum and a count
+for each metric, which can be added up over ranks and sites.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +31,12 @@ _RESULT = (
     "the mean loss, `(loss_sum, count)` with a whole count, or means and `(sum, count)` pairs by "
     'name, as in `{"loss": (loss_sum, count), "accuracy": 0.9}`'
 )
-_COUNTS = ("count", "n", "num_samples", "num_examples")  # beside which a value may be sum or mean
+# Refused as metric names: next to a separate count, the loss could be either a sum or a mean.
+_COUNTS = ("count", "n", "num_samples", "num_examples")
 
 
 def check_evaluate(evaluate: object) -> None:
-    """Raise `ConfigError` unless this argument of `gm.join` is a function or None."""
+    """Raise `ConfigError` unless the `evaluate=` argument of `gm.join` is callable or None."""
     if evaluate is not None and not callable(evaluate):
         raise ConfigError(
             f"evaluate: give a function that takes the model and returns {_RESULT}; got "
@@ -40,9 +45,10 @@ def check_evaluate(evaluate: object) -> None:
 
 
 def sums_of(returned: Any) -> Sums:
-    """Return the result of `evaluate=` as sums and counts by name. Raises `ConfigError`.
+    """Convert the result of the user's `evaluate=` to a `(sum, count)` pair for each metric.
 
-    A mean loss counts once, and the mean of a metric as often as the loss.
+    A loss given as a mean gets the count 1, and any other mean gets the count of the loss. Raises
+    `ConfigError` for a result of another form.
     """
     try:
         if not isinstance(returned, Mapping):
@@ -61,6 +67,7 @@ def sums_of(returned: Any) -> Sums:
 
 
 def _unnamed(returned: Any) -> tuple[float, float]:
+    """Return a bare loss or pair as `(sum, count)`; refuse what looks like `(loss, metric)`."""
     total, count = _pair(returned, 1.0)
     # A sum of weights is no whole number either, but above 100 it is no accuracy.
     is_weight = count > 100 and not math.isclose(math.log(count), total, rel_tol=1e-3)  # perplexity
@@ -89,14 +96,19 @@ def _number(value: Any) -> float:
 
 
 def over_ranks(rank_sums: Sums, add: Callable[[list[float]], list[float]]) -> Sums:
-    """Return the sums of all ranks, which `add` adds up; without those whose count is 0."""
-    rank_sums = {
-        name: pair if pair[1] else (0.0, 0.0) for name, pair in rank_sums.items()
-    }  # no NaN of 0 / 0
+    """Sum each metric's `(sum, count)` over the ranks, using the all-reduce function `add`.
+
+    Metrics with a total count of 0 are dropped. If the ranks name different metrics, only the loss
+    is kept.
+    """
+    # A rank without examples may have computed 0 / 0, and its NaN must not enter the sum.
+    rank_sums = {name: pair if pair[1] else (0.0, 0.0) for name, pair in rank_sums.items()}
     names = sorted(rank_sums.keys() - {"loss"})
-    mark = zlib.crc32(repr(names).encode()) & 0xFFFF
-    *loss, ranks, marks, squares = add([*rank_sums.get("loss", (0.0, 0.0)), 1, mark, mark**2])
-    if not math.isclose(ranks * squares, marks**2, rel_tol=1e-13):  # the marks have a variance
+    checksum = zlib.crc32(repr(names).encode()) & 0xFFFF
+    *loss, ranks, checksums, squares = add(
+        [*rank_sums.get("loss", (0.0, 0.0)), 1, checksum, checksum**2]
+    )
+    if not math.isclose(ranks * squares, checksums**2, rel_tol=1e-13):  # the checksums differ
         text = "the ranks of this site name different held-out metrics, so only the loss is kept"
         notify("metric_dropped", text)
         names = []
@@ -120,7 +132,11 @@ def evaluation_mode(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def leaving_no_trace(model: nn.Module) -> Iterator[None]:
-    """Restore the global random generators, and drop the copies of weights that a pass makes."""
+    """Keep forward passes within this context from affecting later training.
+
+    On exit the global RNG states are restored, and the copies of weights that autocast and FSDP
+    have made are dropped.
+    """
     with ExitStack() as stack:
         for device in dict.fromkeys(parameter.device for parameter in model.parameters()):
             stack.enter_context(Generators(device).preserved())
@@ -129,4 +145,4 @@ def leaving_no_trace(model: nn.Module) -> Iterator[None]:
         torch.clear_autocast_cache()
         yield
     torch.clear_autocast_cache()
-    named_parameters(model)  # which reshards
+    named_parameters(model)  # called for its side effect: FSDP modules reshard

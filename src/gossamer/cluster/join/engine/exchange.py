@@ -1,7 +1,7 @@
-"""Does a turn's writes and copies on a user's model, without waiting for its device.
+"""Applies a method's updates to the user's model and copies weights from it, without a host sync.
 
-Small tensors are joined, so that hundreds of them take a few kernels. Whatever needs the device's
-results in host memory is left to another thread.
+Small tensors are concatenated, so that hundreds of them take a few kernels. Work that needs the
+device's results in host memory is deferred to another thread.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from gossamer.utils.tensors import as_one_call
 
 
 class _Batch(NamedTuple):
-    """Parameters of one type and device, or a section of one.
+    """Parameters of one dtype and device that are copied together, or a slice of one parameter.
 
     Args:
-        flats, sizes: this process's shares of them in the flat vector, and their lengths.
-        sources: the tensors that have newer values than those: the model's or the master weights.
-        is_rounded: `flats` have digits that `sources` cannot hold.
+        flats, sizes: this rank's shards of the parameters in the flat vector, and their lengths.
+        sources: the model's parameters or their master weights, if these are newer than `flats`.
+        is_rounded: `sources` have a lower precision than `flats`.
     """
 
     slots: list[int]
@@ -46,12 +46,14 @@ class _Batch(NamedTuple):
 
 
 class Exchange:
-    """The writes and copies of one hand-off; all processes of a site make the same calls.
+    """Queues updates to, and copies of, a model's parameters between two training steps.
+
+    All ranks of a site make the same calls.
 
     Args:
-        behind: slots of which the model has newer values than the flat vector. The others are read
-            and written there.
-        device: whose queued work has ended before `finish` is called.
+        behind: indices of the parameters that are newer in the model than in the flat vector. All
+            other parameters are read and written in the flat vector.
+        device: the model's device; its queued work must have ended before `finish` is called.
     """
 
     def __init__(
@@ -67,7 +69,7 @@ class Exchange:
 
     @as_one_call
     def write(self, parts: Sequence[ParameterPart], values: Tensor, *, replaces: bool) -> None:
-        """Add this process's shares of some parameters to them, or replace them."""
+        """Add `values`, this rank's flat shards, to the parameters `parts`, or overwrite them."""
         for batch, given in self._batches(parts, values):
             shapes = tuple(batch.shapes)
             if not batch.sources:
@@ -84,6 +86,7 @@ class Exchange:
     def _write_rounded(
         self, flats: list[Tensor], now: Tensor, given: Tensor, *, replaces: bool
     ) -> None:
+        """Update low-precision weights `now` and their exact copies `flats` with `given`."""
         exact = joined(flats)
         for current, kept, part in blocks_of(now, exact, given):
             new = queue_copy(part if replaces else kept, current.device)
@@ -92,14 +95,14 @@ class Exchange:
                 new.add_(queue_copy(part, current.device))
             current.copy_(new)
             self._with_copy(new, kept.copy_)
-        if self._is_late(now):
+        if self._needs_async_copy(now):
             self._later.append(partial(write_joined, flats, exact))
         else:
             write_joined(flats, exact)
 
     @as_one_call
     def read(self, parts: Sequence[ParameterPart]) -> Tensor:
-        """Return a copy of this process's shares of some parameters; whole after `finish`."""
+        """Return a flat copy of this rank's shards of the parameters; valid only after `finish`."""
         copy = new_like(self._values.flat[: sum(self._flat_of(part).numel() for part in parts)])
         for batch, out in self._batches(parts, copy):
             if not batch.sources:
@@ -111,18 +114,22 @@ class Exchange:
         return copy
 
     def finish(self) -> None:
-        """Do the work in host memory that had to wait for the device; in any thread."""
-        later, self._later = self._later, []
+        """Do the deferred work in host memory, once the device has finished; from any thread."""
+        deferred, self._later = self._later, []
         with torch.inference_mode():  # the loop may have made the tensors in that mode
-            for work in later:
+            for work in deferred:
                 work()
 
-    def _is_late(self, tensor: Tensor) -> bool:
+    def _needs_async_copy(self, tensor: Tensor) -> bool:
+        """Return True if the tensor reaches the host's flat vector by an asynchronous copy."""
         return self._values.flat.is_cpu and not tensor.is_cpu and tensor.device == self._device
 
     def _with_copy(self, tensor: Tensor, use: Callable[[Tensor], object]) -> None:
-        """Call `use` with a tensor's present values, once they are beside the flat vector."""
-        if self._is_late(tensor):
+        """Call `use` with the tensor's current values on the flat vector's device.
+
+        If that takes an asynchronous copy to the host, the call is deferred until `finish`.
+        """
+        if self._needs_async_copy(tensor):
             self._later.append(partial(use, queue_copy(tensor, self._values.device)))
         else:
             use(tensor.to(self._values.device))
@@ -136,7 +143,10 @@ class Exchange:
     def _batches(
         self, parts: Sequence[ParameterPart], vector: Tensor
     ) -> Iterator[tuple[_Batch, Tensor]]:
-        """Yield the batches of these parts, each with its range of a vector of their shares."""
+        """Group parameters into batches, and yield each batch with its slice of `vector`.
+
+        `vector` holds this rank's shards of `parts`, concatenated.
+        """
         values, masters = self._values, self._masters
         batches: list[_Batch] = []
         last_kind, room = None, 0

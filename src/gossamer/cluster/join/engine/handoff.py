@@ -1,4 +1,8 @@
-"""Lets the network thread and the user's training loop take turns."""
+"""Keeps the network thread and the user's training loop from using the model at the same time.
+
+The network thread submits requests to a `Handoff`, and the user's thread answers them between
+steps.
+"""
 
 from __future__ import annotations
 
@@ -18,38 +22,44 @@ from gossamer.runtime.participant import Stopped
 
 
 class _Drained(Interrupted, SystemExit):
-    """A stop or drain. Uncaught, it ends the program as it ends a command: without a traceback."""
+    """The error raised in the user's loop when the run is stopped or the worker told to leave.
+
+    If uncaught, it ends the program with exit code 130 and no traceback.
+    """
 
     code = 130
 
 
 class _Late(TooLate, SystemExit):
-    """An end without the run's model; likewise without a traceback."""
+    """The error raised in the user's loop when a worker is too late to get the run's model.
+
+    If uncaught, it ends the program with exit code 3 and no traceback.
+    """
 
     code = 3
 
 
 @dataclass(frozen=True)
 class EndOfPart:
-    """The end of a worker's part in a run: its summary, an error, or neither if the user left."""
+    """The outcome of a worker: its summary, an error, or neither if the user's loop left early."""
 
     summary: dict[str, Any] | None = None
     error: BaseException | None = None
 
     @classmethod
     def of(cls, done: Future[dict[str, Any]]) -> EndOfPart:
-        """Return the outcome for what the network thread has returned or raised."""
+        """Return the worker's outcome from the completed future of the network thread."""
         if done.cancelled():
             return cls()
         error = done.exception()
         if isinstance(error, asyncio.CancelledError):  # by the user
             return cls()
-        if isinstance(error, GossamerError):  # its text is enough; the traceback is of a thread
+        if isinstance(error, GossamerError):  # the message suffices, without the thread's traceback
             error = error.with_traceback(None)
         return cls(error=error) if error is not None else cls(done.result())
 
     def raise_error(self) -> None:
-        """Raise the error, if there is one, in the user's thread."""
+        """Raise the worker's error, if it has one, in the user's thread."""
         if isinstance(self.error, Interrupted):
             message = "; ".join([str(self.error), *getattr(self.error, "__notes__", ())])
             notify("interrupted", f"interrupted: {message}", severity="info")
@@ -63,15 +73,17 @@ class EndOfPart:
 
 @dataclass(eq=False)
 class EngineRequest:
-    """A request of the network thread to the user's thread.
+    """A request from the network thread to the user's thread, for training steps or state.
 
     Args:
         num_steps: steps to train.
-        on_step: called after each of them; raises `Stopped` to end the training early.
-        in_parts: see `Context.train`.
-        is_turn: it is a `Turn`; one without steps is an "exchange".
-        slots, to_write: the parameters to refresh, None for all; see `Context.refresh_parameters`.
-        summary: the worker's, for "conclude".
+        on_step: called after each step; raises `Stopped` to end the training early.
+        in_parts: leave the new weights in the model, uncopied; see `Context.train`.
+        is_turn: the request is a `Turn`: updates and copies of weights, then steps. A turn without
+            steps is an "exchange".
+        slots, to_write: the indices of the parameters to copy from the model (None: all), and
+            whether the method will change them; see `Context.refresh_parameters`.
+        summary: the worker's summary, for a "conclude" request.
     """
 
     what: Request
@@ -94,14 +106,17 @@ class Handoff:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._asked = deque[EngineRequest]()  # not answered yet
-        self._is_taken = False  # the first of them
+        self._asked = deque[EngineRequest]()  # requests that are not answered yet
+        self._is_taken = False  # the user's thread is working on the first of them
         self.outcome: EndOfPart | None = None
 
     # --------------------------------------------------------------------------- the network thread
 
     def submit(self, asked: EngineRequest) -> Future[Any]:
-        """Return the future answer of the user's thread. Raises `Stopped` if the run has ended."""
+        """Queue a request for the user's thread, and return a future of the answer.
+
+        Raises `Stopped` if the run has ended.
+        """
         with self._changed:
             if self.outcome is not None:
                 raise Stopped
@@ -121,7 +136,7 @@ class Handoff:
     # --------------------------------------------------------------------------- the user's thread
 
     def next(self, timeout_s: float | None) -> EngineRequest | EndOfPart | None:
-        """Wait for a request or the end, and return it; None if neither comes in time."""
+        """Wait for the next request or the worker's final outcome; return None at the timeout."""
 
         def has_news() -> bool:
             return self.outcome is not None or (bool(self._asked) and not self._is_taken)
@@ -134,15 +149,15 @@ class Handoff:
             return self.outcome or self._asked[0]
 
     def answer(self, value: Any) -> None:
-        """Answer the last request; an exception is raised in the thread that asked."""
+        """Answer the current request; if `value` is an exception, the requester gets it raised."""
         with self._changed:
             if not self._asked:  # the run has ended meanwhile
                 return
-            asked, self._is_taken = self._asked.popleft(), False
+            request, self._is_taken = self._asked.popleft(), False
             if isinstance(value, BaseException):
-                asked._answer.set_exception(value)
+                request._answer.set_exception(value)
             else:
-                asked._answer.set_result(value)
+                request._answer.set_result(value)
 
 
 __getattr__ = former_names(__name__)

@@ -1,4 +1,8 @@
-"""Counts the samples of steps whose number is on a device, such as the sum of a mask."""
+"""Counts each step's samples without a host sync, when the count is a tensor on a GPU.
+
+Such a count, as the sum of an attention mask, is copied to the host asynchronously. An estimate
+stands in for it until it arrives.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +17,23 @@ from gossamer.utils.streams import mark_queued, queue_copy
 
 
 class SampleCounts:
-    """Takes the newest number that has arrived for one that has not, and makes up for that later.
+    """Counts samples per step without waiting for counts that are still on the GPU.
 
-    Reading a step's own number would wait for all of the step.
+    The newest count that has reached the host stands in for a pending one, and the error is
+    corrected in later steps. Reading a step's own count would wait for all of the step's kernels.
     """
 
     def __init__(self) -> None:
-        self._under_way = deque[tuple[Tensor, Any, int]]()  # with its event, and what stood for it
+        # Each pending copy, with its CUDA event and the estimate that was counted for it.
+        self._under_way = deque[tuple[Tensor, Any, int]]()
         self._newest: int | None = None
         self._owed = 0
 
     def count(self, given: Tensor | int) -> int:
-        """Return the samples to count for a step. Raises `ConfigError` for a negative number."""
+        """Return a step's sample count, or an estimate if `given` is a CUDA tensor.
+
+        Raises `ConfigError` when a count from the GPU turns out to be negative.
+        """
         if not isinstance(given, Tensor) or not given.is_cuda:
             return int(given)
         copy = queue_copy(given.detach(), torch.device("cpu"))
@@ -34,7 +43,11 @@ class SampleCounts:
         return guess + self.correction(max(0, guess - 1), waits=self._newest is None)
 
     def correction(self, spare: int, *, waits: bool) -> int:
-        """Return what to add to the counts so far; it takes away at most `spare`."""
+        """Return the samples to add so that earlier estimates match the counts that have arrived.
+
+        The result is at least `-spare`; the rest is carried over. With `waits`, all pending counts
+        are awaited first.
+        """
         if waits and self._under_way:
             self._under_way[-1][1].synchronize()
         while self._under_way and (waits or self._under_way[0][1].query()):

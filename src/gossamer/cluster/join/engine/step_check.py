@@ -1,4 +1,7 @@
-"""Detects loops that call `run.step` for each batch of gradient accumulation."""
+"""Detects loops that wrongly call `run.step` for each micro-batch of gradient accumulation.
+
+Such a loop makes rounds shorter than planned. A global hook on optimizer steps reveals it.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +20,15 @@ _IN_A_ROW_IF_SHARDED = 16
 
 
 class StepCheck:
-    """Compares the calls of `run.step` with the optimizer steps in the thread that creates it.
+    """Detects a loop that calls `run.step` more often than `optimizer.step()`.
 
-    A call without an optimizer step is accumulation if the model holds gradients for a later one.
-    After a step that a `GradScaler` has skipped they are not finite, or cleared.
+    Only optimizer steps in the thread that creates this object count. A `run.step` without an
+    optimizer step means gradient accumulation if the model still holds gradients. After a step that
+    a `GradScaler` has skipped, they are instead cleared or not finite.
 
     Args:
-        sees_overflows: the optimizer is called for such a step too, so gradients need no look.
+        sees_overflows: the optimizer is also called for skipped steps, so the gradients need not be
+            inspected.
     """
 
     def __init__(self, model: nn.Module, *, sees_overflows: bool = False) -> None:
@@ -42,7 +47,7 @@ class StepCheck:
             self._has_stepped = True
 
     def called(self) -> bool:
-        """Count a call of `run.step`; return whether it is the first that shows the mistake."""
+        """Count a call of `run.step`; return True, once, if it is called for each micro-batch."""
         if not self._has_stepped:
             if self._accumulates is None:  # one look only, as it waits for the device
                 self._accumulates = not self._looks or _holds_gradients(self._model)

@@ -1,10 +1,12 @@
-"""The engine of a user's loop that takes a `Turn` in one hand-off, and never waits for the device.
+"""Lets a method update and copy weights during training, without making the loop wait for its GPU.
 
-At the hand-off the user's thread queues the writes and copies, marks their end with an event, and
-trains on. The network side waits for that event. A step only counts, until the turn's limit.
+The method hands the user's thread a `Turn`: updates to apply, weights to copy, and a limit of
+steps. The user's thread queues the updates and copies, records a device event, and trains on. The
+network thread waits for that event. Until the turn's limit, `run.step` only counts.
 
-Buffers, checks and the look at the model's modules are left until the method asks for anything but
-a turn, as at a round's boundary. Losses are read then, or come with the next turn's copies.
+Copying buffers, running checks and inspecting the model's modules are deferred until the method
+requests anything but a turn, as between two rounds. Losses are read then, or come with the next
+turn's copies.
 """
 
 from __future__ import annotations
@@ -49,45 +51,53 @@ def _ranges_of(slices: Sequence[slice]) -> Ranges:
 
 
 class TurnEngine(UserEngine):
-    """A `UserEngine` that also implements `gossamer.cluster.job.TurnTaker`.
+    """A `UserEngine` that updates and copies weights between steps, without a host sync.
 
-    Rank 0 of a site says in each step whether the next is the turn's last. The others read that a
-    step later, so they do not wait for it.
+    It implements `gossamer.cluster.job.TurnTaker`. A turn is one request of the method: updates and
+    copies of weights, then training steps up to a limit. In each step rank 0 announces whether the
+    next one is the turn's last. The other ranks read that a step later, so they do not wait.
     """
 
     _turn: Turn  # this and the next two on rank 0 only
     _tell: Callable[[Queued | TrainReport], None]
     _prepared: Any = None  # the event after the network thread's work on the device
-    _device = _HOST  # of the model
+    _device = _HOST  # the model's device
     _is_in_turn = False
     _is_ahead = False  # the model has trained in turns since `_catch_up`
-    _is_last: bool | None = False  # the next step, of the turn; None: rank 0 has announced it
+    _is_last: bool | None = False  # the next step ends the turn; None: rank 0's flag is unread
     _rounds_passed: int | None = None  # at the turn's start
-    _told = 0, 0, 0.0  # the turn's steps and samples in reports so far, and when the last was
+    _told = 0, 0, 0.0  # the turn's steps and samples reported so far, and the last report's time
     _unread: tuple[Tensor | float, int] = 0.0, 0  # the sum of ended turns' losses, and their steps
-    _losses = Losses()  # that `_catch_up` has read
+    _losses = Losses()  # the losses that `_catch_up` has read
     _has_overwritten = False
     _has_taken_turns = False
-    _await_answer: Callable[[], float] | None = None  # see `_leave_wait`
+    _await_answer: Callable[[], float] | None = None  # see `_deferred_wait`
 
     # --------------------------------------------------------------------------- the network thread
 
     def start_turn(
         self, turn: Turn, on_step: Callable[[], None], tell: Callable[[Queued | TrainReport], None]
     ) -> Future[TrainReport | None]:
-        """See `gossamer.cluster.job.TurnTaker`."""
+        """Ask the user's thread to apply a turn's updates, copy weights, and train; do not wait.
+
+        Returns a future of the last report on the turn's steps. `tell` is called in the user's
+        thread with the copies and the earlier reports.
+        """
         self._turn, self._tell = turn, tell
         self._prepared = mark_queued(self.values.device) if self.site.size == 1 else None
-        what = (
+        request = (
             EngineRequest("train", 1, on_step, in_parts=True)
             if turn.limit
             else EngineRequest("exchange")
         )
-        what.is_turn = True
-        return self._turns.submit(what)
+        request.is_turn = True
+        return self._turns.submit(request)
 
     def take_losses(self) -> Losses:
-        """See `gossamer.cluster.job.TurnTaker`."""
+        """Return and clear the training losses that have been read from the device.
+
+        Raises `ConfigError` if the optimizer has overwritten the workers' average.
+        """
         if self._has_overwritten:
             raise ConfigError(OVERWRITTEN)
         losses, self._losses = self._losses, Losses()
@@ -167,7 +177,11 @@ class TurnEngine(UserEngine):
             super()._give_written(command)
 
     def _exchange(self, command: SiteCommand, then: Callable[[], None]) -> None:
-        """Queue the turn's writes and copies; `then` may bring the flat vector's to the model."""
+        """Queue the requested updates and copies of weights, and pass the copies to the method.
+
+        `then` is called once both are queued. It may load values from the flat vector into the
+        model.
+        """
         if not (command.writes or command.reads):
             then()
             return
@@ -189,9 +203,12 @@ class TurnEngine(UserEngine):
         wholes = []
         if self.site.is_leader:
             given = zip(self._turn.writes, writes, strict=True)
-            wholes = [(write.values, shapes_of(self._parts_in(at))) for write, (at, _) in given]
+            wholes = [
+                (write.values, shapes_of(self._parts_in(ranges_written)))
+                for write, (ranges_written, _) in given
+            ]
             self._turn.writes = ()  # their memory is free during the steps
-        optimizer = self.optimizer if self._is_ahead else None  # or its points are marked already
+        optimizer = self.optimizer if self._is_ahead else None  # else `mark_points` was called
         if optimizer is not None:
             optimizer.mark_points(looks=False)
         for (ranges, replaces), share in zip(writes, self.site.divide(wholes), strict=True):
@@ -202,14 +219,17 @@ class TurnEngine(UserEngine):
     def _hand_over(
         self, exchange: Exchange, copies: list[Tensor], took_s: Callable[[], float]
     ) -> None:
-        """Tell the network thread how to wait for the copies, and for the losses before them."""
+        """Give the network thread the pending copies of weights, and a function that awaits them.
+
+        That function also returns the losses of the steps before the copies.
+        """
         loss, num_steps = self._take_unread()
 
         def finish_own() -> float:
             exchange.finish()
             return float(loss)
 
-        finish_all, size = self._leave_wait(finish_own), self.site.size
+        finish_all, size = self._deferred_wait(finish_own), self.site.size
 
         def finish() -> Losses:
             return Losses(finish_all() / size, num_steps)
@@ -221,11 +241,14 @@ class TurnEngine(UserEngine):
         if not self._has_taken_turns:
             super()._answer(value)
             return
-        self._await_answer = self._leave_wait(lambda: 0.0)
+        self._await_answer = self._deferred_wait(lambda: 0.0)
         self._turns.answer(value)
 
-    def _leave_wait(self, then: Callable[[], float]) -> Callable[[], float]:
-        """Return a function that waits for what all ranks have queued, and sums their `then()`."""
+    def _deferred_wait(self, then: Callable[[], float]) -> Callable[[], float]:
+        """Return a function by which the network thread waits for all ranks' queued device work.
+
+        The function then calls `then` on each rank, and returns the sum of the results.
+        """
         events = [
             mark_queued(device) for device in dict.fromkeys((self._device, self.values.device))
         ]
@@ -238,15 +261,16 @@ class TurnEngine(UserEngine):
         return self.site.leave_to_leader(wait)
 
     def _take_unread(self) -> tuple[Tensor | float, int]:
+        """Return and reset the unreported loss sum and its step count, without a host sync."""
         (loss, num_steps), self._unread = self._unread, (0.0, 0)
         return self._to_host(loss) if isinstance(loss, Tensor) else loss, num_steps
 
     def _to_host(self, tensor: Tensor) -> Tensor:
-        """Return a copy that has its values when the model's device has done its queued work."""
+        """Start an asynchronous copy to the host; it is valid once the device's queue is done."""
         return queue_copy(tensor, _HOST) if tensor.device == self._device else tensor.to(_HOST)
 
     def _catch_up(self, command: SiteCommand) -> None:
-        """Do what the turns have left out."""
+        """Wait for the device, and do the deferred work: read losses and buffers, run checks."""
         self._is_ahead = False
         loss, num_steps = self._take_unread()
         if self.optimizer is not None:
@@ -293,12 +317,13 @@ class TurnEngine(UserEngine):
             self._tell(self._report(self._num_samples // self.ranks_per_batch))
 
     def _was_announced_last(self) -> bool:
+        """Return rank 0's decision whether this step is the last of the requested ones."""
         if self._is_last is None:
             self._is_last = self.site.announced()
         return self._is_last
 
     def _prepare_step(self) -> bool:
-        """Prepare data and rates for one more step; return False if the round has none."""
+        """Prepare the next step's data and learning rates; return False if the round is over."""
         replica, position, share = self.replica, self.position, self.share_of_run
         if position is not None:
             if replica.rounds_passed != self._rounds_passed:
@@ -311,7 +336,10 @@ class TurnEngine(UserEngine):
         return True
 
     def _report(self, num_samples: int) -> TrainReport:
-        """Return the report of the steps since the last, given the turn's samples so far."""
+        """Return the steps, samples and seconds since the previous report; its loss is NaN.
+
+        `num_samples` is the total since the method's current request for steps began.
+        """
         (steps, samples, then_s), now_s = self._told, time.monotonic()
         self._told = self._num_done, num_samples, now_s
         return TrainReport(self._num_done - steps, math.nan, num_samples - samples, now_s - then_s)
@@ -320,7 +348,7 @@ class TurnEngine(UserEngine):
         if not self._is_in_turn:
             super()._end_turn()
             return
-        self._was_announced_last()  # a skipped turn must not leave that to the next
+        self._was_announced_last()  # read rank 0's flag, or a skipped turn leaves it to the next
         loss, num_steps = self._unread
         self._unread = loss + self._loss_sum, num_steps + self._num_done
         if self.replica.rounds_passed != self._rounds_passed:
