@@ -1,4 +1,5 @@
-"""The processes of a site, which together are one worker.
+"""Lets several processes that train one model (a site) act as a single worker.
 
-`site` is their interface, and `process_group` implements it. All follow rank 0's `commands`.
+`site` defines their collective operations, and `process_group` implements these for a PyTorch
+process group. All ranks follow the `commands` that rank 0 broadcasts.
 """

@@ -1,4 +1,7 @@
-"""The commands that a site's rank 0 broadcasts to the training loops of all its ranks."""
+"""Keeps all ranks of a site in step, although only rank 0 runs the training method.
+
+Rank 0 broadcasts each request of the method to the training loops of all ranks, as a `SiteCommand`.
+"""
 
 from __future__ import annotations
 
@@ -27,20 +30,24 @@ Form = tuple[str, Sequence[int], str]
 
 @dataclass(frozen=True)
 class SiteCommand:
-    """A request of the network thread, with what the ranks need to answer it, in JSON's types.
+    """A request of rank 0's network thread, in JSON types, as it is broadcast to all ranks.
 
     Args:
-        what: a request (see `EngineRequest`), the run's end, or "wait" as a keepalive.
-        method_is_new: the flat vector has the values to continue with, whatever the model has.
-        kept: shapes of the tensors outside the vectors, if a donor or checkpoint has given any.
-        share_of_run: see `Replica`.
-        speedup: likewise; None if the method has no step factor.
+        what: a request (see `EngineRequest`), "over" at the run's end, or "wait" as a keepalive.
+        method_is_new: the flat parameter vector is current, and overwrites the model's weights.
+        kept: shapes of the tensors that are saved but not averaged, if new ones have come from
+            another worker or a checkpoint.
+        share_of_run: the fraction of the token budget that is used; None without a budget.
+        speedup: the total throughput divided by the fastest site's; None if the method does no
+            learning-rate scaling.
         always_scales: see `Method.always_scales`.
-        schedule, moments: the schedulers' state and the forms of the optimizers', to be loaded.
-        entry: see `Position.follow`.
-        limit: of a `Turn` at its start; None if the request is none.
-        writes, reads: the turn's ranges of the flat vector; a write also says if it replaces.
-        summary, error: see `EndOfPart`.
+        schedule, moments: the schedulers' state, and the names, shapes and dtypes of the optimizer
+            state, if these are to be loaded.
+        entry: changes to the site's position in the data; see `Position.follow`.
+        limit: the initial step limit if the request is a `Turn`; otherwise None.
+        writes, reads: the ranges of the flat vector that a turn updates and copies. A write also
+            says whether it replaces the values or adds to them.
+        summary, error: the worker's outcome; see `EndOfPart`.
     """
 
     what: Request | Literal["wait", "over"]

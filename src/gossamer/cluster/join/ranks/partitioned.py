@@ -1,4 +1,7 @@
-"""Tensors of which each process of a site holds one range of elements, whatever the rows."""
+"""Represents tensors that are sharded by ranges of elements, as in DeepSpeed ZeRO, not by rows.
+
+`Partitioned` wraps one rank's range, and `repartition` moves values between two such shardings.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,13 @@ from gossamer.training.layout import overlap
 
 
 class Partitioned(Tensor):
-    """A tensor with its whole shape and only this rank's values; a `Site` reads and writes it.
+    """A sharded tensor that reports its full shape, but stores only this rank's flat range.
+
+    It supports no arithmetic: a `Site` reads and writes it.
 
     Args:
         local: this rank's elements, flat.
-        ranges: each rank's elements of the flattened tensor.
+        ranges: each rank's range of the flattened tensor.
     """
 
     local: Tensor
@@ -36,7 +41,7 @@ class Partitioned(Tensor):
         return self.local
 
     def within(self, elements: slice, rank: int) -> Partitioned:
-        """Return a view of the tensor in which the ranks hold only these elements."""
+        """Return a view in which each rank's range is clipped to the flat range `elements`."""
         elements = slice(*elements.indices(self.numel()))
         local = self.local[overlap(elements, self.ranges[rank])]
         return Partitioned(local, self.shape, clipped(self.ranges, elements))
@@ -55,21 +60,21 @@ class Part(NamedTuple):
     ranges: Sequence[slice]
 
     def within(self, rank: int, other: slice) -> Tensor:
-        """Return a view of those elements of this rank that lie in the range `other`."""
+        """Return a view of this rank's values that lie in the range `other` of the full tensor."""
         return self.values[overlap(other, self.ranges[rank])]
 
 
 def clipped(ranges: Sequence[slice], to: slice) -> tuple[slice, ...]:
-    """Return the ranks' consecutive ranges without the elements outside `to`."""
+    """Clip the ranks' consecutive ranges to the range `to`; some may become empty."""
     cuts = [to.start, *(min(max(held.stop, to.start), to.stop) for held in ranges)]
     return tuple(map(slice, cuts, cuts[1:]))
 
 
 def repartition(pairs: Iterable[tuple[Part, Part]], group: dist.ProcessGroup) -> None:
-    """Copy tensors from one division over the ranks to another; each element is sent at most once.
+    """Copy tensors from one sharding over the ranks to another, sending each element at most once.
 
     Args:
-        pairs: source and target of each tensor, of one type and device.
+        pairs: this rank's source and target shard of each tensor, of one dtype and device.
     """
     rank, peers = group.rank(), dist.get_process_group_ranks(group)
     transfers, kept = [], []

@@ -1,4 +1,8 @@
-"""A site of several processes: those of one PyTorch process group."""
+"""Lets the processes of one PyTorch process group act as a single worker (a site).
+
+`GroupSite` implements the collective operations of `Site`. It adds gloo groups of its own, so that
+long waits for other sites do not run into the timeout of the user's group.
+"""
 
 from __future__ import annotations
 
@@ -47,13 +51,16 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 SIGN_EVERY_S = 10.0
-CONNECTED_S = 30.0  # within which processes that have all called `gm.join` find each other
+CONNECTED_S = 30.0  # if the ranks take longer to connect, the user is advised to check gloo
 _CHANNELS_TAG, _HEARTBEATS_TAG, _FLAGS_TAG = 1, 2, 3  # `dist.send` has 0
-_LEFT = "work left to the leader"  # in `ShardGroup.kept`
+_LEFT = "work left to the leader"  # the key of `leave_to_leader`'s work in `ShardGroup.kept`
 
 
 def site_of(group: dist.ProcessGroup | None) -> Site:
-    """Return the site of a process group. Raises `ConfigError` if this process is not in it."""
+    """Return the `Site` for a process group, or the single-process site for None or one rank.
+
+    Raises `ConfigError` if this process is not in the group.
+    """
     if group is None:
         return ALONE
     if dist.get_rank(group) < 0:
@@ -65,7 +72,7 @@ def site_of(group: dist.ProcessGroup | None) -> Site:
 
 @contextmanager
 def _connecting() -> Iterator[None]:
-    """Explain a gloo group that fails to connect, or takes long. Raises `RunFailed`.
+    """Give advice if gloo is slow to connect in this context; raise `RunFailed` if it fails.
 
     gloo listens at the address of the host name, which other machines often cannot reach although
     NCCL works. Some processes then fail, and the others wait for them.
@@ -100,21 +107,24 @@ def _placement_of(shapes: Shapes, num_ranks: int) -> Placement:
 
 @lru_cache(maxsize=256)
 def _share_sizes(shapes: Shapes, num_ranks: int) -> list[list[int]]:
-    """Return the values that each rank has of each tensor."""
+    """Return the number of elements in each shard, indexed by rank and then by tensor."""
     ranges = [_rows_of_ranks(shape, num_ranks) for shape in shapes]
-    return [[each[rank].stop - each[rank].start for each in ranges] for rank in range(num_ranks)]
+    return [
+        [by_rank[rank].stop - by_rank[rank].start for by_rank in ranges]
+        for rank in range(num_ranks)
+    ]
 
 
 @cache
 def _rows_of_ranks(shape: Extent, num_ranks: int) -> tuple[slice, ...]:
-    """Return each rank's share of a tensor or section, as elements of the flattened tensor."""
+    """Return each rank's shard of a tensor or `Section`, as a slice of the flattened tensor."""
     if isinstance(shape, Section):
         return clipped(_rows_of_ranks(shape.shape, num_ranks), elements_of(shape))
     return tuple(rows_of_rank(shape, rank, num_ranks) for rank in range(num_ranks))
 
 
 def _ranks_by_rows(mesh: DeviceMesh, placements: tuple[object, ...]) -> list[int] | None:
-    """Return the ranks that a `DTensor`'s rows are cut over; None if it is cut in another way."""
+    """Return the ranks of a `DTensor` that is sharded by rows only; None for other placements."""
     from torch.distributed.tensor import Shard
 
     cuts = [cut for cut, size in zip(placements, mesh.shape, strict=True) if size > 1]
@@ -123,22 +133,22 @@ def _ranks_by_rows(mesh: DeviceMesh, placements: tuple[object, ...]) -> list[int
 
 
 @sharding.on_ranks
-def _do_left_work(group: sharding.ShardGroup) -> float:
+def _run_deferred_work(group: sharding.ShardGroup) -> float:
     work: Callable[[], float] = group.kept.pop(_LEFT)
     return work()
 
 
 class GroupSite(ReleasedSiteNames):
-    """The processes of a process group; its rank 0 is the leader. See `Site`.
+    """The `Site` of several processes: a PyTorch process group that acts as one worker.
 
-    They wait for each other on the `channels` of a second group, which uses gloo. There the process
-    that waits for the other sites sends a keepalive at short intervals, and no timeout ends a long
-    wait. If a process dies, its connections close, which ends the wait of the others.
+    The ranks wait for each other on the `channels` of a second group, which uses gloo. While rank 0
+    waits for other sites, it sends keepalives there, and no timeout ends a long wait. If a process
+    dies, its connections close, which ends the wait of the others.
 
     A third group carries the operations on sharded vectors, which other threads do at any time.
 
-    With `fully_shard` over the whole site a process's share of a tensor is its own shard, and
-    nothing is sent. Other tensors pass through the group that trains them, one at a time.
+    With `fully_shard` over the whole site, each rank reads and writes its own local shards, and
+    nothing is sent. Other tensors are gathered through the user's group, one at a time.
     """
 
     sign_every_s: float | None = SIGN_EVERY_S
@@ -162,7 +172,7 @@ class GroupSite(ReleasedSiteNames):
                 self.heartbeat_channels = connect_channels(self._control, _HEARTBEATS_TAG)
         self._shards: sharding.ShardGroup | None = None  # from the first `combine` on
         self._checked: set[DeviceMesh] = set()  # membership tests only
-        self._ranks_by_rows = cache(_ranks_by_rows)  # a mesh works its ranks out anew each time
+        self._ranks_by_rows = cache(_ranks_by_rows)  # a mesh recomputes its ranks on each call
 
     def _new_group(self) -> dist.ProcessGroup:
         group: dist.ProcessGroup = dist.new_group(
@@ -177,7 +187,10 @@ class GroupSite(ReleasedSiteNames):
         return rows_of_rank((numel // max(width, 1), width), self.rank, self.size)
 
     def _holds_share(self, tensor: Tensor, shape: Extent | None = None) -> bool:
-        """Return whether each process's part of a tensor is its share; the same on all."""
+        """Return True if the tensor is already sharded by rows over the site's ranks.
+
+        Reading or writing it then needs no communication. All ranks get the same result.
+        """
         from torch.distributed.tensor import DTensor  # takes a while to import
 
         if isinstance(tensor, Partitioned):
@@ -208,7 +221,7 @@ class GroupSite(ReleasedSiteNames):
         whole = DTensor.from_local(
             local, mesh, placements, run_check=False, shape=tensor.shape, stride=tensor.stride()
         ).full_tensor()
-        return whole.data.reshape(-1)[part].clone()  # a view would keep all of it
+        return whole.data.reshape(-1)[part].clone()  # a view would keep the full tensor in memory
 
     def write(
         self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
@@ -223,8 +236,8 @@ class GroupSite(ReleasedSiteNames):
             return shares
         if isinstance(section := shapes[0], Section):
             return self.read_all(tensors, (section.shape,))[within_share(self, section)]
-        each: Iterator[tuple[Tensor, Any]] = zip(tensors, shapes, strict=True)
-        return joined([self.read(tensor, share_of(self, shape), shape) for tensor, shape in each])
+        pairs: Iterator[tuple[Tensor, Any]] = zip(tensors, shapes, strict=True)
+        return joined([self.read(tensor, share_of(self, shape), shape) for tensor, shape in pairs])
 
     @torch.no_grad()
     def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
@@ -271,7 +284,7 @@ class GroupSite(ReleasedSiteNames):
     def _repartition(
         self, tensors: Sequence[Any], shapes: Shapes, shares: Tensor, *, writes: bool
     ) -> None:
-        """Copy `Partitioned` tensors to this process's joined shares of them, or back."""
+        """Copy `Partitioned` tensors into this rank's row shards `shares`; with `writes`, back."""
         sizes = _share_sizes(shapes, self.size)[self.rank]
         pairs = []
         for tensor, shape, share in zip(
@@ -321,7 +334,7 @@ class GroupSite(ReleasedSiteNames):
 
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
         group = self._shard_group(torch.device("cpu"))
-        handles: list[sharding.ShardedTensor] = []  # keep the values until all have them
+        handles: list[sharding.ShardedTensor] = []  # alive until all ranks have their shards
 
         def place() -> dict[str, Any]:
             for whole, shapes in wholes:
@@ -330,7 +343,7 @@ class GroupSite(ReleasedSiteNames):
             return {"references": [handle.reference for handle in handles]}
 
         references = self.broadcast(place)["references"]
-        shares = [used_here(group.shard(each).local) for each in references]
+        shares = [used_here(group.shard(reference).local) for reference in references]
         self.sum([0.0])
         return shares
 
@@ -347,8 +360,8 @@ class GroupSite(ReleasedSiteNames):
     def hand_out(self, each: Sequence[Tensor]) -> Tensor:
         if not self.is_leader:
             return self._receive_bytes(self._ranks[0])
-        for theirs, rank in zip(each[1:], self._ranks[1:], strict=True):
-            self._send_bytes(theirs, rank)
+        for data, rank in zip(each[1:], self._ranks[1:], strict=True):
+            self._send_bytes(data, rank)
         return each[0]
 
     def _send_bytes(self, data: Tensor, rank: int) -> None:
@@ -378,7 +391,7 @@ class GroupSite(ReleasedSiteNames):
         return self._control if tensor.is_cpu else self._group
 
     def _check(self, mesh: DeviceMesh) -> None:
-        """Raise `ConfigError` where processes of other sites hold a part of the model."""
+        """Raise `ConfigError` if the device mesh includes ranks that are not in this site."""
         if mesh in self._checked:
             return
         if others := set(mesh.mesh.flatten().tolist()) - set(self._ranks):
@@ -426,7 +439,7 @@ class GroupSite(ReleasedSiteNames):
         group = self._shard_group(torch.device("cpu"))
         group.kept[_LEFT] = work
         self.sum([0.0])
-        return lambda: sum(group.call(_do_left_work))
+        return lambda: sum(group.call(_run_deferred_work))
 
     def sum(self, values: Sequence[float]) -> list[float]:
         local = [float(value) for value in values]
@@ -439,14 +452,14 @@ class GroupSite(ReleasedSiteNames):
         return totals
 
     def _tell(self, message: object) -> None:
-        """Send JSON from rank 0 to the others, or from one of those to rank 0."""
+        """Send a JSON message from rank 0 to all other ranks, or from another rank to rank 0."""
         data = json.dumps(message).encode()
         with self._peers_alive():
             for channel in self._channels.values():
                 channel.send(data)
 
     def _hear(self) -> list[Any]:
-        """Return what rank 0 has told; there, what each of the others has."""
+        """Receive a JSON message from each other rank on rank 0, or from rank 0 on another rank."""
         with self._peers_alive():
             return [json.loads(channel.receive()) for channel in self._channels.values()]
 
@@ -456,7 +469,7 @@ class GroupSite(ReleasedSiteNames):
                 channel.close()
         # A program without `run.finish` may have destroyed all groups before its end.
         destroys = self._control is not None and self._is_everybody and dist.is_initialized()
-        if destroys:  # first, as that ends the waits of the others, and the first may yet save
+        if destroys:  # first, as that ends the other ranks' waits, and rank 0 may still save
             dist.destroy_process_group(self._control)
             self._control = None
         if self._shards is not None:
@@ -468,7 +481,7 @@ class GroupSite(ReleasedSiteNames):
 
     @contextmanager
     def _peers_alive(self) -> Iterator[None]:
-        """Raise `RunFailed` if another process of the site has ended."""
+        """Turn a communication error in this context into `RunFailed`: another rank has ended."""
         try:
             yield
         except (OSError, RuntimeError) as error:

@@ -1,12 +1,12 @@
-"""A site: the processes that together are one worker; a single one, or a process group.
+"""Hides from the rest of a worker whether it is one process or a whole process group (a *site*).
 
-Inside a site PyTorch trains the model, in any way that the user has chosen. Rank 0 of a
-site is connected to the coordinator and runs the method; it is the *leader*.
+Inside a site PyTorch trains the model, in any way that the user has chosen. Rank 0, the *leader*,
+is connected to the coordinator and runs the method.
 
-Each process has a *share* of every tensor: some of its rows, as `fully_shard` cuts them. It keeps
-the outer state of these, and exchanges them with other sites; see `gossamer.sharding`.
-Unless `fully_shard` spans the site, the ranks gather one tensor at a time on their devices, and
-keep their rows of it.
+Each rank has a *share*, or shard, of every tensor: the rows that `fully_shard` would give it. The
+rank keeps the method's state for those rows, and exchanges them with other sites; see
+`gossamer.sharding`. Unless `fully_shard` spans the site, the ranks gather one tensor at a time on
+their devices, and keep their rows of it.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ from gossamer.utils.streams import finish_queued
 
 @dataclass(frozen=True)
 class Section:
-    """The elements from `start` to `stop` of a flattened tensor that is split over fragments.
+    """A range of a flattened tensor's elements, for a tensor that is exchanged in several parts.
 
-    A process's share of a section is the overlap with its share of the tensor; perhaps nothing.
+    A rank's shard of a section is the section's overlap with its shard of the tensor, and may be
+    empty.
     """
 
     shape: tuple[int, ...]
@@ -50,116 +51,125 @@ Shapes = tuple[Extent, ...]
 
 
 class Site(Protocol):
-    """The operations that the processes of a site do together.
+    """The collective operations of a site: the processes that together are one worker.
 
-    All of them call the same methods in the same order.
+    All ranks must call the same methods in the same order.
     """
 
     rank: int
     is_leader: bool
-    """Whether this process is rank 0 of the site."""
+    """True on rank 0 of the site."""
 
     size: int
-    """Processes in the site."""
+    """The number of ranks in the site."""
 
     sign_every_s: float | None
-    """How often rank 0 has to send the others a keepalive; None: never."""
+    """The seconds between rank 0's keepalives to the other ranks; None: none are needed."""
 
     heartbeat_channels: Mapping[int, Channel]
-    """By rank; see `gossamer.cluster.join.watchdog.heartbeats`."""
+    """The connections for heartbeats, by the peer's rank; see `watchdog.heartbeats`."""
 
     def share(self, numel: int, width: int = 1) -> slice:
-        """Return this process's elements of a tensor whose rows have `width` elements."""
+        """Return this rank's range of a flattened tensor that is sharded by rows of `width`."""
 
     def read(self, tensor: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
-        """Return this process's share of a tensor that the site holds, flat; perhaps a view.
+        """Return this rank's shard of a tensor, flattened; the result may be a view.
 
         Args:
-            tensor: of this process: a `DTensor`, or an ordinary one with the same values on all
-                processes.
-            part: the `share_of` a tensor of `shape`.
-            shape: by default that of `tensor`.
+            tensor: a `DTensor`, or an ordinary tensor with the same values on all ranks.
+            part: this rank's range of the flattened tensor, from `share_of`.
+            shape: the shape by whose rows the tensor is sharded; by default that of `tensor`.
         """
 
     def write(
         self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
     ) -> None:
-        """Write each process's share to a tensor that the site holds; see `read`."""
+        """Overwrite a sharded or replicated tensor from each rank's flat shard `values`.
+
+        `tensor`, `part` and `shape` are as in `read`.
+        """
 
     def read_all(self, tensors: Sequence[Tensor], shapes: Shapes) -> Tensor:
-        """Return what `read` does for tensors of one type and device, joined; perhaps a view.
+        """Return this rank's shards of tensors of one dtype and device, flat and concatenated.
 
-        A `Section` has a call of its own, here and in `write_all`.
+        The result may be a view. A `Section` must be the only item of its call, here and in
+        `write_all`.
         """
 
     def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
-        """Write joined shares to their tensors; see `read_all`."""
+        """Overwrite tensors from each rank's concatenated shards; the inverse of `read_all`."""
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
-        """Return a new tensor of the site, sharded like the parameter `like`.
+        """Build a tensor of `shape` from the ranks' shards, distributed like the parameter `like`.
 
         Args:
-            values: this process's share of it.
+            values: this rank's shard of the new tensor.
         """
 
     def combine(self, shares: Tensor, shapes: Shapes, *, sets_device: bool = False) -> Tensor:
-        """Return the flat vector that consists of all processes' `shares`, without a copy.
+        """Return a handle to the flat vector that all ranks' shards form together, without a copy.
 
-        Only rank 0 gets it, and may use it after the next `barrier`. Vectors that are
-        made from it lie on the device of the first `shares`, or of the last with `sets_device`.
+        Only rank 0 gets the handle, and may use it after the next `barrier`. Vectors derived from
+        it are on the device of the first call's `shares`, or of the latest call with `sets_device`.
         """
 
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
-        """Return this process's shares, flat, of the tensors that rank 0 passes."""
+        """Scatter rank 0's full tensors, and return this rank's flat shard of each."""
 
     def finish_arithmetic(self, device: torch.device) -> None:
-        """Wait for this thread's work on the vectors on `device`; only rank 0 calls it."""
+        """Wait for this thread's queued operations on the flat vectors; only rank 0 calls this."""
 
     def collect(self, tensor: Tensor) -> list[Tensor]:
-        """Return the bytes of each process, of any lengths, on rank 0."""
+        """Gather each rank's byte tensor on rank 0; the lengths may differ."""
 
     def hand_out(self, each: Sequence[Tensor]) -> Tensor:
-        """Return this process's bytes, of those that rank 0 passes."""
+        """Scatter rank 0's byte tensors, one for each rank, and return this rank's."""
 
     def copy_first(self, vector: Tensor, rank: int = 0) -> None:
-        """Overwrite a vector with that of rank 0, or of another one."""
+        """Broadcast a vector in place from `rank` to all ranks of the site."""
 
     def barrier(self) -> None:
         """Wait until all processes have called this."""
 
     def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        """Return on all processes what `work` returns on rank 0, as JSON.
+        """Call `work` on rank 0 only, and return its JSON result on all ranks.
 
-        An error that `work` raises there is raised on all processes.
+        A `GossamerError` that `work` raises is raised on all ranks.
         """
 
     def gather(self, value: Any) -> list[Any]:
-        """Return each process's value on rank 0, as JSON."""
+        """Gather each rank's JSON value on rank 0; the other ranks get an empty list."""
 
     def announce(self, flag: bool) -> None:
-        """Send a flag from rank 0 without waiting; other calls may come before `announced`."""
+        """Send a flag from rank 0 to the other ranks, without waiting for them.
+
+        They read it with `announced`, and may make other collective calls before that.
+        """
 
     def announced(self) -> bool:
-        """Return rank 0's next flag, on another process."""
+        """Receive the next flag that rank 0 has sent with `announce`; called on the other ranks."""
 
     def leave_to_leader(self, work: Callable[[], float]) -> Callable[[], float]:
-        """Return a function for any thread of rank 0: it runs each process's `work`, and sums."""
+        """Register each rank's `work`, and return a function with which rank 0 runs it later.
+
+        Any thread of rank 0 may call that function. It returns the sum of the ranks' results.
+        """
 
     def sum(self, values: Sequence[float]) -> list[float]:
-        """Return the sums over all processes."""
+        """All-reduce a list of numbers: return their element-wise sums over all ranks."""
 
     def close(self) -> None:
-        """Leave the site; the other processes do not wait for this one any more."""
+        """Close this rank's connections in the site, so that other ranks stop waiting for it."""
 
 
 def notify_of_site(site: Site, code: str, text: str) -> None:
-    """Tell the user of a problem that all ranks find, on rank 0 only."""
+    """Warn the user on rank 0 only, so that a problem that all ranks find is shown once."""
     if site.is_leader:
         notify(code, text)
 
 
 class LoneProcess(ReleasedSiteNames):
-    """A site of one process."""
+    """The `Site` of a single process, whose collective operations need no communication."""
 
     rank = 0
     is_leader = True
@@ -240,31 +250,37 @@ ALONE: Site = LoneProcess()
 
 
 def share_of(site: Site, shape: Sequence[int]) -> slice:
-    """Return this process's elements of a tensor of this shape."""
+    """Return the range of a flattened tensor of this shape that is this rank's shard."""
     return site.share(math.prod(shape), math.prod(shape[1:]))
 
 
 def elements_of(extent: Extent) -> slice:
-    """Return a section's elements of its flattened tensor; for a shape, all."""
+    """Return the slice of the flattened tensor that a `Section` covers; for a shape, all of it."""
     return slice(extent.start, extent.stop) if isinstance(extent, Section) else slice(None)
 
 
 def within_share(site: Site, section: Section) -> slice:
-    """Return a section's elements in this process's share of its tensor."""
+    """Return the slice of this rank's shard of a tensor that lies within `section`."""
     return overlap(elements_of(section), share_of(site, section.shape))
 
 
 def write_through_share(
     site: Site, tensors: Sequence[Tensor], section: Section, values: Tensor
 ) -> None:
-    """Write a section into its tensor's share; if the share is a view, nothing else is copied."""
+    """Overwrite a section of a tensor by reading this rank's shard, editing it and writing it back.
+
+    If the shard is a view, only `values` is copied.
+    """
     share = site.read_all(tensors, (section.shape,))
     share[within_share(site, section)].copy_(values)
     site.write_all(tensors, (section.shape,), share)
 
 
 def whole_of(site: Site, tensor: Tensor) -> Tensor:
-    """Return a tensor that the site holds, for rank 0; see `Site.combine`."""
+    """Return the full value of a possibly sharded tensor for rank 0; all ranks must call this.
+
+    The result may be a handle to the ranks' shards, usable after a barrier; see `Site.combine`.
+    """
     is_ordinary = (
         type(tensor.data) is Tensor and tensor.layout is torch.strided and not tensor.is_quantized
     )
@@ -275,7 +291,7 @@ def whole_of(site: Site, tensor: Tensor) -> Tensor:
 
 
 def local_part(tensor: Tensor) -> Tensor:
-    """Return this process's part of a tensor, as an ordinary tensor without a graph.
+    """Return a `DTensor`'s local shard, or an ordinary tensor itself, detached from autograd.
 
     `fully_shard` makes a `DTensor` of each parameter.
     """
@@ -284,7 +300,7 @@ def local_part(tensor: Tensor) -> Tensor:
 
 
 def joined(tensors: Sequence[Tensor]) -> Tensor:
-    """Return the elements of tensors in one vector; of a single one perhaps a view."""
+    """Flatten and concatenate tensors into one vector; for a single tensor it may be a view."""
     if _are_wrappers(tensors):
         plain = [
             torch.empty(tensor.numel(), dtype=tensor.dtype, device=tensor.device)
@@ -298,7 +314,7 @@ def joined(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def write_joined(tensors: Sequence[Tensor], values: Tensor) -> None:
-    """Copy a vector like `joined(tensors)` to the tensors."""
+    """Copy consecutive slices of the vector `values` into the tensors; the inverse of `joined`."""
     filled = [tensor for tensor in tensors if tensor.numel()]
     pieces = torch._C._nn.unflatten_dense_tensors(values, filled)
     if len(filled) > 1 and not _are_wrappers(filled):
@@ -309,12 +325,16 @@ def write_joined(tensors: Sequence[Tensor], values: Tensor) -> None:
 
 
 def _are_wrappers(tensors: Sequence[Tensor]) -> bool:
-    """Return whether any is of a class that wraps other tensors, and may allow only copies."""
+    """Return True if any tensor is of a wrapper subclass, which may support nothing but copies."""
     return any(hasattr(kind, "__tensor_flatten__") for kind in set(map(type, tensors)))
 
 
 def named_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
-    """Return a model's parameters, the objects that its optimizer has, by each of their names."""
+    """Reshard any FSDP modules, and return the model's parameters by name, with tied duplicates.
+
+    Resharding ensures that these are the objects that the optimizer holds. The names lack the
+    prefixes of wrappers such as `torch.compile`.
+    """
     for module in model.modules():
         reshard = getattr(module, "reshard", None)
         if callable(reshard):  # `fully_shard` leaves some parameters whole after evaluation
@@ -324,7 +344,10 @@ def named_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def placed(whole: Tensor, like: Tensor | None) -> Tensor:
-    """Return a tensor that all processes have, sharded like `like`; counters stay whole."""
+    """Return a replicated tensor with the sharding and memory layout of the parameter `like`.
+
+    Scalar counters, such as an optimizer's step, are returned unchanged.
+    """
     is_counter = like is not None and whole.numel() == 1 and whole.shape != like.shape
     if like is None or is_counter:
         return whole
@@ -337,7 +360,7 @@ def placed(whole: Tensor, like: Tensor | None) -> Tensor:
 
 
 def _whole(tensor: Tensor) -> Tensor:
-    """Return a tensor as an ordinary one. Raises `ConfigError` if this process has only a part."""
+    """Return a tensor's full data as an ordinary tensor. Raises `ConfigError` if it is sharded."""
     local = local_part(tensor)
     if local.shape != tensor.shape:
         raise ConfigError(
@@ -348,29 +371,31 @@ def _whole(tensor: Tensor) -> Tensor:
 
 
 def is_same_memory(tensor: Tensor, view: Tensor) -> bool:
-    """Return whether two tensors share memory, shape, type and device."""
+    """Return True if two tensors have the same address, shape, strides, dtype and device."""
     one, other = local_part(tensor), local_part(view)
     alike = one.device == other.device and one.dtype is other.dtype and one.shape == other.shape
     return alike and one.stride() == other.stride() and one.data_ptr() == other.data_ptr()
 
 
 def described(error: BaseException) -> dict[str, Any]:
-    """Return an error as JSON."""
+    """Serialise an exception as JSON, so that `raisable` can rebuild it on another rank."""
     kinds = [kind.__name__ for kind in type(error).__mro__]
     plain = {name: value for name, value in vars(error).items() if isinstance(value, int | float)}
     return {"kinds": kinds, "text": str(error) or kinds[0], "about": json.loads(json.dumps(plain))}
 
 
 def raisable(description: dict[str, Any] | None) -> GossamerError | None:
-    """Return the error in a result of `described`, with the nearest type in `gossamer.errors`."""
+    """Rebuild an exception that `described` has serialised; None gives None.
+
+    Its type is the original's nearest base class in `gossamer.errors`, or else `RunFailed`.
+    """
     if description is None:
         return None
     for name in description["kinds"]:
         kind = getattr(gossamer.errors, name, None)
         if isinstance(kind, type) and issubclass(kind, GossamerError):
-            error = kind.__new__(
-                kind, description["text"]
-            )  # some types make their text of other things
+            # Skip `__init__`, as some types build their message from other arguments.
+            error = kind.__new__(kind, description["text"])
             vars(error).update(description["about"])
             return error
     return RunFailed(f"rank 0 of this site has ended: {description['text']}")

@@ -1,4 +1,7 @@
-"""The degree of a site's tensor parallelism: how many of its ranks read the same batch."""
+"""Finds which ranks of a site read the same batch, so that data is divided and counted correctly.
+
+Tensor-parallel ranks share a batch. Their number is inferred from the parameters' device meshes.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +19,20 @@ _OWN_BATCH = re.compile(r"d?dp|e?fsdp|data|batch|cp|context|ep|expert", re.IGNOR
 
 
 def ranks_per_batch(model: nn.Module, site_size: int) -> int:
-    """Return the number of ranks that train on each batch, as the parameters' meshes show it."""
-    return _same_batch(model, site_size)[0]
+    """Return the model's tensor-parallel degree: the number of ranks that train on each batch."""
+    return _tensor_parallel_layout(model, site_size)[0]
 
 
 def data_rank(model: object, rank: int, site_size: int) -> tuple[int, int]:
-    """Return a rank's index among those that read different batches, and their number."""
-    count, stride = _same_batch(model, site_size) if isinstance(model, nn.Module) else (1, 1)
+    """Return a rank's data-parallel index, and the site's number of data-parallel ranks."""
+    count, stride = (
+        _tensor_parallel_layout(model, site_size) if isinstance(model, nn.Module) else (1, 1)
+    )
     return rank // (stride * count) * stride + rank % stride, site_size // count
 
 
-def _same_batch(model: nn.Module, site_size: int) -> tuple[int, int]:
-    """Return the number of ranks that train on each batch, and how far apart they are."""
+def _tensor_parallel_layout(model: nn.Module, site_size: int) -> tuple[int, int]:
+    """Return the tensor-parallel degree, and the stride between ranks that share a batch."""
     sharded = [
         parameter
         for parameter in named_parameters(model).values()
@@ -48,7 +53,7 @@ def _degrees(parameter: Any, *, has_fsdp: bool) -> tuple[int, int, int]:
     cuts = [not placement.is_replicate() for placement in parameter.placements]
     data, tensor, strides = [], [], []
     for index, name in enumerate(mesh.mesh_dim_names or [""] * mesh.ndim):
-        is_of_fsdp = has_fsdp and not any(cuts[:index])  # its dimensions end with the first cut
+        is_of_fsdp = has_fsdp and not any(cuts[:index])  # FSDP's dimensions end at the first shard
         if _OWN_BATCH.match(name) or (is_of_fsdp and not _SAME_BATCH.match(name)):
             data.append(mesh.shape[index])
         elif cuts[index]:

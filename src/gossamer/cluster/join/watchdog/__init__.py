@@ -1,4 +1,8 @@
-"""The thread that ends a program at `signals`, and at the `hangs` that `heartbeats` show."""
+"""Ends a program that has received a signal, or one of whose ranks hangs in a collective.
+
+`watchdog` is the thread that decides. `signals` catches the signals, `heartbeats` connects the
+ranks, and `hangs` finds the rank that holds up the others.
+"""
 
 from gossamer.migrations.modules import former_names
 

@@ -1,4 +1,7 @@
-"""Tells a hung rank from a slow one, by samples of the stack of each rank's training loop."""
+"""Tells a hung rank from a slow one, and from the ranks that only wait for it.
+
+Each rank samples the stack of its training loop. Equal samples show that the loop has not moved.
+"""
 
 from __future__ import annotations
 
@@ -9,19 +12,19 @@ from typing import NamedTuple
 
 from gossamer.migrations.modules import former_names
 
-RUNS, IN_COLLECTIVE, WAITS_FOR_SITE = range(3)  # the likeliest to hold the others up comes first
+RUNS, IN_COLLECTIVE, WAITS_FOR_SITE = range(3)  # the likeliest cause of a hang comes first
 
 _SITE = "gossamer.cluster.join.ranks.process_group"
 _COLLECTIVES = ("torch.distributed", "torch.nn.parallel", "torch.autograd")
 
 
 class StackSample(NamedTuple):
-    """A sample of a training loop's stack. Two are equal if the loop has not moved.
+    """A sample of a training loop's stack. Two samples are equal if the loop has not moved.
 
     Args:
         activity: `RUNS`, `IN_COLLECTIVE` (or in a backward pass) or `WAITS_FOR_SITE`.
-        line: the innermost one outside PyTorch and Python's library, as FILE:NUMBER.
-        digest: a hash of the whole stack and the steps.
+        line: the innermost source line outside PyTorch and Python's library, as FILE:NUMBER.
+        digest: a hash of the whole stack and the step count.
     """
 
     activity: int = RUNS
@@ -30,11 +33,11 @@ class StackSample(NamedTuple):
 
 
 def position_of(thread: int, steps: int) -> StackSample:
-    """Return the position of a thread of this process, which has done so many steps."""
+    """Sample the stack of the thread with this ID, whose training loop has done `steps` steps."""
     innermost = sys._current_frames().get(thread)
     stack = [] if innermost is None else list(traceback.walk_stack(innermost))
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in stack]
-    if _SITE in modules:  # where keepalives move it
+    if _SITE in modules:  # keepalives change the stack there, although the loop is not moving
         return StackSample(WAITS_FOR_SITE, digest=steps)
     lines = [f"{frame.f_code.co_filename}:{number}" for frame, number in stack]
     for depth, module in enumerate(modules):
@@ -48,7 +51,11 @@ def position_of(thread: int, steps: int) -> StackSample:
 
 
 def name_hung(positions: Mapping[int, StackSample]) -> str:
-    """Return which ranks hold up a stalled site: the fewest that do not wait."""
+    """Return a message that names the ranks most likely to hang, with their source lines.
+
+    Ranks are grouped by stack sample. Those that run are suspected before those that wait, and then
+    the smallest group.
+    """
     groups: dict[tuple[int, str], list[int]] = {}
     for rank, position in sorted(positions.items()):
         groups.setdefault((position.activity, position.line), []).append(rank)
@@ -62,7 +69,7 @@ def name_hung(positions: Mapping[int, StackSample]) -> str:
 
 
 def hanging(ranks: Sequence[int]) -> str:
-    """Return the words that say that these ranks hang."""
+    """Return a phrase such as "rank 3 of this site hangs", for error messages."""
     names = ", ".join(map(str, ranks[:8])) + " and more" * (len(ranks) > 8)
     return f"ranks {names} of this site hang" if ranks[1:] else f"rank {names} of this site hangs"
 

@@ -1,4 +1,7 @@
-"""Heartbeats between rank 0 of a site and its other ranks, whatever their training loops do."""
+"""Lets the ranks of a site monitor each other, even while their training loops are blocked.
+
+Background threads exchange heartbeats between rank 0 and each other rank.
+"""
 
 from __future__ import annotations
 
@@ -13,20 +16,21 @@ from gossamer.membership.settings import FIRST_STEP_S
 from gossamer.sharding.channels import Channel
 
 BEAT_S = 0.25
-_BEATS_MAX = 32  # that rank 0 exchanges in that time; a larger site's are rarer
+_BEATS_MAX = 32  # heartbeats of rank 0 per `BEAT_S`; a site with more ranks beats less often
 _PAUSE_MAX_S = 2.0
 
 
 class Heartbeat(NamedTuple):
-    """A rank's state.
+    """The status message that rank 0 and each other rank of a site exchange periodically.
 
     Args:
-        signal: the number of one that it has received, or 0.
-        position: a stack sample of its training loop.
+        signal: the number of a signal that the sender has received, or 0.
+        position: a stack sample of the sender's training loop.
         allowed_s: from rank 0: how long it may be silent from now on.
-        end: from rank 0: all end now, with this exit code (a signal's is negative) and message.
+        end: from rank 0: all ranks must exit now, with this code (negative for a signal) and
+            message.
         is_unsaved: from rank 0: the site has completed rounds that are not on disk.
-        is_interrupted: it has deferred a Ctrl-C until they are.
+        is_interrupted: the sender has deferred a Ctrl-C until those rounds are saved.
     """
 
     signal: int = 0
@@ -38,15 +42,15 @@ class Heartbeat(NamedTuple):
 
 
 class Heartbeats:
-    """One rank's end of the heartbeats: rank 0 sends its own, and each other rank answers.
+    """Exchanges heartbeats in background threads: rank 0 sends, and each other rank answers.
 
     Args:
-        on_end: called with the `Heartbeat.end` that rank 0 sends.
+        on_end: called with the exit code and message when rank 0 tells all ranks to exit.
 
     Attributes:
-        sent: what this rank sends.
-        heard, silent_s: by rank, its newest heartbeat, and the time that `count` has added since.
-        left, dead: the ranks that have closed their end, and those that have ended without.
+        sent: the heartbeat that this rank sends.
+        heard, silent_s: by rank, its newest heartbeat, and the seconds since then; see `count`.
+        left, dead: the ranks that have closed their connection cleanly, and those that have not.
     """
 
     def __init__(
@@ -60,19 +64,22 @@ class Heartbeats:
         self.dead: list[int] = []
         self._closing = threading.Event()
         self._threads = [
-            threading.Thread(target=self._exchange, args=each, name="gossamer-beats", daemon=True)
-            for each in channels.items()
+            threading.Thread(target=self._exchange, args=peer, name="gossamer-beats", daemon=True)
+            for peer in channels.items()
         ]
         for thread in self._threads:
             thread.start()
 
     def count(self, passed_s: float) -> None:
-        """Add time in which this process has run: a site may be suspended as a whole."""
+        """Add `passed_s` to the time for which each other rank has been silent.
+
+        No clock is read, as time in which the whole site was suspended must not count.
+        """
         for rank in self.silent_s:
             self.silent_s[rank] += passed_s
 
     def close(self, timeout_s: float | None = None) -> None:
-        """Send a last heartbeat, and wait for the threads: one in gloo aborts Python's exit."""
+        """Send a last heartbeat and join the threads, as a thread in gloo aborts Python's exit."""
         self._closing.set()
         for thread in self._threads:
             thread.join(timeout_s and timeout_s / len(self._threads))
@@ -90,11 +97,13 @@ class Heartbeats:
                 self.dead.append(rank)
 
     def _tell(self, channel: Channel) -> bool:
+        """Send this rank's heartbeat; return False if it is the last one."""
         stays = not self._closing.is_set()
         channel.send(json.dumps([stays, *self.sent]).encode())
         return stays
 
     def _hear(self, rank: int, channel: Channel) -> bool:
+        """Receive a rank's heartbeat; return False if it is that rank's last one."""
         stays, number, position, *rest = json.loads(channel.receive())
         self.heard[rank] = Heartbeat(number, StackSample(*position), *rest)
         self.silent_s[rank] = 0.0

@@ -1,4 +1,7 @@
-"""Catches SIGTERM, SIGHUP and Ctrl-C in a user's program, for its `watchdog` to act on."""
+"""Keeps SIGTERM, SIGHUP and Ctrl-C from ending a user's program before the worker has saved.
+
+The handlers only record the signal, and the `watchdog` thread acts on it.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +20,13 @@ _forking = threading.local()  # `mask`: the thread's blocked signals before its 
 
 
 class CaughtSignals:
-    """Catches the signals that the program has left at their default, until `close`.
+    """Records SIGTERM, SIGHUP and Ctrl-C until `close`, unless the program has its own handlers.
 
     Python runs a handler only when the main thread is between two instructions, and that thread may
-    wait in a collective for good. Other threads learn of the signal from Python's wakeup pipe.
+    wait in a collective forever. Other threads learn of the signal from Python's wakeup pipe.
 
     Args:
-        defers_interrupt: returns whether a first Ctrl-C shall only set `is_interrupted`.
+        defers_interrupt: returns True if a first Ctrl-C is to set `is_interrupted`, and not raise.
     """
 
     active: ClassVar[CaughtSignals | None] = None
@@ -41,14 +44,14 @@ class CaughtSignals:
         for end in self._pipe:
             os.set_blocking(end, False)
         if (other := signal.set_wakeup_fd(self._pipe[1], warn_on_full_buffer=False)) != -1:
-            signal.set_wakeup_fd(other)  # an event loop's
+            signal.set_wakeup_fd(other)  # an event loop owns the wakeup descriptor: give it back
         for number in self.taken:
             signal.signal(number, self._handle)
         if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
             signal.signal(signal.SIGINT, self._handle_interrupt)
 
     def received(self) -> int:
-        """Return the first signal that has come, or 0. Schedulers send theirs several times."""
+        """Return the first caught signal's number, or 0; job schedulers repeat their signals."""
         with suppress(BlockingIOError):
             for number in os.read(self._pipe[0], 4096) if self.taken else ():
                 self._was_told_to_stop |= number in _STOPPING
@@ -57,7 +60,7 @@ class CaughtSignals:
         return self._received
 
     def was_told_to_stop(self) -> bool:
-        """Return whether a user's or scheduler's signal has come, whoever has handled it."""
+        """Return True if a stop signal has arrived, even if the program's own handler took it."""
         return bool(self.received()) or self._was_told_to_stop
 
     def close(self) -> None:
@@ -90,7 +93,7 @@ class CaughtSignals:
 
 
 def die_by(number: int) -> NoReturn:
-    """End this process as a signal does by default; from any thread, unlike `signal.signal`."""
+    """Kill this process with a signal's default action; unlike `signal.signal`, from any thread."""
     ctypes.CDLL(None).signal(int(number), None)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
     signal.raise_signal(number)
@@ -98,7 +101,10 @@ def die_by(number: int) -> NoReturn:
 
 
 def _before_fork() -> None:
-    """Hold signals back until the child has let go of the pipe: they would end its parent."""
+    """Block SIGTERM and SIGHUP during a fork, until the child has closed the wakeup pipe.
+
+    Otherwise a signal to the child would reach the parent through that pipe, and end the parent.
+    """
     is_active = CaughtSignals.active is not None
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _ENDING) if is_active else None
 

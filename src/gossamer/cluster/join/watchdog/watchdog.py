@@ -1,7 +1,7 @@
-"""The thread that ends a user's program at a signal, or when a rank of its site hangs.
+"""Ends a user's program at a signal, or when a rank of its site hangs.
 
-Each rank has one, since its training loop may wait in a collective for good. Rank 0 decides for
-all. The other ranks decide only if it is silent.
+A training loop may wait in a collective forever, so each rank has a watchdog thread. Rank 0 decides
+for all ranks. The others decide only if rank 0 is silent.
 """
 
 from __future__ import annotations
@@ -35,16 +35,17 @@ from gossamer.utils.signals import grace_period_s
 
 PATIENCE_S = 10.0, 60.0  # an evicted site may stall for a deadline more, within these limits
 ANSWER_S = 5.0  # after a signal, a rank that is silent for so long will not help to save
-NOTICE_S = 2.0  # for last words to the coordinator, and to the ranks
+NOTICE_S = 2.0  # time for the last messages to the coordinator and to the other ranks
 _FAILED = 3  # the exit code of `RunFailed`
 
 
 class _NetworkThread(NamedTuple):
-    """Rank 0's worker process.
+    """The watchdog's handle on the worker that runs in rank 0's network thread.
 
     Args:
-        call: calls a function with arguments in its thread.
-        stop: cancels it, in that thread; the coordinator is told the error, if there is one.
+        call: schedules a function, with its arguments, in the network thread.
+        stop: cancels the worker, and must run in that thread; the coordinator is told the error, if
+            there is one.
     """
 
     process: UserWorkerProcess
@@ -53,13 +54,16 @@ class _NetworkThread(NamedTuple):
 
 
 class RankWatchdog:
-    """Watches one rank inside a run. Raises `ConfigError` for an invalid grace period.
+    """A thread on each rank that ends the program after a signal, or when a rank hangs.
+
+    After a signal it first lets the worker save. Raises `ConfigError` for an invalid grace period.
 
     Attributes:
-        loop_thread: identifies the thread of the training loop.
-        result: the outcome of the network thread, on rank 0.
+        loop_thread: the ID of the training loop's thread.
+        result: the future of the network thread, on rank 0.
         is_leaving: the training loop has left the run.
-        ends_program: the training loop must not take the worker's end for the end of the run.
+        ends_program: the watchdog has stopped the worker and will end the program, so the training
+            loop must not take that for the end of the run.
     """
 
     def __init__(self, engine: UserEngine) -> None:
@@ -70,8 +74,9 @@ class RankWatchdog:
         self._engine = engine
         self._grace_s = grace_period_s()
         self._parent = os.getppid()
-        self._signal = 0  # that any rank has received
-        self._signalled_s = self._ended_s = self._still_s = 0.0  # for how long
+        self._signal = 0  # the signal that any rank has received, or 0
+        # Seconds since the signal, since the worker's end, and since any rank's loop has moved.
+        self._signalled_s = self._ended_s = self._still_s = 0.0
         self._positions: dict[int, StackSample] = {}
         self._closed = threading.Event()
         self._beats = Heartbeats({}, self._exit)
@@ -84,7 +89,7 @@ class RankWatchdog:
         self._thread.start()
 
     def watch_ranks(self) -> None:
-        """Begin the heartbeats, when all ranks have entered the run."""
+        """Start the heartbeats between the site's ranks, once all of them have entered the run."""
         self._beats = Heartbeats(self._engine.site.heartbeat_channels, self._exit)
 
     def watch_worker(
@@ -93,19 +98,25 @@ class RankWatchdog:
         call: Callable[..., None],
         stop: Callable[[BaseException | None], None],
     ) -> None:
-        """Take rank 0's worker process; see `_NetworkThread`."""
+        """Register rank 0's worker, so that the watchdog can make it save or stop.
+
+        `call` schedules a function in the network thread, and `stop` cancels the worker there.
+        """
         process.handles_signals = bool(self._signals.taken)
         self._network = _NetworkThread(process, call, stop)
 
     def leave_ranks(self) -> None:
-        """End the heartbeats. If a rank hangs, the program ends instead."""
+        """Stop the heartbeats between ranks. If a rank hangs meanwhile, the program is ended."""
         self._beats.close()
 
     def close(self) -> None:
-        """Stop watching. A signal that has not interrupted the worker ends the program now."""
+        """Stop the watchdog thread, and restore the signal handlers.
+
+        If a signal was caught but has not interrupted the worker, it kills the process now.
+        """
         self._closed.set()
         self._thread.join()
-        self._network = None  # which refers to the run, and would keep the model in memory
+        self._network = None  # it refers to the run, and would keep the model in memory
         number = self._signal or self._signals.received()
         self._signals.close()
         outcome = self._engine.outcome
@@ -125,7 +136,7 @@ class RankWatchdog:
                     is_unsaved=self._is_unsaved(),
                     is_interrupted=self.is_interrupted,
                 )
-                if hang := self._silence() or self._standstill():
+                if hang := self._missing_heartbeats() or self._standstill():
                     print_stacks()
                     self._fail(_FAILED, hang)
             if number := max([number, *(beat.signal for beat in beats.heard.values())]):
@@ -141,7 +152,10 @@ class RankWatchdog:
     # -------------------------------------------------------------------------------------- signals
 
     def _follow_signal(self, number: int) -> None:
-        """Let the worker save and leave, and end the program unless its loop does so."""
+        """Handle a signal: let the worker save and leave, then exit if the loop has not done so.
+
+        Called on each tick of the watchdog after any rank has received the signal.
+        """
         is_new, self._signal = not self._signal, number
         self._signalled_s += BEAT_S
         gone = self._beats.dead + [rank for rank in self._beats.left if rank]  # 0 may have saved
@@ -170,7 +184,7 @@ class RankWatchdog:
     def is_interrupted(self) -> bool:
         """Return whether any rank has deferred a Ctrl-C, which the training loop has to raise."""
         return (
-            any(each.is_interrupted for each in self._beats.heard.values())
+            any(beat.is_interrupted for beat in self._beats.heard.values())
             or self._signals.is_interrupted
         )
 
@@ -199,9 +213,10 @@ class RankWatchdog:
         return min(max(least_s, self._network.process.job.settings.deadline_s), most_s)
 
     def _allowed_s(self) -> float:
-        """Return how long a rank may be silent, as in a call that holds the interpreter's lock.
+        """Return the seconds that a rank may send no heartbeat, as in a call that holds the GIL.
 
-        This needs no coordinator: rank 0 hears nothing of an eviction while it waits for that rank.
+        The limit does not rely on the coordinator: rank 0 hears nothing of an eviction while it
+        waits for the silent rank.
         """
         if self._network is None:
             return self._beats.heard.get(0, Heartbeat()).allowed_s
@@ -218,14 +233,18 @@ class RankWatchdog:
         unneeded = () if self._trains else (*beats.left, *beats.dead)
         return [rank for rank, s in beats.silent_s.items() if s > seconds and rank not in unneeded]
 
-    def _silence(self) -> str | None:
-        """Return which ranks have been silent for too long, if any have."""
+    def _missing_heartbeats(self) -> str | None:
+        """Return an error message if any rank's heartbeats have stopped for too long; else None."""
         allowed_s = self._beats.sent.allowed_s
         ranks = self._silent_for(allowed_s)
         return f"{hanging(ranks)}: no heartbeat for {allowed_s:.0f} s" if ranks else None
 
     def _standstill(self) -> str | None:
-        """Return what hangs, if no rank's loop has moved for a while after the site's eviction."""
+        """Return an error message that locates a hang, or None if the site does not hang.
+
+        The site hangs if it has been evicted or its worker has ended, and no rank's training loop
+        has moved for a while since.
+        """
         if self._network is None or self.result is None:
             return None
         process, beats, before = self._network.process, self._beats, self._positions
@@ -244,6 +263,7 @@ class RankWatchdog:
     # --------------------------------------------------------------------------------------- ending
 
     def _fail(self, code: int, cause: str) -> NoReturn:
+        """Report `cause` to the coordinator if this is rank 0, and then exit the process."""
         if self._network is not None and self.result is not None:
             self.ends_program = True
             self._network.call(self._network.stop, RunFailed(cause))
@@ -252,7 +272,10 @@ class RankWatchdog:
         self._exit(code, f"{cause}. The site ends; {advice}")
 
     def _exit(self, code: int, message: str) -> NoReturn:
-        """End all ranks without unwinding, which would wait for the one that hangs."""
+        """Exit this process at once, and from rank 0 all others; a negative `code` is a signal.
+
+        The stack is not unwound, as clean-up would wait for the rank that hangs.
+        """
         if message:
             notify("site_ends", message)
         if self._engine.site.is_leader and self._beats.heard:

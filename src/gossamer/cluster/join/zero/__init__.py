@@ -1,1 +1,4 @@
-"""The partitioned state of DeepSpeed inside a site. Nothing here imports DeepSpeed."""
+"""Lets a site train with DeepSpeed ZeRO, which partitions weights and optimizer state over ranks.
+
+These modules present that state by parameter, as plain PyTorch has it. None imports DeepSpeed.
+"""

@@ -1,4 +1,7 @@
-"""The state of DeepSpeed's optimizer, in the form that PyTorch's has without DeepSpeed."""
+"""Lets sites with and without DeepSpeed exchange and checkpoint the same optimizer state.
+
+DeepSpeed keeps moments in flat, partitioned tensors. `ZeroOptimizer` presents them by parameter.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +21,17 @@ from gossamer.errors import ConfigError
 from gossamer.training.optimizer_state import OWN, Entries
 from gossamer.training.weight_points import is_pytorchs
 
-_ENGINE = "engine:"  # begins the keys of its numbers, which other sites pass over
+_ENGINE = "engine:"  # key prefix of the engine's counters, which sites without DeepSpeed ignore
 _OF_ENGINE = ("global_steps", "global_samples", "skipped_steps")
 _OF_SCALER = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
-_COUNTERS = {"step": 0, "mu_product": 1}  # of a whole flat tensor, with their first values
+_COUNTERS = {"step": 0, "mu_product": 1}  # scalars per flat tensor, with their initial values
 
 
 class _WholeStep(torch.optim.Optimizer):
-    """Gives the step of DeepSpeed's wrapper PyTorch's hooks.
+    """Wraps the `step` of DeepSpeed's optimizer wrapper, so that PyTorch's step hooks run on it.
 
-    Those of the basic optimizer are called once for each group, with the other groups hidden.
+    The inner optimizer's hooks will not do: they are called once for each parameter group, with the
+    other groups hidden.
     """
 
     def __init__(self, wrapper: Any) -> None:
@@ -39,12 +43,16 @@ class _WholeStep(torch.optim.Optimizer):
 
 
 class ZeroOptimizer(UserOptimizer):
-    """Cuts the moments of an engine's flat tensors by parameter, and adds the engine's counters."""
+    """Reads and writes the optimizer state of a DeepSpeed engine by parameter name.
+
+    The moments of DeepSpeed's flat tensors are split by parameter. The state also includes the
+    engine's step counters and loss scale.
+    """
 
     def __init__(self, engine: Any, partitions: Mapping[str, Partition], *, site: Site) -> None:
         self._engine, self._basic = engine, basic_optimizer(engine)
         super().__init__(self._basic, model=engine.module, site=site)
-        # Any other is in stage 0 with fp32, where it steps the parameters themselves.
+        # Other optimizers occur only in stage 0 with fp32, and step the parameters themselves.
         self._partitions = partitions if is_elementwise(self._basic) else {}
         if self._partitions:
             self._points = []
@@ -72,7 +80,7 @@ class ZeroOptimizer(UserOptimizer):
         return [{n: named[n] for n in self._partitions}] if self._partitions else super()._trained()
 
     def _holders(self) -> dict[str, Any]:
-        """Return the object that has each of the engine's changing numbers as an attribute."""
+        """Map the names of DeepSpeed's counters and loss-scale values to the objects with them."""
         wrapper, holders = self._engine.optimizer, dict.fromkeys(_OF_ENGINE, self._engine)
         # In stage 0, older releases keep the loss scale in the wrapper, and have no hysteresis.
         scaler = getattr(wrapper, "loss_scaler", getattr(wrapper, "loss_scale_config", wrapper))
@@ -102,15 +110,16 @@ class ZeroOptimizer(UserOptimizer):
                     yield kind, f"{name}.{key}", partition.view(value)
 
     def _receive(self, shares: Iterator[tuple[Form, Tensor]], *, copy: bool) -> dict[str, Tensor]:
-        """Write the moments to their partitions, and return the other tensors."""
+        """Load received optimizer moments into DeepSpeed's partitions; return the other tensors."""
         if not self._partitions:
             return super()._receive(shares, copy=copy)
-        # In place, as DeepSpeed keeps views. A donor has no state for unused parameters.
-        first = _COUNTERS | {"sum": self._basic.defaults.get("initial_accumulator_value", 0)}
+        # Reset first, as the sender has no state for unused parameters; in place, as DeepSpeed
+        # keeps views.
+        initial = _COUNTERS | {"sum": self._basic.defaults.get("initial_accumulator_value", 0)}
         for state in self._basic.state.values():
             for key, value in state.items():
                 is_tensor = isinstance(value, Tensor)
-                state[key] = value.fill_(first.get(key, 0)) if is_tensor else value and 0
+                state[key] = value.fill_(initial.get(key, 0)) if is_tensor else value and 0
         others = {}
         for (name, shape, _), share in shares:
             parameter, _, key = name.rpartition(".")
@@ -140,14 +149,16 @@ class ZeroOptimizer(UserOptimizer):
             setattr(holder, key, numbers[key])
         if self._autocast_scaler:
             self._autocast_scaler.load_state_dict(numbers)
-        accumulate = engine.gradient_accumulation_steps()  # which may be another one by now
+        accumulate = engine.gradient_accumulation_steps()  # may have changed since the save
         engine.micro_steps = engine.global_steps * accumulate + engine.micro_steps % accumulate
         if not self._partitions:
             super()._load(states)
             return
-        each = [(name, given.get(weight, {})) for name, weight in self._trained()[0].items()]
+        named_states = [
+            (name, given.get(weight, {})) for name, weight in self._trained()[0].items()
+        ]
         # Of the parameters in a flat tensor, the one with the most steps counts.
-        for name, entries in sorted(each, key=lambda pair: float(pair[1].get("step", 0))):
+        for name, entries in sorted(named_states, key=lambda pair: float(pair[1].get("step", 0))):
             flat = self._partitions[name].flat
             for key in _COUNTERS.keys() & entries:
                 self._basic.state[flat][key] = self._counter(float(entries[key]), flat)

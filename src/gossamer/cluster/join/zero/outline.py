@@ -1,4 +1,8 @@
-"""A model of stage 3 with its true shapes; its own parameters are empty between two passes."""
+"""Lets a ZeRO stage 3 model be inspected and saved, although its parameters are empty tensors.
+
+DeepSpeed fills them only during a forward or backward pass. An `Outline` is a shallow copy of the
+model whose parameters have their true shapes, and are views of this rank's partitions.
+"""
 
 from __future__ import annotations
 
@@ -15,23 +19,27 @@ from gossamer.utils.private import set_private
 
 
 def is_partitioned(model: nn.Module) -> bool:
-    """Return whether stage 3 has taken the values out of a model's parameters."""
+    """Return True if DeepSpeed ZeRO stage 3 has partitioned the model's parameters."""
     return any(hasattr(weight, "ds_tensor") for weight in model.parameters())
 
 
 class Outline:
-    """Shallow copies of a model's modules, whose parameters are views of this rank's parts.
+    """A shallow copy of a ZeRO stage 3 model, whose parameters view this rank's partitions.
 
-    They can be described, written and saved like those of `fully_shard`, but cannot compute.
+    The parameters have their true shapes. They can be inspected, written and saved like those of
+    `fully_shard`, but the copy cannot run a forward pass.
     """
 
     def __init__(self, model: nn.Module, site: Site) -> None:
         self._model, self._site = model, site
         self._modules: dict[nn.Module, nn.Module] = {}
-        self._views: dict[Tensor, tuple[int, Tensor]] = {}  # with the address of the part
+        self._views: dict[Tensor, tuple[int, Tensor]] = {}  # each with its partition's address
 
     def updated(self) -> nn.Module:
-        """Return the copy, always the same object, with what the model has now."""
+        """Refresh the shallow copy from the model, and return it; it is always the same object.
+
+        A model that is not partitioned is returned itself.
+        """
         return self._copy_of(self._model) if is_partitioned(self._model) else self._model
 
     def _copy_of(self, module: nn.Module) -> nn.Module:
@@ -59,7 +67,11 @@ class Outline:
 def partitioned_state(
     model: Any, to_save: Callable[[nn.Module], dict[str, Tensor]]
 ) -> Iterator[dict[str, Tensor]]:
-    """Let rank 0 save a model that has trained alone; the others serve their parts."""
+    """Yield the full tensors of a ZeRO stage 3 model on rank 0, to save them after training alone.
+
+    All ranks must enter this context. The others supply their partitions, get an empty dict, and
+    wait until rank 0 leaves it.
+    """
     with closing(site_of(next(model.parameters()).ds_process_group)) as site:
         tensors = to_save(Outline(model, site).updated())
         state = {name: whole_of(site, tensor) for name, tensor in tensors.items()}

@@ -1,4 +1,8 @@
-"""Copies the master weights of a DeepSpeed engine from and to flat vectors."""
+"""Lets a method read and update the weights of a DeepSpeed engine, which keeps fp32 master copies.
+
+An update to the model alone would be lost at the next step. So values are copied between the
+method's flat vector and the partitioned master weights, and the model gets them rounded.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,10 @@ from gossamer.utils.streams import queue_copy
 
 
 class ZeroParameters(UserParameters):
-    """The `UserParameters` of an engine, whose model always has its master weights, rounded."""
+    """Copies a DeepSpeed engine's master weights from and to the method's flat vector.
+
+    After each write, the model's weights are set to the master weights, rounded to their dtype.
+    """
 
     _makes_views = False  # the weights are views of DeepSpeed's vectors
 
@@ -47,11 +54,13 @@ class ZeroParameters(UserParameters):
         return self._flats  # on the host, with offload
 
     def _follow_moves(self) -> None:
-        """Renew the views if DeepSpeed has moved their memory, as `offload_states` does."""
+        """Rebuild the weights' views if DeepSpeed has moved them, as `offload_states` does."""
         addresses = [tensor.data_ptr() for tensor in (*self._flats, *self._parts)]
         if addresses != self._addresses:
             self._addresses = addresses
-            self._master_views = {slot: each.view() for slot, each in self._partitions.items()}
+            self._master_views = {
+                slot: partition.view() for slot, partition in self._partitions.items()
+            }
             self._look_up()
 
     def _look_up(self) -> None:
@@ -83,7 +92,11 @@ class ZeroParameters(UserParameters):
         *,
         replaces: bool,
     ) -> None:
-        """Send the shares to the ranks that hold them; reading first would send twice as much."""
+        """Add the ranks' shards `shares` to the weights `sources`, or overwrite those weights.
+
+        In ZeRO stages 1 and 2 the values go straight to the ranks that own the master weights.
+        Reading the weights first, as the base class does, would double the traffic.
+        """
         if self._is_partitioned or not isinstance(sources[0], Partitioned):  # mostly cut by rows
             super().update(slots, shapes, sources, shares, replaces=replaces)
             return
@@ -100,7 +113,10 @@ class ZeroParameters(UserParameters):
     def _follow_masters(
         self, slots: Sequence[int], shapes: Shapes, shares: Tensor | None = None
     ) -> None:
-        """Round each part where its master weights are; `shares` need not be sent again."""
+        """Set the model's parameters `slots` to their master weights, rounded to the model's dtype.
+
+        Each rank rounds the partition that it owns, so `shares` need not be sent again.
+        """
         for slot, elements in zip(slots, map(elements_of, shapes), strict=True):
             master, weight = self._master_views[slot], local_part(self._by_slot[slot])
             if self._is_partitioned or not isinstance(master, Partitioned):
@@ -121,7 +137,10 @@ class ZeroParameters(UserParameters):
         return super()._restorer(slot)
 
     def drop_stale_copies(self) -> None:
-        """Release the weights that stage 3 has gathered, and gather the persistent ones again."""
+        """Release the weights that ZeRO stage 3 has gathered, and regather the persistent ones.
+
+        The next forward pass then uses the values that have just been written.
+        """
         if self._is_partitioned:
             with torch.inference_mode(False), torch.no_grad():  # training will use them
                 self._wrapper.checkpoint_event_prologue()
@@ -129,6 +148,9 @@ class ZeroParameters(UserParameters):
 
 
 def _holds(flat: Tensor, weight: Tensor) -> bool:
-    """Return whether the optimizer steps the weight itself, as stages 0 and 3 do in fp32."""
+    """Return True if `weight` shares its storage with `flat`, and so has no separate master copy.
+
+    That is the case in ZeRO stages 0 and 3 with fp32.
+    """
     values = getattr(weight, "ds_tensor", weight)
     return flat.untyped_storage().data_ptr() == values.untyped_storage().data_ptr()

@@ -1,6 +1,7 @@
-"""Where DeepSpeed keeps each parameter's master weights, and each rank's part of them.
+"""Locates each parameter's master weights in DeepSpeed's flat tensors, and each rank's part.
 
-Its own `safe_get_full_fp32_param` and the like gather whole tensors on every rank.
+DeepSpeed's own accessors, such as `safe_get_full_fp32_param`, would gather whole tensors on every
+rank. So the offsets are computed here, from the layout of each of its optimizer wrappers.
 """
 
 from __future__ import annotations
@@ -18,12 +19,12 @@ from gossamer.training.layout import plain_name
 
 
 class Partition(NamedTuple):
-    """This rank's part of a parameter.
+    """The location of this rank's part of a parameter within one of DeepSpeed's flat tensors.
 
     Args:
-        ranges: each rank's elements of the flattened parameter; one range if all have all.
-        flat: the tensor that holds the part. The basic optimizer steps those of master weights.
-        place: the part's elements in `flat`; perhaps none.
+        ranges: each rank's range of the flattened parameter; a single range if it is replicated.
+        flat: the tensor that holds the part. For master weights, the inner optimizer steps it.
+        place: the part's range in `flat`, which may be empty.
     """
 
     shape: torch.Size
@@ -32,7 +33,10 @@ class Partition(NamedTuple):
     place: slice
 
     def view(self, vector: Tensor | None = None) -> Tensor:
-        """Return the parameter's values in `flat`, or in a moment of it, as a site's tensor."""
+        """Return a view of the parameter in `flat`, or in `vector`, a moment with the same layout.
+
+        The view has the parameter's shape, and is a `Partitioned` tensor if it is sharded.
+        """
         values = (self.flat if vector is None else vector).data
         if len(self.ranges) > 1:
             return Partitioned(values[self.place], self.shape, self.ranges)
@@ -40,9 +44,11 @@ class Partition(NamedTuple):
 
 
 def partitions_of(engine: Any, site: Site) -> dict[str, Partition]:
-    """Return the partitions of the master weights, by the parameters' first plain names.
+    """Return the location of each parameter's master weights in a DeepSpeed engine, by name.
 
-    In stage 0 with fp32, each `flat` is the parameter itself. Raises `ConfigError`.
+    Tied parameters appear under their first name. In stage 0 with fp32, each `flat` is the
+    parameter itself. Raises `ConfigError` if the engine's ranks are not the site's, or if it trains
+    parameters outside its model.
     """
     if (num_ranks := engine.seq_data_parallel_group.size()) != site.size:
         raise ConfigError(
@@ -60,7 +66,10 @@ def partitions_of(engine: Any, site: Site) -> dict[str, Partition]:
 
 
 def even_partition(weight: Any, flat: Tensor, offset: int, site: Site) -> Partition:
-    """Return the partition of a parameter of stage 3, which pads each to equal parts."""
+    """Return this rank's partition of a ZeRO stage 3 parameter, at `offset` in `flat`.
+
+    Stage 3 pads each parameter, so that all ranks get parts of equal size.
+    """
     ranges = _ranges(weight.ds_numel, 0, weight.ds_tensor.ds_numel, site)
     return _partition(weight.ds_shape, ranges, flat, offset, site)
 
@@ -75,11 +84,15 @@ def _master_partitions(wrapper: Any, site: Site) -> Iterator[tuple[Tensor, Parti
                 yield weight, even_partition(weight, flat, offset, site)
                 offset += weight.ds_tensor.ds_numel
     elif hasattr(wrapper, "single_partition_of_fp32_groups"):  # stages 1 and 2
-        yield from _of_groups(wrapper.bit16_groups, wrapper.single_partition_of_fp32_groups, site)
+        yield from _partitions_of_groups(
+            wrapper.bit16_groups, wrapper.single_partition_of_fp32_groups, site
+        )
     elif hasattr(wrapper, "fp32_groups_flat_partition"):  # stage 1, bf16 with fp32 gradients
-        yield from _of_groups(wrapper.bf16_groups, wrapper.fp32_groups_flat_partition, site)
+        yield from _partitions_of_groups(
+            wrapper.bf16_groups, wrapper.fp32_groups_flat_partition, site
+        )
     elif hasattr(wrapper, "fp32_groups_flat"):  # stage 0, 16 bits, fused
-        yield from _of_groups(wrapper.fp16_groups, wrapper.fp32_groups_flat, ALONE)
+        yield from _partitions_of_groups(wrapper.fp16_groups, wrapper.fp32_groups_flat, ALONE)
     else:  # stage 0, a tensor for each parameter
         stepped = [group["params"] for group in getattr(wrapper, "optimizer", wrapper).param_groups]
         for group, masters in zip(getattr(wrapper, "fp16_groups", stepped), stepped, strict=True):
@@ -88,10 +101,13 @@ def _master_partitions(wrapper: Any, site: Site) -> Iterator[tuple[Tensor, Parti
                 yield weight, Partition(weight.shape, (whole,), master, whole)
 
 
-def _of_groups(
+def _partitions_of_groups(
     groups: Sequence[Sequence[Tensor]], flats: Sequence[Tensor], site: Site
 ) -> Iterator[tuple[Tensor, Partition]]:
-    """Yield the partitions of groups that are joined to one vector each, and cut in equal parts."""
+    """Yield each parameter with its partition, for groups that DeepSpeed has flattened.
+
+    Each parameter group is one vector, split equally over the ranks; `flats` has this rank's parts.
+    """
     for group, flat in zip(groups, flats, strict=True):
         # The weights are views of such a vector, which may reorder and pad them.
         first = min(int(weight.storage_offset()) for weight in group)
@@ -103,7 +119,10 @@ def _of_groups(
 
 
 def _ranges(numel: int, start: int, each: int, site: Site) -> tuple[slice, ...]:
-    """Return the ranks' elements of a tensor at `start` of a vector of which all hold `each`."""
+    """Return each rank's range of a tensor that begins at `start` in an evenly sharded vector.
+
+    The tensor has `numel` elements, and each rank holds `each` elements of the vector.
+    """
     cuts = [min(max(rank * each - start, 0), numel) for rank in range(site.size + 1)]
     return tuple(map(slice, cuts, cuts[1:]))
 

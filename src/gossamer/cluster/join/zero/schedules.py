@@ -1,4 +1,7 @@
-"""The state of DeepSpeed's own schedulers, in the form that PyTorch's have."""
+"""Lets sites with and without DeepSpeed exchange the state of their learning-rate schedulers.
+
+DeepSpeed's own schedulers are wrapped, so that their state has the form of PyTorch's.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,14 @@ from gossamer.cluster.join.state.optimizer import KeepsSchedule, UserOptimizer, 
 
 
 class _WholeState:
-    """Gives a scheduler's settings with its count, which a site without DeepSpeed can read too."""
+    """Gives a DeepSpeed scheduler a PyTorch-style `state_dict`: its settings and `last_epoch`.
+
+    A site without DeepSpeed can read that state too.
+    """
 
     def __init__(self, scheduler: Any) -> None:
         self.scheduler = scheduler
-        # The step factor needs the peaks, and the groups have the warm-up's first rates by now.
+        # Learning-rate scaling needs the peaks, but the groups already have the warm-up's values.
         peaks = getattr(scheduler, "max_lrs", getattr(scheduler, "org_lrs", ()))
         for group, peak in zip(scheduler.optimizer.param_groups, peaks, strict=False):
             group["initial_lr"] = peak
@@ -29,7 +35,7 @@ class _WholeState:
 
 
 class ZeroSchedule(UserSchedule):
-    """The schedulers of an engine's optimizer: DeepSpeed's, or any others."""
+    """Saves and restores a DeepSpeed engine's learning-rate schedulers, DeepSpeed's or others."""
 
     def __init__(self, schedulers: Sequence[KeepsSchedule], optimizer: UserOptimizer) -> None:
         inner = schedulers_in(schedulers)

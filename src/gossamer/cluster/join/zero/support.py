@@ -1,4 +1,7 @@
-"""The engines that can be a site; any other is refused before its first step."""
+"""Refuses, before the first step, DeepSpeed configurations whose state a site cannot access.
+
+The tables list the supported optimizers and wrappers, and the settings of unsupported features.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,13 @@ _WRAPPERS = (
     "FP16_Optimizer",
     "FP16_UnfusedOptimizer",
 )
-# Optimizers whose state has counters and values for each element, so that it can be cut anywhere.
+# Optimizers whose state has counters and values for each element, so it can be split anywhere.
 _ELEMENTWISE = {
     "torch.optim.": ("AdamW", "Adam", "Adamax", "NAdam", "RAdam", "Adagrad", "RMSprop", "SGD"),
     "deepspeed.ops.": ("FusedAdam", "DeepSpeedCPUAdam", "FusedLion", "DeepSpeedCPULion"),
 }
-# By path in the configuration: the feature, and the values without it. The first is the advice.
+# By path in DeepSpeed's configuration: an unsupported feature, and the values that turn it off.
+# The error message recommends the first value.
 _SETTINGS: dict[str, tuple[str, tuple[object, ...]]] = {
     "zero_optimization.offload_optimizer.device": ("NVMe offload", ("cpu", "none")),
     "zero_optimization.offload_param.device": ("NVMe offload", ("cpu", "none")),
@@ -49,13 +53,13 @@ _USE_ZERO_3 = "and to save memory set zero_optimization.stage to 3"
 
 
 def basic_optimizer(engine: Any) -> Any:
-    """Return the optimizer within DeepSpeed's wrapper, which may have made it anew."""
+    """Return the inner optimizer that a DeepSpeed engine steps; its wrapper may have rebuilt it."""
     wrapper = engine.optimizer
     return wrapper if wrapper is engine.basic_optimizer else wrapper.optimizer
 
 
 def is_elementwise(optimizer: object) -> bool:
-    """Return whether an optimizer is known to treat each element of a tensor by itself."""
+    """Return True if the optimizer is known to update each tensor element independently."""
     kind = type(optimizer)
     return any(
         kind.__module__.startswith(package) and kind.__name__ in names
@@ -64,13 +68,14 @@ def is_elementwise(optimizer: object) -> bool:
 
 
 def check_engine(engine: Any) -> None:
-    """Raise `ConfigError` for an engine whose weights or state a site cannot read and write."""
+    """Raise `ConfigError` if a DeepSpeed engine uses a version or feature that is unsupported."""
     check_versions("deepspeed")
     for feature, advice in _unsupported(engine):
         raise ConfigError(f"DeepSpeed's {feature} does not work in a site; {advice}")
 
 
 def _unsupported(engine: Any) -> Iterator[tuple[str, str]]:
+    """Yield each unsupported feature that a DeepSpeed engine uses, with advice on avoiding it."""
     for path, (feature, allowed) in _SETTINGS.items():
         value = engine._config._param_dict
         for key in path.split("."):
