@@ -1,11 +1,14 @@
-"""Joining a run from the user's own training loop: `gossamer.join`.
+"""Lets a user's own training loop take part in a distributed run, through `gossamer.join`.
 
-`joining` has `join`, whose arguments `options` checks. It returns a `run.Run`: a `site_run`, or one
-that trains `alone`. `loop` has their loops, and `registration` a site's index and length.
-`job` describes the run to the worker process, and `events` calls the user's listener.
-`trainer_run` and `trainer_data` are the interface for adapters of other frameworks.
+`joining` has `join`, whose arguments `options` checks. `join` returns a `run.Run`: that of
+`site_run` for a site (the processes that together are one worker), or that of `alone` without a
+coordinator. `loop` has the epoch and step loops of both. `registration` gets a site's worker index
+and the training length from the coordinator. `job` describes the run to the worker process, and
+`events` calls the user's event callback. `trainer_run` and `trainer_data` are the interface for
+adapters of other frameworks.
 
-The folders, lowest first: `ranks`, `loaders`, `state`, `schedule`, `zero`, `engine`, `watchdog`.
+The folders, lowest layer first: `ranks`, `loaders`, `state`, `schedule`, `zero`, `engine`,
+`watchdog`.
 
 This is the top layer of `cluster`: it may import the rest of `cluster` and the layers below that.
 """

@@ -1,4 +1,8 @@
-"""The run of a program that has no launcher and no address: plain training, as a baseline."""
+"""Lets a program that calls `gm.join` also run without a launcher or coordinator, as a baseline.
+
+`AloneRun` offers the interface of a distributed run around plain training. It records the losses
+and saves the final model, but writes no checkpoints and exchanges nothing with other sites.
+"""
 
 from __future__ import annotations
 
@@ -45,15 +49,17 @@ from gossamer.order.division import Batching, Division
 from gossamer.order.messages import Grant
 from gossamer.order.queue import QueueSettings, StepQueue
 
-ROUNDS = 10  # points of the curves; nothing is exchanged
+ROUNDS = 10  # number of points in the loss curves; nothing is exchanged at a round's end
 _STEPS_QUEUED = 64
 
 
 class AloneRun(Run):
-    """The run of worker 0 of 1, which never changes the model or the optimizer.
+    """The `Run` of a program without a coordinator: plain training, as worker 0 of 1.
+
+    It records losses and saves the final model, and never changes the model or the optimizer.
 
     Args:
-        unused: the given arguments of `gm.join` that have an effect only between sites.
+        unused: names of the given `gm.join` arguments that have an effect only between sites.
     """
 
     _given_model: nn.Module | None = None
@@ -108,14 +114,14 @@ class AloneRun(Run):
             self._unused.add("state")
 
     def start(self) -> Self:
-        """Return this run: `epochs` or `steps` will start it, with the program's length."""
+        """Return this run unchanged; `epochs` or `steps` starts it later, with the length."""
         return self
 
     def __enter__(self) -> Self:
         return self
 
     def finish(self, error: BaseException | None = None) -> None:
-        """End the training, and save the model unless an `error` has ended it. Idempotent."""
+        """End the training, and save the model unless `error` is a failure. Idempotent."""
         self._at_exit.cancel()
         is_clean = error is None or (is_clean_exit(error) and self.steps_completed)
         if is_clean and not self.over:
@@ -129,7 +135,10 @@ class AloneRun(Run):
     def _step(
         self, loss: Tensor | float | Closure | None, num_samples: Tensor | int | None
     ) -> bool:
-        """See `Run.step`; for a closure the program's optimizer makes the step."""
+        """Count a training step, record its loss, and return whether training continues.
+
+        If `loss` is a closure, it is first passed to the optimizer's `step`.
+        """
         queue = self._started()
         self._num_step_calls += 1
         if self.over:
@@ -165,7 +174,7 @@ class AloneRun(Run):
         return tuple(self._results.held_out)
 
     def end_early(self, reason: str = "early stopping") -> None:
-        """End the training with the next step, or with the present call of `evaluate=`."""
+        """End the training after the next step, or at once if called from `evaluate=`."""
         self._started()
         if not (self.over or self._ends_early or self._rank):
             notify("ends_early", f"the run ends early: {reason}", severity="info")
@@ -181,12 +190,12 @@ class AloneRun(Run):
 
     @property
     def num_steps(self) -> int:
-        """The program's length. Raises `ConfigError` until it has named one."""
+        """The total training steps. Raises `ConfigError` before `epochs` or `steps` is called."""
         return self._started().settings.last_step
 
     @property
     def num_rounds(self) -> int:
-        """The number of equal parts after which losses are recorded."""
+        """The number of equal parts of the training; losses are recorded after each part."""
         return min(ROUNDS, self.num_steps)
 
     @property
@@ -200,7 +209,7 @@ class AloneRun(Run):
 
     @property
     def _size(self) -> int:
-        """The number of ranks; looked up late, as a Trainer makes the process group itself."""
+        """The number of ranks; looked up on each use, as a Trainer makes its process group late."""
         if dist.is_available() and dist.is_initialized():
             return dist.get_world_size(self._given_group)
         if "RANK" in os.environ and (size := os.environ.get("WORLD_SIZE", "1")) != "1":
@@ -224,6 +233,7 @@ class AloneRun(Run):
         return unwrapped(self._given_model, None)
 
     def _started(self) -> StepQueue:
+        """Return the queue of training steps. Raises `ConfigError` if training has not started."""
         if self._step_queue is None:
             raise ConfigError(
                 f"{NEEDS_ADDRESS}. To train alone it needs a length of its own: `run.epochs(n)` or "
@@ -277,7 +287,7 @@ class AloneRun(Run):
             self._at_exit.register(self._finish_at_exit)
         try:
             yield
-        except GeneratorExit:  # after an error other ranks may not take part in a save
+        except GeneratorExit:  # save only after `break`: after an error other ranks may be gone
             if is_left_by_break():
                 self.finish()
             raise
@@ -312,6 +322,7 @@ class AloneRun(Run):
         return loss
 
     def _end_round(self) -> None:
+        """Evaluate and record a point of the loss curves; after the last one, save the model."""
         self.rounds_completed += 1
         totals = self._results.take_totals()
         held_out: Sums = {}
@@ -327,7 +338,7 @@ class AloneRun(Run):
             self._results.finish(with_outside(self._model, outside, None), self._tokenizer)
             if self._rates is not None:
                 self._rates.close()
-            self._sum([0.0])  # any rank may read the folder after the loop
+            self._sum([0.0])  # a barrier, as any rank may read the folder after the loop
 
     def _of_all_ranks(self, value: Any) -> list[Any]:
         # `all_gather_object` would unpickle, so each rank fills its own range of a sum.
@@ -338,7 +349,7 @@ class AloneRun(Run):
         return [json.loads(line) for line in joined.splitlines()]
 
     def _sum(self, values: list[float]) -> list[float]:
-        """Return the sums over the data-parallel ranks."""
+        """Return `values` summed over the data-parallel ranks; unchanged during Python's exit."""
         if self._is_exiting:
             return values
         return [total / self._ranks_per_batch for total in self._all_reduce(values)]

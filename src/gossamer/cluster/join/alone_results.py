@@ -1,4 +1,7 @@
-"""The curves, events, summary and saved model of a program that trains alone."""
+"""Gives a program that trains without a coordinator the same outputs as a distributed run.
+
+`AloneResults` collects the loss curves, emits the events, and writes the summary and the model.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +36,14 @@ from gossamer.membership.protocol import HeldOutLoss
 from gossamer.notices import notify
 from gossamer.utils.run_files import SUMMARY, worker_name
 
-ALONE = "alone"  # the summary's method, and the folder if a run of sites has worker 0's
+ALONE = "alone"  # the summary's method; also the folder, if a distributed run uses worker 0's
 
 
 class AloneResults:
-    """Records the rounds on all ranks; rank 0 calls the listener and writes the folder."""
+    """Records the losses and timings of a program that trains without a coordinator.
+
+    Every rank has an instance. Only rank 0 calls the event callback and writes the output folder.
+    """
 
     def __init__(self, folder: Path | str | None, events: Events) -> None:
         self.home = None if folder is None else Home.of(folder)
@@ -53,14 +59,14 @@ class AloneResults:
         self._train_s = 0.0
 
     def begin(self, *, is_leader: bool) -> None:
-        """Start the clock, and choose the folder. Raises `ConfigError` if it cannot be written."""
+        """Start the timers and choose the output folder. Raises `ConfigError` if unwritable."""
         self._is_leader = is_leader
         if is_leader and self.home is not None:
-            self.home = self._own_home(self.home)
+            self.home = self._output_home(self.home)
         self._began_s = self._round_began_s = time.monotonic()
 
     def add_step(self, loss: Tensor | float | None, num_samples: Tensor | int) -> None:
-        """Count a step. A loss stays on its device, as reading it would wait for that."""
+        """Add a step's loss and samples. The loss stays on its device, to avoid a host sync."""
         self._own_samples += int(num_samples)
         if loss is not None:
             self._num_losses += 1
@@ -68,14 +74,22 @@ class AloneResults:
             self._loss_sum = self._loss_sum + step_loss
 
     def take_totals(self) -> list[float]:
-        """End a round's training; return the sum and count of its losses, and all samples."""
+        """End a round: return its loss sum and loss count, and this rank's samples so far.
+
+        The loss sum and count are reset, and the round's duration is added to the training time.
+        """
         totals = [float(self._loss_sum), self._num_losses, self._own_samples]
         self._loss_sum, self._num_losses = 0.0, 0
         self._train_s += time.monotonic() - self._round_began_s
         return totals
 
     def add_round(self, step: int, sums: Sequence[float], held_out: Sums) -> None:
-        """Record a round from all ranks' `take_totals`, and their held-out sums."""
+        """Append a round to the loss curves, and emit its events.
+
+        Args:
+            sums: the results of `take_totals`, summed over the ranks.
+            held_out: the sum and count of each evaluation metric, over all ranks.
+        """
         loss_sum, num_losses, samples = sums
         self._samples = round(samples)
         loss = loss_sum / num_losses if num_losses else None
@@ -106,7 +120,7 @@ class AloneResults:
         self._round_began_s = time.monotonic()
 
     def finish(self, model: nn.Module, tokenizer: object) -> None:
-        """Make the summary, and save it with the model."""
+        """Build the run's summary, save it with the model, and emit the "end" event."""
         losses = [
             record["train_loss"] for record in self._history if record["train_loss"] is not None
         ]
@@ -146,8 +160,8 @@ class AloneResults:
                 write_summary(self.home.folder, self.summary)
                 _upload(self.home)
 
-    def _own_home(self, run: Home) -> Home:
-        """Return worker 0's folder, unless a run of sites has it."""
+    def _output_home(self, run: Home) -> Home:
+        """Return the output folder: worker 0's, or "alone" if a distributed run has used that."""
         home = run.below(worker_name(0), run_id=self._run_id)
         try:
             names = [path.name for path in home.folder.glob("*")]
@@ -176,7 +190,8 @@ class AloneResults:
         return tensors_to_save(model) | self.ema.tensors()
 
     def _gathered(self, model: nn.Module) -> dict[str, Tensor]:
-        named_parameters(model)  # which reshards
+        """Return the full tensors to save, in host memory on rank 0; all ranks must call this."""
+        named_parameters(model)  # called for its side effect: FSDP modules reshard
         state = {}
         for name, tensor in self._to_save(model).items():
             whole = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
@@ -186,7 +201,7 @@ class AloneResults:
 
     def _emit(self, kind: str, fields: dict[str, Any]) -> None:
         if self._is_leader:
-            listener = ListenerThread(self._events)  # as its errors must not end the training
+            listener = ListenerThread(self._events)  # the callback's errors must not end training
             listener(kind, fields)
             listener.close()
 

@@ -1,4 +1,8 @@
-"""A site's declaration of its batch and its length; see `cluster.coordinator.declarations`."""
+"""Makes all sites agree on their batch sizes and the training length before a run starts.
+
+Each site sends the coordinator a `Declaration` of its data loader and length, and waits for the
+agreement. The coordinator's side is `cluster.coordinator.declarations`.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ LENGTH_UNKNOWN = (
 
 
 def length_of(steps: int, epochs: float | None, method: Method, num_workers: int) -> Length:
-    """Return a program's length, with the way in which the method makes rounds of it."""
+    """Return a program's training length, with the method's rule for dividing it into rounds."""
     pace: Pace = "long_last_round" if method.makes_own_steps else "short_last_round"
     if method.is_asynchronous(num_workers):
         pace = "asynchronous"
@@ -53,16 +57,17 @@ def length_of(steps: int, epochs: float | None, method: Method, num_workers: int
 
 
 def declare(declaration: Declaration, options: Options, site: Site) -> Declared:
-    """Wait for the other sites, and return the answer on all ranks.
+    """Send a site's declaration to the coordinator, and wait until the sites have agreed.
 
-    Raises `ConfigError` if this site differs from them, and `Interrupted` if the run is stopped.
+    Returns the coordinator's answer on all ranks. Raises `ConfigError` if this site's data or
+    training length conflicts with the other sites', and `Interrupted` if the run is stopped.
     """
 
     async def ask(client: Client) -> Declared:
         saved: tuple[Reached, ...] = ()
         if declaration.stage == Stage.START and options.folder is not None:
             home = Home.of(options.folder).below("", run_id=(await client.status()).run_id)
-            saved = _saved_in(home.folder, declaration.worker)
+            saved = _checkpoint_positions(home.folder, declaration.worker)
         try:
             return await client.declare(declaration.model_copy(update={"saved": saved}))
         except Interrupted as stop:
@@ -76,12 +81,18 @@ def declare(declaration: Declaration, options: Options, site: Site) -> Declared:
 
 
 def shared_sample(loader: PreparedLoader | None) -> DataSample | None:
-    """Return the sample of a loader whose data all sites must have."""
+    """Return a sample of the loader's dataset, to check that all sites have the same data.
+
+    Returns None without a loader, or if each site has a dataset of its own.
+    """
     return sample_or_warn(loader.sample) if loader and loader.site_data.is_shared else None
 
 
-def _saved_in(run: Path, worker: int) -> tuple[Reached, ...]:
-    """Return the boundaries of a worker's checkpoints, which a coordinator may have forgotten."""
+def _checkpoint_positions(run: Path, worker: int) -> tuple[Reached, ...]:
+    """Return the round and step of a worker's newest checkpoints, except rolled-back ones.
+
+    They are reported to the coordinator, which may have lost its record of them.
+    """
     folder, found = worker_folder(run, worker), []
     for rounds, checkpoint in sorted(complete(folder).items())[-SERIES_REPORTED:]:
         label = read_label(checkpoint)
@@ -102,7 +113,7 @@ def _saved_in(run: Path, worker: int) -> tuple[Reached, ...]:
 
 
 def fitting_length(answer: Declared) -> Length | None:
-    """Return the sites' common length, unless a given --rounds asks for another one."""
+    """Return the training length that the sites agreed on; None if --rounds overrides it."""
     length, rounds = answer.agreement.length, answer.settings.rounds
     with suppress(ConfigError):
         if length and (rounds == answer.agreement.rounds or rounds == rounds_for(length)):
@@ -111,7 +122,7 @@ def fitting_length(answer: Declared) -> Length | None:
 
 
 def overruled_warning(wanted: Length, answer: Declared, planned_steps: int) -> str | None:
-    """Return a warning if --rounds or train.tokens decide otherwise than the program."""
+    """Return a warning if --rounds or train.tokens overrides the program's training length."""
     run, fitting = answer.settings, fitting_length(answer)
     if run.tokens is not None:
         return (

@@ -1,4 +1,7 @@
-"""Calls the user's event listener in a thread of its own."""
+"""Keeps a slow or failing `events=` callback from holding up or ending a run.
+
+The callback is called in a background thread, and its exceptions become warnings.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,11 @@ from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 
 
 class ListenerThread:
-    """Calls a function with each event, in order.
+    """Passes a run's events to the user's callback, in order, in a background thread.
 
-    The run neither waits for the function nor fails with it: an error is a notice, once for each
-    type. The problems in `notices`, the worker's channel, arrive as "warning" events.
+    The run neither waits for the callback nor fails with it: each type of exception is reported
+    once. Warnings sent to `notices`, the worker's channel for messages to the user, reach the
+    callback as "warning" events.
     """
 
     def __init__(self, listener: Callable[[str, dict[str, Any]], None]) -> None:
@@ -27,7 +31,7 @@ class ListenerThread:
         self._logged: set[type[BaseException]] = set()  # membership tests only
 
     def __call__(self, kind: str, fields: dict[str, Any]) -> None:
-        """Queue an event for the listener, unless it is closed."""
+        """Queue an event for the user's callback; after `close` the event is dropped."""
         if kind == "disk":
             log_notice(NoticeRecord(kind, fields["message"], "info"))
         elif kind in GUARD_EVENTS:
@@ -44,6 +48,6 @@ class ListenerThread:
             self.notices.notify("listener_failed", text)
 
     def close(self) -> None:
-        """Wait until the listener has been called with all events."""
+        """Wait until the user's callback has received all queued events, and end the thread."""
         self._thread.shutdown(wait=True)
         self.notices.close()

@@ -1,4 +1,8 @@
-"""The description of a run for a worker whose training loop is the user's."""
+"""Lets the worker process, which also runs recipes, run a user's own training loop.
+
+`UserJob` gives the process the method, the settings and the training engine, as a recipe's `Job`
+does. The functions here save the user's model.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ from gossamer.utils.run_files import TEMPLATE
 
 
 def saving_warning(model: nn.Module) -> str | None:
-    """Try to save a user's model, and return a warning if it could not save itself in the end."""
+    """Try the model's `save_pretrained` before training, and return a warning if it fails."""
     for part in models_by_folder(model).values():
         with plain_parts(part):
             failure = saving_failure(part)
@@ -54,7 +58,11 @@ def saving_warning(model: nn.Module) -> str | None:
 def save_user_model(
     out: Path, model: nn.Module, state: dict[str, Tensor], tokenizer: object = None
 ) -> None:
-    """Write a program's models and further tensors to their folders; see `by_folder`."""
+    """Save a program's model from the tensors in `state`, and its tokenizer, in `out`.
+
+    Several models, EMA weights and parameters outside the model get a subfolder each; see
+    `by_folder`.
+    """
     models = models_by_folder(model)
     folders = by_folder(state, models)
     with nullcontext(out) if list(folders) == [""] else written_atomically(out) as root:
@@ -68,7 +76,7 @@ def save_user_model(
 
 
 def _save_part(out: Path, model: nn.Module, state: dict[str, Tensor], shown: Path) -> None:
-    """Call `save_model`; if the model's `save_pretrained` fails, write its weights, and warn."""
+    """Save one model; if its `save_pretrained` fails, write only its weights, and warn."""
     with plain_parts(model):
         try:
             save_model(out, model, state)
@@ -87,7 +95,10 @@ def _save_part(out: Path, model: nn.Module, state: dict[str, Tensor], shown: Pat
 
 @dataclass(frozen=True)
 class UserJob:
-    """A run that is trained by the user's own loop; see `gossamer.cluster.job.Job`."""
+    """The method, settings and engine of a worker that trains in the user's own loop.
+
+    It is the counterpart of a recipe's `gossamer.cluster.job.Job`.
+    """
 
     method: Method
     training: Training
@@ -111,16 +122,20 @@ class UserJob:
         return user_configuration(self.method, self.training, self.settings)
 
     def build_engine(self) -> UserEngine:
-        """Return the user's model. Raises `ConfigError` if the method cannot train it."""
+        """Return the engine. Raises `ConfigError` if the method cannot train the user's model."""
         self.method.validate_for(self.engine.layout, self.training.workers)
         return self.engine
 
     def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> UserJob:
-        """Return this job: a user's loop has no `[task]`."""
+        """Return this job unchanged, as a user's loop has no `[task]` settings to restore."""
         return self
 
     def write_template(self, root: Path) -> None:
-        """Write the template for exports of checkpoints, if it needs no frozen base weights."""
+        """Save the model's files as a template, from which checkpoints can later be exported.
+
+        This is done only for adapters and for Transformers models without frozen parameters, as the
+        template must not need frozen base weights.
+        """
         model, state = unwrapped(self.engine.values.model, None), {}
         if saves_adapters(model):
             state = self.engine.state_dict()
@@ -131,7 +146,7 @@ class UserJob:
         )
 
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
-        """Write the user's model by name."""
+        """Save the trained model in the worker's folder `root`, with its tensors by name."""
         if replica.ema_shapes or not self.method.workers_agree:  # no checkpoint has the average
             write_final(root, replica)
         save_user_model(

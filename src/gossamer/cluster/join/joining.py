@@ -1,4 +1,4 @@
-"""Joins a run from your own training program, with any model, optimizer and loop.
+"""Lets your own training program join a distributed run, with any model, optimizer and loop.
 
 run = gm.join(model=model, optimizer=optimizer)
 loader, scheduler = run.prepare(loader, scheduler)
@@ -96,10 +96,12 @@ def join(
     state_on: StateOn = "auto",
     proxy: str | None = None,
 ) -> Run:
-    """Join a run from your own training loop, or train alone without a launcher or address.
+    """Join a distributed run from your own training loop, and return its `Run`.
+
+    Without a launcher or an address the program trains alone.
 
     Start the program with `gossamer launch` or `gossamer start`. All workers must build the same
-    model, with the same frozen weights; this is checked. The others begin with the first worker's
+    model, with the same frozen weights; this is checked. All begin with the first worker's
     parameters. Give the training loader to `Run.prepare`, loop over `Run.epochs` or `Run.steps`,
     and call `Run.step` after each step of the optimizer.
 
@@ -109,45 +111,49 @@ def join(
     A worker that joins late or returns copies the parameters, the optimizer state and the scheduler
     state of another worker.
 
-    A method that makes its own steps, such as `local_mixvr`, takes `run.step(closure)` in place of
-    `optimizer.step()`, and only the learning rate from the optimizer. Step the scheduler after it.
+    Some methods, such as `local_mixvr`, replace `optimizer.step()` with `run.step(closure)`, and
+    take only the learning rate from the optimizer. Step the scheduler after that call.
 
-    The others continue without a worker that does no step within the run's deadline. They wait for
-    work between two epochs, and for work that `Run.busy` announces.
+    If a worker does no step within the run's deadline (a timeout), the other workers continue
+    without it. They do wait for work between two epochs, and for work that `Run.busy` announces.
 
     Several processes that train one model together (`fully_shard`, DistributedDataParallel) are one
-    worker: each passes its process group as `site=`, and makes the same calls at the same steps.
-    Other sites may have another number of processes, or distribute the model in another way.
+    worker, called a site: each passes its process group as `site=`, and makes the same calls at the
+    same steps. Other sites may have another number of processes, or distribute the model in another
+    way.
 
     Args:
         address: HOST:PORT of the coordinator. Leave it out in a program that `gossamer launch`
             or `gossamer start` runs: the address comes from the environment, and so do `worker`,
             `listen`, `data_port`, `certificates` and `folder` unless they are given.
-        method: needed only for a method of your own, as no code is taken from the coordinator.
+        method: the training method. Needed only for one that you have written, as no code is taken
+            from the coordinator.
         model: updated in place. Its trainable parameters become views of one flat vector if they
             are fp32 on the CPU; otherwise they are copied from and to it in each round. The model
             may be moved or cast later, but names and shapes of its parameters must not change.
             Until the run is entered it may be empty, on the meta device, or left to `Run.use`.
-            Several go in a dict or list. What the optimizers train outside it is exchanged too.
-            A DeepSpeed engine brings its `optimizer`, `scheduler` and `site`.
+            Several models go in a dict or list. Parameters that the optimizers train outside the
+            model are exchanged too. A DeepSpeed engine brings its `optimizer`, `scheduler` and
+            `site`.
         optimizer: one or several; a worker that joins later copies their state. The run warns if
             the sites' learning rates differ.
-        scheduler: one or several learning-rate schedulers that count the run's steps. Give those
-            of the program alone to `Run.prepare`.
+        scheduler: one or several learning-rate schedulers that count the run's steps. Give
+            schedulers that are written for training without Gossamer to `Run.prepare` instead.
         state: objects with `state_dict` and `load_state_dict` by name, such as a GradScaler. They
             are saved per rank, and never taken from another site. The coordinator keeps a copy of
             up to 128 KiB, for a site that loses its disk.
         ema: a moving average of the weights with `state_dict` and `load_state_dict`, or a dict or
-            list of them. It is checkpointed, copied to joiners, and ends equal at all sites.
+            list of them. It is checkpointed, copied to workers that join later, and ends equal at
+            all sites.
         master_weights: function that returns the optimizer's own copies of the parameters by name,
             if it has such copies (Apex, Transformer Engine, Megatron). `Run.step` raises an error
             if this is needed and missing.
         predict: function that returns the model's logits on a fixed batch, for methods that compare
-            predictions, and for the JS distance between replicas.
+            predictions, and for the Jensen-Shannon (JS) distance between the workers' predictions.
         evaluate: function that takes the model and returns its held-out `(loss_sum, count)`, the
             mean, or a dict of either with "loss" and other metrics; see `Run.held_out`. `Run.step`
             calls it every `measure.every` rounds and at the end, on each rank, in `eval` mode and
-            without gradients. The others wait for up to an hour.
+            without gradients. The other workers wait for up to an hour.
         site: process group that trains the model. Each of its processes keeps and exchanges a part
             of the model. Rank 0 communicates with the coordinator, and calls `events`. Default:
             all processes of torchrun, if the worker's index comes from the environment.
@@ -155,7 +161,7 @@ def join(
         worker: index of this worker; None: the one in the certificate, or any free one.
         listen: HOST:PORT where this worker listens; port 0 takes a free one. Default: loopback,
             so that it uses only outbound connections.
-        advertise: address at which the others reach this worker; default: the one listened on.
+        advertise: address at which other workers reach this one; default: the one listened on.
         data_port: port for large payloads; default: any free one. The ranks of a site that share a
             machine take this one and the next. Give the port of `listen` to use a single port.
         certificates: folder with this worker's certificate; None on loopback only.
@@ -166,8 +172,9 @@ def join(
         rate: bandwidth of this worker's link, such as "100Mbit/s" or bytes per second. The worker
             sends no faster, and divides it evenly between its peers; None: no limit.
         checkpoint_every: rounds or time between checkpoints; 0: only at a stop; None: the run's.
-        rejoin_moments: optimizer state of a worker that joins or returns: a copy from its "donor",
-            "reset", or "keep" that of its own checkpoint; None: `faults.rejoin_moments`.
+        rejoin_moments: optimizer state of a worker that joins or returns: "donor" copies it from
+            the worker that sends the weights, "reset" clears it, and "keep" takes it from this
+            worker's own checkpoint; None: `faults.rejoin_moments`.
         batch_sizes: size of each worker's batches, if slower workers get smaller ones; averages
             give them less weight then. The same as the coordinator's `--set train.batch_sizes=...`.
         events: function that is called in another thread with events: rounds, joins and losses
@@ -178,7 +185,7 @@ def join(
         proxy: URL of an HTTP proxy for addresses that cannot be reached directly,
             "http://HOST:PORT".
 
-    Raises `ConfigError` for a method that needs the gradient of each step, for an invalid rate,
+    Raises `ConfigError` for a method that needs the gradient of each step, for an invalid `rate`,
     and for a scheduler without its optimizer.
     """
     given = dict(locals())
@@ -208,21 +215,21 @@ def join(
     )
     leave_abandoned(options.address)
     site = site or group_of(model)
-    together = site_of(default_group(environment) if site is None and worker is None else site)
+    this_site = site_of(default_group(environment) if site is None and worker is None else site)
     if method is None:
-        method, options = method_of_run(options, together)
+        method, options = method_of_run(options, this_site)
         check_method(method, master_weights, rejoin_moments)
     state_on = checked_state_on(options.state_on, method)
-    engine = _engine_for(method, master_weights, site=together, predict=predict, state_on=state_on)
-    run = SiteRun(engine, method, options, together, master_weights)
+    engine = _engine_for(method, master_weights, site=this_site, predict=predict, state_on=state_on)
+    run = SiteRun(engine, method, options, this_site, master_weights)
     run.use(model, optimizer=optimizer, scheduler=scheduler, state=state, ema=ema)
-    if together.size > 1:  # now, as one of them may ask for its index while the others do not
+    if this_site.size > 1:  # reserving the index is a collective, and later only one rank may ask
         _ = run.worker
     return run
 
 
 def _alone(given: Mapping[str, Any]) -> AloneRun:
-    """Return the run of a program that trains alone, from the arguments of `join`."""
+    """Return a `Run` that trains without a coordinator, from the arguments of `join`."""
     defaults = join.__kwdefaults__ or {}
     alone = AloneRun(
         method=given["method"],
@@ -248,7 +255,7 @@ def _check_locations(
 
 
 def _begin_reporting(events: Callable[[str, dict[str, Any]], None]) -> ListenerThread:
-    """Start the debug log, and take this thread's notices for a new worker."""
+    """Start the debug log and the event thread, and route this thread's warnings to the latter."""
     start_debug_log()
     listener = ListenerThread(events)
     listener.notices.enter()
@@ -259,7 +266,7 @@ def _begin_reporting(events: Callable[[str, dict[str, Any]], None]) -> ListenerT
 def _engine_for(
     method: Method, master_weights: MasterWeights | None, **options: Any
 ) -> Callable[..., UserEngine]:
-    """Return the function that makes a method's engine of a model, optimizer and scheduler."""
+    """Return a factory that builds the method's engine from a model, optimizer and scheduler."""
     if method.makes_own_steps:
         return partial(ClosureEngine.for_method, method, **options)
     return partial(TurnEngine.of, master_weights=master_weights, **options)

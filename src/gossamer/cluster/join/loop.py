@@ -1,4 +1,8 @@
-"""The loops that a run gives its program: `prepare`, `epochs` and `steps`."""
+"""Lets a program loop over epochs or steps while the run decides which data each site trains on.
+
+`prepare` wraps the data loader and the schedulers. `epochs` and `steps` start the run, follow its
+progress (also after a resume, or while other sites are missing), and finish it.
+"""
 
 from __future__ import annotations
 
@@ -20,29 +24,29 @@ from gossamer.order.queue import StepQueue
 
 T = TypeVar("T")
 
-BETWEEN_EPOCHS_S = 3600.0  # for which the others wait; `Run.busy` allows more
-_READING_PAST_S = 12 * 3600.0  # for an iterable to reach the run's position
+BETWEEN_EPOCHS_S = 3600.0  # how long other sites wait between epochs; `Run.busy` allows more
+_READING_PAST_S = 12 * 3600.0  # time allowed for an iterable to skip to the resumed position
 _STARTED = -1  # what a loop yields first, once the run has started
 
 
 def _count(name: str, given: object) -> int:
-    """Return a whole number, such as 3 or 1e4. Raises `ConfigError` for anything else."""
+    """Return a count such as 3 or 1e4 as an int. Raises `ConfigError` unless whole and >= 1."""
     if isinstance(given, bool) or not isinstance(given, Real) or given < 1 or given % 1:
         raise ConfigError(f"{name}: a whole number of at least 1 is needed; got {given!r}")
     return int(float(given))
 
 
 class Loops(ABC):
-    """The part of `Run` that knows the program's length and data."""
+    """The base class of `Run` that prepares the data loader and runs the epoch or step loop."""
 
     is_alone = False
-    """Whether the program trains without a launcher or address."""
+    """True if the program trains without a coordinator, as it has no launcher or address."""
     _loader: PreparedLoader | None = None
     _tokenizer: object = None  # a Trainer's, which is saved with the model
     _num_step_calls = 0
-    _given_epoch: int | None = None  # that `epochs` has yielded last
+    _given_epoch: int | None = None  # the epoch that `epochs` has yielded last
     _has_reported_end = False
-    _implies_size = False  # the program has said that its data is the site's own
+    _implies_size = False  # `shard=False` was given, which implies weighting sites by data size
     _compares_ranks = True  # see `LoaderRun`
 
     def _began_before_0_7(self) -> bool:
@@ -58,25 +62,26 @@ class Loops(ABC):
         """This worker's index, 0 .. num_workers - 1.
 
         It can be read before `with`, to choose a part of the data. The coordinator then reserves
-        the index for an hour, or until this process ends. The others do not wait for this worker.
+        the index for an hour, or until this process ends. A reservation alone does not make the
+        other workers wait for this one.
         """
 
     @property
     @abstractmethod
     def seed(self) -> int:
-        """The run's seed, known before `with`."""
+        """The run's random seed, which can be read before the run starts."""
 
     @abstractmethod
     def busy(self, reason: str, *, at_most: float | str) -> AbstractContextManager[None]:
-        """Announce other work between two steps."""
+        """Return a context for long work between two steps, during which other workers wait."""
 
     @abstractmethod
     def use(self, *, scheduler: Any = None) -> None:
-        """Set the schedulers."""
+        """Give the run the program's learning-rate schedulers."""
 
     @abstractmethod
     def _check_new(self) -> None:
-        """Raise `ConfigError` if the run has been entered."""
+        """Raise `ConfigError` if the run has already started."""
 
     @abstractmethod
     def _data_rank(self) -> tuple[int, int]:
@@ -88,26 +93,26 @@ class Loops(ABC):
 
     @abstractmethod
     def _site_data(self, data: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
-        """Return the loader of each planned site, given this site's."""
+        """Exchange loader descriptions: send this site's, and return that of each planned site."""
 
     @abstractmethod
     def _training(self, steps: int, epochs: float | None) -> AbstractContextManager[None]:
-        """Start the run with the program's length, and finish it after the loop."""
+        """Return a context that starts the run with this length, and finishes it on exit."""
 
     @abstractmethod
     def _queue(self) -> StepQueue | None:
-        """Return the site's queue while the run is under way."""
+        """Return the queue of this site's next training steps; None before and after the run."""
 
     @abstractmethod
     def _pass_step(self) -> None:
-        """Count a step whose batches the loop has drawn and left out."""
+        """Count a step without samples, as the loop has drawn its batches but skipped them."""
 
     @abstractmethod
     def _of_all_ranks(self, value: Any) -> list[Any]:
-        """Return the JSON value that each of the site's processes passes."""
+        """All-gather a JSON value over the site's ranks."""
 
     def _begin_pass(self, epoch: int | None) -> None:  # noqa: B027
-        """Prepare for the body of the loop: an epoch, or with None a step."""
+        """Prepare for one iteration of the user's loop: an epoch, or a step if `epoch` is None."""
 
     @cached_property
     def _schedules(self) -> ProgramSchedules:
@@ -120,40 +125,41 @@ class Loops(ABC):
     def prepare(self, loader: object, *schedulers: object, shard: bool | None = None) -> Any: ...
 
     def prepare(self, loader: object, *schedulers: object, shard: bool | None = None) -> Any:
-        """Return the training loader and the schedulers for this run, in the given order.
+        """Wrap the training loader and schedulers for this run, and return them in the same order.
 
-        The loader reads this rank's part of the run's data order. Give all sites the whole
-        dataset. `len` of the result is a site's share of an epoch.
+        Give all sites the whole dataset. The returned loader reads only this rank's part of the
+        data order that all sites share. Its `len` is a site's share of an epoch.
 
-        Make and step the schedulers as the program does alone. Under `epochs` they then have the
-        program's rate at each point of the data, and under `steps` that of the run's step. A loop
-        without a loader calls `run.prepare(scheduler)`.
+        Create and step the schedulers as you would without Gossamer. Under `epochs` each point of
+        the data then gets the learning rate that it would have without Gossamer; under `steps` the
+        learning rate follows the run's step. A loop without a loader calls
+        `run.prepare(scheduler)`.
 
         Args:
             loader: a `DataLoader`, or any other iterable of this rank's batches.
-            shard: False if each site has data of its own, which only its ranks divide. Sites
-                then count by `train.data_weights`, or else by their sizes. None: False if the run
-                has that setting.
+            shard: False if each site has data of its own, which only its ranks divide. Sites are
+                then weighted by `train.data_weights`, or else by the sizes of their data. None:
+                False if the run has that setting.
         """
         self._check_new()
         given: list[Any] = [loader, *schedulers]
-        found = [each for each in given if is_scheduler(each)]
-        others = [
+        given_schedulers = [item for item in given if is_scheduler(item)]
+        loader_indices = [
             index
-            for index, each in enumerate(given)
-            if not is_scheduler(each) and (each is not None or not index)
+            for index, item in enumerate(given)
+            if not is_scheduler(item) and (item is not None or not index)
         ]
-        if len(others) > 1:
+        if len(loader_indices) > 1:
             raise ConfigError(
                 f"run.prepare takes the training loader, and schedulers with `step`, `state_dict` "
-                f"and `load_state_dict`; got {', '.join(type(each).__name__ for each in given)}. "
+                f"and `load_state_dict`; got {', '.join(type(item).__name__ for item in given)}. "
                 f"Give model and optimizer to `gm.join`, and leave other loaders as they are"
             )
-        if shard is not None and not others:
+        if shard is not None and not loader_indices:
             raise ConfigError("run.prepare: `shard=` is for a loader, and none is given")
-        if found:
-            self.use(scheduler=self._schedules.prepare(found))
-        for index in others:
+        if given_schedulers:
+            self.use(scheduler=self._schedules.prepare(given_schedulers))
+        for index in loader_indices:
             whole, given[index] = given[index], self._prepare_loader(given[index], shard)
             self._schedules.note_loader(whole, given[index])
         return tuple(given) if schedulers else given[0]
@@ -190,7 +196,7 @@ class Loops(ABC):
         return self._loader
 
     def epochs(self, count: int, *, accumulate: int = 1) -> Iterator[int]:
-        """Start the run, yield its epochs from the present one on, and finish it.
+        """Start the run, yield the index of each remaining epoch, and then finish the run.
 
         An epoch is one pass of all sites together over the prepared loader's dataset. Between
         two epochs the other sites wait up to an hour for the program's own work. With
@@ -210,16 +216,17 @@ class Loops(ABC):
         return Loop(self._epochs(self._loader, count), self._at_exit)
 
     def steps(self, count: int, *, accumulate: int = 1, inclusive: bool = False) -> Iterator[int]:
-        """Start the run, yield its step before each of the loop's, and finish it.
+        """Start the run, yield the run's step number before each training step, and then finish it.
 
-        A site that does others' work gets some numbers twice. A straggler skips some, and so do
-        all sites of a run that has grown.
+        The number measures the progress of all sites together. So a site that makes up for a
+        missing site gets some numbers twice. A slow site skips some, and so do all sites after new
+        ones have joined.
 
         Args:
-            count: steps for each planned site.
+            count: training steps for each planned site.
             accumulate: batches that the loop draws from a prepared loader for each `step`.
-            inclusive: yield `count` too, once the model is final, for a last evaluation or save.
-                Sites undo a step that the loop makes then.
+            inclusive: yield `count` too, once the model is final, for a last evaluation or save. If
+                the loop trains in that iteration, sites undo the step.
         """
         count, accumulate = _count("run.steps", count), _count("accumulate", accumulate)
         if self._loader is not None:
@@ -227,20 +234,21 @@ class Loops(ABC):
         return Loop(self._steps(count, inclusive=inclusive), self._at_exit)
 
     def enumerate(self, loader: Iterable[T]) -> Iterator[tuple[int, T]]:
-        """Yield the prepared loader's batches, each after its position in the run's epoch.
+        """Yield `(index, batch)` from the prepared loader, with the index in the run's epoch.
 
-        The positions are below `len(loader)`. They follow the run's step, so they begin in the
-        middle of a resumed epoch, and repeat while this site does another's work.
+        The indices are below `len(loader)`. They follow the progress of all sites together, so they
+        begin in the middle of a resumed epoch, and repeat while this site makes up for a missing
+        site.
         """
         if self._loader is None or self._given_epoch is None:
             raise ConfigError("run.enumerate is for the prepared loader, inside `run.epochs(n)`")
         accumulate = self._loader.accumulate
         epoch_steps = len(self._loader) // accumulate
         for number, batch in enumerate(loader):
-            left = 1
+            steps_left = 1
             if (queue := self._queue()) is not None:
-                left = queue.settings.division.end_of(self._given_epoch) - queue.step
-            yield max(0, epoch_steps - max(1, left)) * accumulate + number % accumulate, batch
+                steps_left = queue.settings.division.end_of(self._given_epoch) - queue.step
+            yield max(0, epoch_steps - max(1, steps_left)) * accumulate + number % accumulate, batch
 
     def _steps(self, count: int, *, inclusive: bool) -> Generator[int]:
         with self._training(count, None):
@@ -277,7 +285,7 @@ class Loops(ABC):
                     )
 
     def _next_step(self) -> int | None:
-        """Return the run's step; None after the last."""
+        """Return the step number that `steps` yields next; None once the run is over."""
         return None if (queue := self._queue()) is None else queue.step
 
     @cached_property
@@ -289,18 +297,22 @@ class Loops(ABC):
         return ExitStack()
 
     def _note_epoch_end(self, has_ended: bool) -> None:
-        """Announce work between epochs, from an epoch's last step or batch to the next batch."""
+        """Tell other sites to wait if an epoch has just ended; otherwise end that wait.
+
+        The wait covers the program's work from an epoch's last step or batch to the next batch.
+        """
         self._pause.close()
         if has_ended and self._given_epoch is not None and self._queue() is not None:
             self._pause.enter_context(self.busy("work between epochs", at_most=BETWEEN_EPOCHS_S))
 
     def _epoch(self) -> int | None:
-        """Return the epoch of the site's next step; None after the last."""
+        """Return the epoch of the site's next training step; None if no step is left."""
         queue = self._queue()
         step = None if queue is None else queue.peek(0)
         return None if step is None else step.epoch
 
     def _check_steps(self, num_calls: int) -> None:
+        """Raise `ConfigError` if the loop has made no call of `run.step`."""
         if not num_calls:
             raise ConfigError(
                 "this loop does not call `run.step(loss)`, so the run cannot advance; call it "

@@ -1,7 +1,10 @@
-"""Tells a clean end from a failure, for a loop that is left early outside a `with`.
+"""Tells a clean end from a failure when a training loop is left early outside a `with` block.
 
 Python closes a generator in the same way after a `break` and an exception, and tells exit handlers
 no exit code. A failed site must leave without ending the run, so a doubtful end counts as failed.
+
+The signs of a clean end are the bytecode instruction at which the program has stopped, and the code
+that it has passed to `sys.exit`.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ _DROPS_ITERATOR = ("POP_TOP", "POP_ITER")  # as `break` and `return` do; neither
 
 
 def _program_frame() -> FrameType | None:
+    """Return the innermost stack frame of the user's program that is not a generator's."""
     frame = inspect.currentframe()
     while frame is not None and (
         frame.f_globals.get("__name__", "").startswith((f"{__package__}.", "contextlib"))
@@ -41,12 +45,15 @@ def _instruction(frame: FrameType | None) -> str:
 
 
 def is_left_by_break() -> bool:
-    """Return whether `break` or `return` closes the calling generator; False if in doubt."""
+    """Return True if the user's `break` or `return` is closing the calling generator.
+
+    Returns False if an exception is the cause, or if in doubt.
+    """
     return _instruction(_program_frame()) in _DROPS_ITERATOR
 
 
 def is_clean_exit(error: BaseException | None) -> bool:
-    """Return whether an exception is that of `sys.exit(0)`."""
+    """Return True if `error` is the `SystemExit` of `sys.exit()` or `sys.exit(0)`."""
     return type(error) is SystemExit and error.code in (None, 0)
 
 
@@ -57,7 +64,10 @@ def uncaught() -> BaseException | None:
 
 @cache
 def _exit_codes() -> list[object]:
-    """Return the list to which the main thread's calls of `exit` add their codes from now on."""
+    """Patch `sys.exit`, `exit` and `quit` once, and return the list of codes passed to them.
+
+    Only calls from the main thread are recorded.
+    """
 
     def noting(leave: Callable[[object], None], code: object = None) -> None:
         if threading.current_thread() is threading.main_thread():
@@ -73,19 +83,23 @@ def _exit_codes() -> list[object]:
 
 @contextmanager
 def keeping_process_group() -> Iterator[None]:
-    """Put off `dist.destroy_process_group()` to the block's end: the run's end needs it."""
-    destroy, later, is_inside = dist.destroy_process_group, ExitStack(), True
+    """Defer calls of `dist.destroy_process_group()` until this context exits.
+
+    Finishing a run needs the default process group. A call for another group, or during the
+    handling of an error, takes effect at once.
+    """
+    destroy, deferred, is_inside = dist.destroy_process_group, ExitStack(), True
 
     def put_off(group: dist.ProcessGroup | None = None) -> None:
         is_clean = sys.exception() is None or is_clean_exit(sys.exception())
         if group is None and is_clean and is_inside:
-            later.pop_all()
-            later.callback(destroy)
+            deferred.pop_all()
+            deferred.callback(destroy)
         else:
             destroy(group)
 
     dist.destroy_process_group = put_off
-    with later:
+    with deferred:
         try:
             yield
         finally:
@@ -94,10 +108,10 @@ def keeping_process_group() -> Iterator[None]:
 
 
 class ExitHandler:
-    """Ends a run that is still under way when its program ends.
+    """Finishes a run that is still under way when the Python interpreter exits.
 
     Attributes:
-        frame: the program's function that has the loop.
+        frame: the stack frame of the user's function that contains the training loop.
     """
 
     def __init__(self) -> None:
@@ -105,7 +119,7 @@ class ExitHandler:
         self._calls = ExitStack()
 
     def register(self, end: Callable[[BaseException | None, bool], None]) -> None:
-        """Have `end` called with the uncaught exception, and with whether the end is clean."""
+        """Call `end(uncaught_exception, is_clean_exit)` when the interpreter exits."""
         pid, earlier, num_codes = os.getpid(), uncaught(), len(_exit_codes())
 
         def at_exit() -> None:
@@ -126,13 +140,16 @@ class ExitHandler:
         threading._register_atexit(self._calls.close)  # type: ignore[attr-defined]
 
     def cancel(self) -> None:
-        """Forget the run, whose model would stay in memory until the program ends."""
+        """Unregister the exit callback, which would keep the run's model in memory."""
         self._calls.pop_all()
         self.frame = None
 
 
 class Loop(Iterator[int]):
-    """The iterator of `Run.steps` or `Run.epochs`, which a `break` closes with its progress bar."""
+    """The iterator that `Run.steps` and `Run.epochs` return.
+
+    A `break` closes it, even if a generator such as a progress bar wraps it.
+    """
 
     def __init__(self, passes: Generator[int], handler: ExitHandler) -> None:
         next(passes)  # starts the run, so that the program can read its position
@@ -154,10 +171,11 @@ class Loop(Iterator[int]):
         return self._for_wrapper() if is_wrapped else self
 
     def close(self) -> None:
-        """End the iteration, as for a generator."""
+        """Close the underlying generator, which ends the iteration."""
         self._passes.close()
 
     def _for_wrapper(self) -> Iterator[int]:
+        """Iterate for a wrapping generator, such as tqdm's, and close this loop at a `break`."""
         try:
             yield from iter(self.__next__, None)
         except GeneratorExit:

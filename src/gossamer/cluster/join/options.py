@@ -1,4 +1,7 @@
-"""The arguments of `gm.join`: their checks, and defaults from the launcher and the coordinator."""
+"""Checks the arguments of `gm.join`, so that a mistake is reported before training starts.
+
+Arguments that are left out come from the launcher's environment variables or from the coordinator.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ NEEDS_ADDRESS = (
 )
 @dataclass(frozen=True, kw_only=True)
 class Options(LinkOptions):
-    """The arguments of `join`, checked; a shared setting that is None is the coordinator's."""
+    """The validated arguments of `join`; a run-wide setting that is None is the coordinator's."""
 
     address: str
     seed: int | None
@@ -62,11 +65,11 @@ class Options(LinkOptions):
     state_on: StateOn = "auto"
 
     def within(self, run: RunSettings) -> Options:
-        """Return these options with the run's `state_on`, unless the program has chosen."""
+        """Return these options, with a `state_on` of "auto" replaced by the run's setting."""
         return replace(self, state_on=run.state_on) if self.state_on == "auto" else self
 
     def training(self, run: RunSettings) -> Training:
-        """Return the run's size, with the program's batch sizes if it has given any."""
+        """Return the run's `Training` settings, with the program's batch sizes if it gave any."""
         sizes = run.batch_sizes if self.batch_sizes is None else self.batch_sizes
         if sizes != self.batch_sizes:
             notify(
@@ -84,7 +87,10 @@ class Options(LinkOptions):
         )
 
     def shared_settings(self, run: RunSettings) -> SharedSettings:
-        """Return the run's settings, with those that the program has given, to be compared."""
+        """Return the settings that all workers must share, for the coordinator to compare.
+
+        A value that the program has given takes the place of the run's.
+        """
         return SharedSettings(
             seed=run.seed if self.seed is None else self.seed,
             deadline_s=run.deadline_s,
@@ -95,7 +101,11 @@ class Options(LinkOptions):
 
 
 def trains_alone(address: str | None, worker: int | None) -> bool:
-    """Return whether a program is no site. Raises `ConfigError` if it has lost its launcher."""
+    """Return True if the program has no coordinator's address, and so trains by itself.
+
+    A `worker` index above 0 rules that out. Raises `ConfigError` if a launcher has started the
+    program, but the variable with the address has not reached it.
+    """
     if address is not None or os.environ.get(f"{PREFIX}COORDINATOR"):
         return False
     if sign := sign_of_launcher(os.environ):
@@ -108,7 +118,10 @@ def trains_alone(address: str | None, worker: int | None) -> bool:
 
 
 def environment_of(address: str | None) -> tuple[str, WorkerEnvironment]:
-    """Return the coordinator's address, and without a given one what a launcher has set."""
+    """Return the coordinator's address and the launcher's settings for this worker.
+
+    If `address` is given, the launcher's environment variables are ignored.
+    """
     environment = (
         WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
     )
@@ -118,7 +131,10 @@ def environment_of(address: str | None) -> tuple[str, WorkerEnvironment]:
 
 
 def checked_link(given: Mapping[str, Any], environment: WorkerEnvironment) -> dict[str, Any]:
-    """Return the `LinkOptions` given to `join`, or else the launcher's. Raises `ConfigError`."""
+    """Return the validated network options: those given to `join`, or else the launcher's.
+
+    The keys are the fields of `LinkOptions`. Raises `ConfigError` for an invalid value.
+    """
     link = environment.link_options()
     link |= {name: given[name] for name in link if given[name] not in (None, "")}
     listen = link["listen"] or join_address(environment.host or "127.0.0.1", 0)
@@ -131,18 +147,19 @@ def checked_link(given: Mapping[str, Any], environment: WorkerEnvironment) -> di
 
 
 def check_given_address(address: str, certificates: Path | str | None) -> None:
-    """Warn if a launcher has set another address; raise `ConfigError` if its keys would be missing.
+    """Check an explicit coordinator address against the one that a launcher has set.
 
-    A program that names an address gets none of the launcher's settings.
+    A program that names an address gets none of the launcher's settings. So this warns if the
+    addresses differ, and raises `ConfigError` if they match but the certificates would be missing.
     """
-    launchers = os.environ.get(f"{PREFIX}COORDINATOR")
+    launcher_address = os.environ.get(f"{PREFIX}COORDINATOR")
     advice = "leave the address out, as in `gm.join(model=model)`"
-    if launchers and launchers != address:
+    if launcher_address and launcher_address != address:
         notify(
             "other_coordinator",
-            f"this program joins {address}, but was started for {launchers}; {advice}",
+            f"this program joins {address}, but was started for {launcher_address}; {advice}",
         )
-    elif launchers and certificates is None and os.environ.get(f"{PREFIX}CERTIFICATES"):
+    elif launcher_address and certificates is None and os.environ.get(f"{PREFIX}CERTIFICATES"):
         raise ConfigError(
             f"address: with {address!r} given, `gm.join` does not get this site's certificates, "
             f"index and folder from the command that has started it; {advice}"
@@ -150,9 +167,9 @@ def check_given_address(address: str, certificates: Path | str | None) -> None:
 
 
 def default_group(environment: WorkerEnvironment) -> dist.ProcessGroup | None:
-    """Return the group of all processes that torchrun has started for one worker, if it has.
+    """Return the world process group if torchrun's processes form one worker; otherwise None.
 
-    Raises `ConfigError` if they have no group yet.
+    Raises `ConfigError` if those processes have not initialised their process group yet.
     """
     is_one_worker = environment.worker is not None and "RANK" in os.environ
     if is_one_worker and dist.is_available() and dist.is_initialized():
@@ -162,14 +179,18 @@ def default_group(environment: WorkerEnvironment) -> dist.ProcessGroup | None:
 
 
 def method_of_run(options: Options, site: Site) -> tuple[Method, Options]:
-    """Return the run's method, and options with `state_on`. Raises `ConfigError`, `RunFailed`."""
+    """Fetch the run's training method from the coordinator.
+
+    Returns the method, and `options` with the run's `state_on`. Raises `ConfigError` or
+    `RunFailed`.
+    """
     settings = ask_coordinator(options, site, Client.settings, RunSettings)
     check_takes_programs(settings, options.address)
     return method_of(settings, option="gm.join(method=...)"), options.within(settings)
 
 
 def checked_interval(given: Interval | None) -> Interval | None:
-    """Return `checkpoint_every` as the run's settings have it. Raises `ConfigError`."""
+    """Parse `checkpoint_every` as rounds or a duration. Raises `ConfigError` if it is invalid."""
     try:
         return None if given is None else parse_interval(given)
     except ValueError as error:
@@ -179,9 +200,10 @@ def checked_interval(given: Interval | None) -> Interval | None:
 def ask_coordinator(
     options: Options, site: Site, ask: Callable[[Client], Coroutine[Any, Any, M]], kind: type[M]
 ) -> M:
-    """Return the answer to rank 0's request on all ranks, however long it takes.
+    """Send a request to the coordinator from rank 0, and return the answer on all ranks.
 
-    It asks in another thread, as a notebook's own has an event loop already.
+    There is no timeout. The request runs in another thread, as a notebook's thread already has an
+    event loop.
     """
     abandoned = threading.Event()  # or Ctrl-C would have to wait for the coordinator too
 
@@ -196,12 +218,12 @@ def ask_coordinator(
         return await task
 
     def answer() -> dict[str, Any]:
-        done, _ = wait(asked, site.sign_every_s)
+        done, _ = wait(requests, site.sign_every_s)
         return done.pop().result().model_dump(mode="json") if done else {}
 
     with ThreadPoolExecutor(1, "gossamer", options.events.notices.enter) as thread:
         try:
-            asked = [thread.submit(asyncio.run, fetch())] if site.is_leader else []
+            requests = [thread.submit(asyncio.run, fetch())] if site.is_leader else []
             while not (fields := site.broadcast(answer)):
                 pass
             return kind.model_validate(fields, strict=False)
@@ -210,7 +232,7 @@ def ask_coordinator(
 
 
 def check_takes_programs(settings: RunSettings, address: str) -> None:
-    """Raise `ConfigError` for the run of a recipe."""
+    """Raise `ConfigError` if the run trains a TOML recipe, which `gm.join` cannot take part in."""
     if settings.has_recipe:
         raise ConfigError(
             f"the run at {address} trains a recipe, so `gm.join` cannot take part; start a worker "
@@ -235,7 +257,7 @@ def check_method(method: Method, master_weights: object, rejoin_moments: Moments
 
 
 def _check_own_steps(method: Method, master_weights: object, rejoin_moments: Moments) -> None:
-    """Raise `ConfigError` for arguments that do not fit a method that makes its own steps."""
+    """Raise `ConfigError` for optimizer-state options if the method replaces `optimizer.step()`."""
     if master_weights is not None or rejoin_moments != "donor":
         name = "rejoin_moments" if master_weights is None else "master_weights"
         raise ConfigError(
@@ -245,7 +267,7 @@ def _check_own_steps(method: Method, master_weights: object, rejoin_moments: Mom
 
 
 def allowance_s(at_most: float | str) -> float:
-    """Return the seconds that work between two steps may last. Raises `ConfigError`."""
+    """Parse the `at_most` duration of `Run.busy` to seconds. Raises `ConfigError` if invalid."""
     try:
         seconds = parse_duration(at_most)
     except ValueError as error:
@@ -259,7 +281,7 @@ def allowance_s(at_most: float | str) -> float:
 
 
 def run_is_over(folder: Path | str | None) -> str:
-    """Return the line for a program whose folder holds a finished run."""
+    """Return the message that tells the user that `folder` already holds a finished run."""
     option = (
         "--out" if folder and folder == WorkerEnvironment.of(os.environ).folder else "`folder=`"
     )

@@ -1,4 +1,8 @@
-"""A program's index, settings and length, which it settles with the coordinator first."""
+"""Gets what a program must know before training: its worker index, the settings and the length.
+
+A site reserves its index at the coordinator on first use. When the run starts, it declares its data
+loader and training length, and waits until all sites agree.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,11 @@ from gossamer.utils.run_files import worker_folder
 
 
 class Registration(Run):
-    """The part of `SiteRun` that is known before the run is entered."""
+    """The base class of `SiteRun` that talks to the coordinator before training starts.
+
+    It reserves the worker index, fetches the run's settings, and agrees with the other sites on the
+    data and the training length.
+    """
 
     _method: Method
     _options: Options
@@ -57,12 +65,12 @@ class Registration(Run):
     _reserved: Reserved | None = None
     _holder: socket.socket | None = None  # reserves the index while it is open
     _credentials: Credentials | None  # set when the worker index is reserved
-    _settings: RunSettings  # of the run at that time
+    _settings: RunSettings  # the run's settings, fetched with the reservation
     _wanted: tuple[int, float | None] | None = None  # the program's steps, and epochs if it has any
     _agreed: Length | None = None  # the sites' length, unless --rounds has overruled it
     _yields_to_rounds = False  # see `Declaration`
     _declared_data: SiteData | None = None
-    _unprepared: object = None  # a Trainer's loader that stays outside the run's order
+    _unprepared: object = None  # a Trainer's loader that the run does not divide among sites
 
     @property
     def worker(self) -> int:
@@ -103,7 +111,10 @@ class Registration(Run):
         return self._run_settings().data_weights is not None
 
     def _own_data(self, saved: Sequence[object]) -> OwnData:
-        """Return the size of this site's data; `saved` are the loaders in `state=`."""
+        """Return the size of this site's dataset, and warn if it cannot be weighted or fully read.
+
+        `saved` are the data loaders that the program has passed in `state=`.
+        """
         data, weights = self._declared_data, self._run_settings().data_weights
         if data is None or self._loader is None:
             loaders = saved if self._unprepared is None else [self._unprepared]
@@ -122,12 +133,12 @@ class Registration(Run):
 
     @property
     def _known_rounds(self) -> int:
-        """The run's rounds; 0 while they depend on a length that this program has yet to name."""
+        """The run's number of rounds; 0 until --rounds or the program's length determines it."""
         return self._settings.rounds if self._has_given_rounds or self._agreed else 0
 
     @property
     def _planned_steps(self) -> int:
-        """`num_steps` as the coordinator knows it, before this worker has a state."""
+        """The run's total steps by the coordinator's plan, before this worker loads any state."""
         return self.num_rounds * self._method.inner_steps + self._reservation().step_offset
 
     @property
@@ -135,6 +146,7 @@ class Registration(Run):
         return self._reservation().tokens
 
     def _began_without_outside(self) -> bool:
+        """Return True for a run from before 0.6.0, which omits parameters outside the model."""
         return self._began_before_0_6(lacks_outside)
 
     def _keeps_former_schedule(self) -> bool:
@@ -144,7 +156,11 @@ class Registration(Run):
         return self._began_before_0_6(has_former_division) or self._keeps_former_schedule()
 
     def _began_before_0_6(self, shows: Callable[[Mapping[str, Any]], bool]) -> bool:
-        """Ask the checkpoints in the run's folder, as a resume clears the store, or else that."""
+        """Return True if an earlier release began this run, as `shows` finds in a checkpoint.
+
+        `shows` gets the checkpoint's metadata. The coordinator's flag counts only if there is no
+        checkpoint, as a resume clears the coordinator's store.
+        """
         folder, worker, settings = self._options.folder, self.worker, self._run_settings()
 
         def look() -> dict[str, bool]:
@@ -172,11 +188,14 @@ class Registration(Run):
         return self._reservation().num_workers
 
     def _site_data(self, data: SiteData, *, is_final: bool = True) -> tuple[SiteData, ...]:
-        """Wait for each planned site's data; `is_final`: until their accumulation is known too."""
+        """Declare this site's data loader, then wait for and return each planned site's.
+
+        With `is_final`, also wait until all sites know their gradient accumulation.
+        """
         self._declared_data = data
         stage = Stage.ACCUMULATION if is_final else Stage.BATCH
-        asked = Declaration(worker=self.worker, stage=stage, data=data)
-        return self._declare(asked).agreement.sites
+        declaration = Declaration(worker=self.worker, stage=stage, data=data)
+        return self._declare(declaration).agreement.sites
 
     def _declare(self, declaration: Declaration) -> Declared:
         try:
@@ -188,15 +207,19 @@ class Registration(Run):
             raise
 
     def _declare_length(self) -> None:
-        """Agree with the other sites on the length, and take the rounds that the run then has."""
+        """Agree with the other sites on the training length, and adopt the resulting rounds."""
         if self._loader is not None:
             self._loader.check_rank(*self._data_rank())
             self._loader.batching()  # which declares the data
-        planned = self._reservation().num_workers
-        length = declaring.length_of(*self._wanted, self._method, planned) if self._wanted else None
+        planned_sites = self._reservation().num_workers
+        length = (
+            declaring.length_of(*self._wanted, self._method, planned_sites)
+            if self._wanted
+            else None
+        )
         if length and length.epochs and length.epochs % 1 and self._loader is not None:
             length = length.model_copy(update={"epoch_steps": self._loader.batching().epoch_steps})
-        asked = Declaration(
+        declaration = Declaration(
             worker=self.worker,
             stage=Stage.START,
             data=self._declared_data,
@@ -204,7 +227,7 @@ class Registration(Run):
             length=length,
             yields_to_rounds=self._yields_to_rounds,
         )
-        answer = self._declare(asked)
+        answer = self._declare(declaration)
         self._settings, self._agreed = answer.settings, declaring.fitting_length(answer)
         if length and (text := declaring.overruled_warning(length, answer, self._planned_steps)):
             notify_of_site(self._site, "length_overruled", text)
@@ -212,6 +235,7 @@ class Registration(Run):
             check_pace(self._schedules.unprepared, self._site.size, lambda: length.steps)
 
     def _fit_schedules(self, rates: LoopRates) -> None:
+        """Set the pace at which the run advances the program's learning-rate schedulers."""
         if rates.schedule is None:
             return
         is_old = rates.is_former = self._keeps_former_schedule()
@@ -243,6 +267,7 @@ class Registration(Run):
         )
 
     def _reservation(self) -> Reserved:
+        """Return this worker's reserved index; all ranks must make the first call together."""
         if self._reserved is None:
             reserved = ask_coordinator(self._options, self._site, self._reserve, Reserved)
             settings = self._site.broadcast(lambda: self._settings.model_dump(mode="json"))

@@ -1,4 +1,7 @@
-"""The interface of what `gm.join` returns, for a site and for a program that trains alone."""
+"""Gives a program one interface, `Run`, whether it trains with other sites or alone.
+
+`gm.join` returns one of its two implementations: `SiteRun` or `AloneRun`.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +27,11 @@ from gossamer.migrations.modules import former_names
 
 
 class Run(Loops):
-    """A program's part in a run, returned by `join`.
+    """A training program's handle on a distributed run, returned by `join`.
 
-    `epochs` or `steps` starts it, once: that waits until the run begins, or until the state of
-    another worker has been copied. A program that takes its length from `--rounds` uses `with`, or
-    `start` and `finish`, in their place.
+    `epochs` or `steps` starts it, which is possible only once. Starting waits until the run begins,
+    or until the state of another worker has been copied. A program that takes its length from
+    `--rounds` uses a `with` block instead, or `start` and `finish`.
     """
 
     @abstractmethod
@@ -43,18 +46,20 @@ class Run(Loops):
     ) -> None:
         """Set the model and the optimizer, if the program creates them after `gm.join`.
 
-        Without `model`, what is not named stays, as in `run.use(scheduler=scheduler)`. The objects
-        of `state` are always added to those that were given before.
-        Raises `ConfigError` inside the run's `with` and after it, and as `join` does.
+        Without `model`, arguments that are left out keep their earlier values, as in
+        `run.use(scheduler=scheduler)`. The objects of `state` are always added to those that were
+        given before.
+
+        Raises `ConfigError` once the run has started, and for arguments that `join` would refuse.
         """
 
     @abstractmethod
     def start(self) -> Self:
         """Enter the run without a `with`, and return it. Call `finish` after the training loop.
 
-        If the program ends before `finish`, the run is left then, and the coordinator is told of an
-        uncaught exception. It is also left
-        when this thread calls `gm.join` for the same coordinator again, as a notebook's cell does.
+        If the program exits without `finish`, the worker leaves the run then, and reports any
+        uncaught exception to the coordinator. The worker also leaves when this thread calls
+        `gm.join` for the same coordinator again, as a notebook's cell does when it is run again.
         """
 
     @abstractmethod
@@ -84,31 +89,33 @@ class Run(Loops):
         *,
         num_samples: Tensor | int | None = None,
     ) -> bool:
-        """Count an inner step; at the end of a round, exchange results with the other workers.
+        """Count one optimizer step, and exchange updates with other workers when that is due.
 
         Args:
-            loss: the step's loss, for the reports. For a method that makes its own steps, a closure
-                that zeroes the gradients, computes the loss of this step's batch, calls `backward`
-                and returns the loss. It is called once for each point at which the method needs a
-                gradient, with the same buffers and the same state of PyTorch's random generators.
+            loss: the step's loss, for the reports. For a method that replaces `optimizer.step()`,
+                a closure that zeroes the gradients, computes the loss of this step's batch, calls
+                `backward` and returns the loss. It is called once for each set of weights at which
+                the method needs a gradient, with the same buffers and the same PyTorch RNG state.
             num_samples: tokens or samples that the step was trained on, for the totals.
                 `decoupled_diloco` weights its merges by them, or else by the numbers of steps.
-                A tensor on a GPU is read a few steps later; until then an earlier one counts.
+                A tensor on a GPU is read a few steps later; until then an earlier value is used.
 
         Each rank of a site passes its own values; losses are averaged, and samples are summed.
         Tensor-parallel ranks each pass their common batch, which counts once.
 
-        Returns whether the run continues. Raises the error that ended this worker's part. After a
-        stop or drain that is `Interrupted`, which ends the program with exit code 130 unless it is
-        caught. After the end further steps are undone, so that the model stays the run's result.
+        Returns whether the run continues. Once it is over, further steps are undone, so that the
+        model stays the run's result. Raises any error that has ended this worker. If the run was
+        stopped, or the worker told to leave (drained), the error is `Interrupted`, which ends the
+        program with exit code 130 unless it is caught.
         """
         return self._step(loss, num_samples)  # programs wrap `Run.step`, so nothing overrides it
 
     def log(self, values: Mapping[str, Tensor | float]) -> None:
-        """Add values to the run's curves, as in `run.log({"grad_norm": norm})`, before `step`.
+        """Record custom metrics, as in `run.log({"grad_norm": norm})`; call it before `step`.
 
-        A curve has each round's mean. A site may use 64 names, of up to 64 bytes each, and only its
-        rank 0 counts. Raises `ConfigError` before `with`, and for anything but numbers by name.
+        Each metric's curve has its mean in each round. A site may use 64 names, of up to 64 bytes
+        each, and only the values of its rank 0 are recorded. Raises `ConfigError` before the run
+        has started, and for anything but a mapping of names to numbers.
         """
         self._log(checked_values(values))
 
@@ -123,12 +130,15 @@ class Run(Loops):
 
     @contextlib.contextmanager
     def busy(self, reason: str, *, at_most: float | str) -> Iterator[None]:
-        """Announce other work between two steps, such as evaluation, so that the others wait.
+        """Return a context for long work between two steps, during which other workers wait.
+
+        Use it for work such as an evaluation, which would otherwise look like a hang.
 
         Args:
-            reason: shown to the others.
-            at_most: how long it may last, such as "30min" or seconds; up to a day in all without a
-                step. A worker that takes longer than this plus the run's deadline is evicted.
+            reason: shown to the other workers.
+            at_most: how long the work may last, such as "30min" or seconds; up to a day in all
+                without a step. A worker that takes longer than this plus the run's deadline is
+                evicted.
 
         Raises `ConfigError` for an invalid `at_most`, or outside the run's `with`.
         """
@@ -138,34 +148,41 @@ class Run(Loops):
     @property
     @abstractmethod
     def num_workers(self) -> int:
-        """The planned workers, or `worker + 1` on a site that was added; known before `with`."""
+        """The planned number of workers, or `worker + 1` on a site that was added beyond them.
+
+        It can be read before the run starts.
+        """
 
     @property
     @abstractmethod
     def method(self) -> Method:
-        """The run's method, with the values that `outer="auto"` stands for, once it has rounds."""
+        """The run's training method; `outer="auto"` is resolved once the rounds are known."""
 
     @property
     @abstractmethod
     def batch_sizes(self) -> tuple[int, ...] | None:
-        """The coordinator's `train.batch_sizes`, by worker; None without it."""
+        """Each worker's batch size, from the coordinator's `train.batch_sizes`; None if unset."""
 
     @property
     @abstractmethod
     def tokens(self) -> float | None:
-        """The coordinator's `train.tokens`, at which all workers end together; None without it."""
+        """The token budget of all workers together, which ends the run; None if it has none.
+
+        It is the coordinator's `train.tokens`.
+        """
 
     @property
     @abstractmethod
     def num_rounds(self) -> int:
-        """Rounds of the whole run. Without `--rounds` it raises `ConfigError` before the start."""
+        """The run's total rounds. Without `--rounds`, raises `ConfigError` before the start."""
 
     @property
     @abstractmethod
     def num_steps(self) -> int:
-        """The steps of all rounds, the length for learning-rate schedules; see `num_rounds`.
+        """The run's total optimizer steps, which is the length for learning-rate schedules.
 
-        A worker does fewer if its method skips steps, and any number if `tokens` end the run.
+        A worker does fewer if its method skips steps, and any number if a token budget (`tokens`)
+        ends the run. Without `--rounds`, raises `ConfigError` before the run has started.
         """
 
     @property
@@ -176,26 +193,29 @@ class Run(Loops):
     @property
     @abstractmethod
     def rounds_completed(self) -> int:
-        """Rounds that are done."""
+        """The number of rounds that the run has completed."""
 
     @property
     @abstractmethod
     def steps_completed(self) -> int:
-        """Inner steps that are done; a joiner continues the count of the others."""
+        """The optimizer steps done so far; a worker that joins late continues the run's count."""
 
     @property
     @abstractmethod
     def over(self) -> bool:
-        """Return whether the run is over."""
+        """True once the run has ended, or this worker has left it."""
 
     @property
     @abstractmethod
     def held_out(self) -> tuple[HeldOutLoss, ...]:
-        """The evaluations since the run began or resumed, pooled over the sites; oldest first."""
+        """The evaluation results since the run began or resumed, oldest first.
+
+        Each has the held-out loss and other metrics of one round, pooled over the sites.
+        """
 
     @property
     def summary(self) -> dict[str, Any]:
-        """This worker's summary, after the last round. Raises `ConfigError` before."""
+        """This worker's final statistics. Raises `ConfigError` before the last round is done."""
         if (summary := self._summary()) is None:
             raise ConfigError("run.summary: a worker has a summary when it has done the last round")
         return summary

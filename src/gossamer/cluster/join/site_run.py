@@ -1,4 +1,9 @@
-"""The run of a program that is one site among others: its engine and its network thread."""
+"""Makes a user's training loop one worker of a distributed run.
+
+The loop stays in the user's thread. On rank 0, `SiteRun` starts a network thread, which runs the
+training method and talks to the coordinator and the other sites. The two threads meet in the engine
+(`engine.engine`), which `Run.step` calls.
+"""
 
 from __future__ import annotations
 
@@ -67,11 +72,11 @@ from gossamer.training.devices import own_stream
 from gossamer.training.norm_statistics import STALE, gathers_statistics
 from gossamer.utils.forks import forget_loop, note_loop
 
-_of_thread = threading.local()  # `runs`: weak references to those that the thread has joined
+_of_thread = threading.local()  # `runs`: weak references to the runs that the thread has joined
 
 
 def is_site(run: Run) -> TypeGuard[SiteRun]:
-    """Return whether a run has a coordinator."""
+    """Return True if the run is distributed (a `SiteRun`), and False if it trains alone."""
     return not run.is_alone
 
 
@@ -82,9 +87,10 @@ def _open_runs() -> list[SiteRun]:
 
 
 def leave_abandoned(address: str) -> None:
-    """End this thread's earlier attempts at a run, as of a notebook's cell that has failed.
+    """Leave the runs at `address` that this thread has joined earlier and abandoned.
 
-    They would keep their indices, and the others would wait for them.
+    A notebook's cell that has failed leaves such a run behind. It would keep its worker index, and
+    the other workers would wait for it.
     """
     for run in _open_runs():
         if run._options.address == address:
@@ -92,7 +98,7 @@ def leave_abandoned(address: str) -> None:
 
 
 def _check_closure(method: Method, *, is_given: bool) -> None:
-    """Raise `ConfigError` unless `Run.step` has a closure exactly if the method needs one."""
+    """Raise `ConfigError` if `Run.step` lacks a closure that the method needs, or vice versa."""
     if method.makes_own_steps and not is_given:
         raise ConfigError(
             f"run.step: {method.name} takes gradients at points of its own; in place of "
@@ -107,7 +113,11 @@ def _check_closure(method: Method, *, is_given: bool) -> None:
 
 
 def _known_samples(method: Method, num_samples: Tensor | int | None) -> Tensor | int:
-    """Return a step's samples, 0 if unknown. Raises `ConfigError` if merges need them."""
+    """Return a step's sample count, or 0 if none was given.
+
+    Raises `ConfigError` if the method weights workers by samples, and the count is missing or
+    negative.
+    """
     if isinstance(num_samples, Tensor) and num_samples.is_cuda:  # `SampleCounts` checks it later
         return num_samples
     if method.weighs_by_samples and (num_samples is None or num_samples < 0):
@@ -119,7 +129,7 @@ def _known_samples(method: Method, num_samples: Tensor | int | None) -> Tensor |
 
 
 def _is_built(model: nn.Module | None) -> bool:
-    """Return whether a model has trained parameters, and values in all of them."""
+    """Return True if the model has trainable parameters, none of them on the meta device."""
     if model is None:
         return False
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
@@ -127,7 +137,7 @@ def _is_built(model: nn.Module | None) -> bool:
 
 
 class _Phase(Enum):
-    """The state of a `SiteRun`. Every way to end goes from `INSIDE` to `LEFT`, through `_leave`."""
+    """The lifecycle state of a `SiteRun`. Only `_leave` moves it from `INSIDE` to `LEFT`."""
 
     NEW = auto()
     AWAITS_LOOP = auto()  # entered without a length, so `steps` or `epochs` will start it
@@ -140,7 +150,10 @@ class _Phase(Enum):
 
 
 class SiteRun(Registration):
-    """A worker's connection to a run."""
+    """The `Run` of a program that trains together with other sites, through a coordinator.
+
+    Each rank of the site has one. On rank 0 it runs the training method in a network thread.
+    """
 
     _phase = _Phase.NEW
     _last_loss: Tensor | float | Closure = math.nan
@@ -150,7 +163,7 @@ class SiteRun(Registration):
     _has_logged_late = False
     _concludes = False  # a Trainer evaluates and saves after its last step
     _is_at_boundary = True  # no step has been done in this round
-    _noted_round: int | None = None  # of a Trainer's newest evaluation
+    _noted_round: int | None = None  # the round of a Trainer's newest recorded evaluation
     _last_known: tuple[HeldOutLoss, ...] = ()  # rank 0's source of `held_out`
     held_out: tuple[HeldOutLoss, ...] = ()
 
@@ -169,7 +182,7 @@ class SiteRun(Registration):
         self._options = options
         self._site = site
         self._state, self._ema = UserState(site), Ema()
-        self._outside: list[Tensor] = []  # that the engine has
+        self._outside: list[Tensor] = []  # the engine's trained parameters outside the model
         self._thread = ThreadPoolExecutor(1, "gossamer", options.events.notices.enter)
         self._result: Future[dict[str, Any]] | None = None
         self._begun = threading.Event()
@@ -177,7 +190,8 @@ class SiteRun(Registration):
         self._main: asyncio.Task[Any] | None = None
         self._process: UserWorkerProcess | None = None
         self._after_leaving = contextlib.ExitStack()
-        self._started_in: threading.Thread | None = None  # or has stepped in last; not of a `with`
+        # The thread that called `start`, or last called `step`; None if `with` started the run.
+        self._started_in: threading.Thread | None = None
         self._uncaught_before = id(uncaught())  # the error itself would keep its frames alive
         _of_thread.runs = [weakref.ref(run) for run in (*_open_runs(), self)]
 
@@ -206,11 +220,12 @@ class SiteRun(Registration):
         self._given = model, optimizer, scheduler
         self._made_engine = None
         if not self._site.sum([not _is_built(model)])[0]:  # rank 0 alone may have the weights
-            _ = self._engine  # refuses a mistake where it is made
+            _ = self._engine  # build it now, so that an error points at the call that caused it
 
-    @property  # Python 3.11's `cached_property` has one lock for all runs, and ranks wait in here
+    # No `cached_property`: in Python 3.11 all instances share its lock, and this waits for ranks.
+    @property
     def _engine(self) -> UserEngine:
-        """The engine; made at its first use if a Trainer had yet to build the model."""
+        """The training engine, built on first use, as a Trainer may create the model late."""
         if self._made_engine is not None:
             return self._made_engine
         if self._given[0] is None:
@@ -227,6 +242,7 @@ class SiteRun(Registration):
         return engine
 
     def _find_outside(self) -> list[Tensor]:
+        """Return the parameters that the optimizers train, but that are not part of the model."""
         model, optimizer, _ = self._given
         if model is None or self._lacks_outside:
             return []
@@ -235,7 +251,11 @@ class SiteRun(Registration):
             return outside_parameters(model, optimizer, self._master_weights, state)
 
     def _settle_outside(self) -> None:
-        """Drop the engine if the run is to have other parameters outside the model than it has."""
+        """Discard the engine, to be rebuilt, if its parameters outside the model are out of date.
+
+        The optimizers may have gained such parameters, or the run may date from before 0.6.0, which
+        did not exchange them.
+        """
         found = self._find_outside()
         if found and self._began_without_outside():
             notify_of_site(self._site, "outside_parameters_stay", STAYS_LOCAL)
@@ -244,7 +264,10 @@ class SiteRun(Registration):
             self._made_engine = None
 
     def _follow_state_on(self) -> None:
-        """Move the state where the run says; with its own method, `join` had not asked the run."""
+        """Apply the run's `state_on` (device or host memory); the engine is rebuilt if it differs.
+
+        `join` has not fetched that setting if the program has passed its own `method=`.
+        """
         options = self._options.within(self._run_settings())
         if options.state_on != self._options.state_on:
             self._options, self._made_engine = options, None
@@ -325,7 +348,7 @@ class SiteRun(Registration):
     ) -> None:
         self.finish(error)
         if error is None and self._has_broken_off and self._engine.outcome is not None:
-            self._raise_failure()  # which Python has ignored when `break` closed the loop
+            self._raise_failure()  # Python ignored the error when `break` closed the generator
 
     def start(self) -> Self:
         self.__enter__()
@@ -345,7 +368,7 @@ class SiteRun(Registration):
         elif self._phase is _Phase.AWAITS_LOOP or (
             self._wanted is not None and self._phase is not _Phase.INSIDE
         ):
-            return  # it has not come as far as joining
+            return  # the error came before the worker joined, so there is nothing to leave
         if self._phase is not _Phase.INSIDE:
             raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
         cause = error or sys.exception()  # a program may call this in a `finally`
@@ -360,15 +383,18 @@ class SiteRun(Registration):
             self._finish(error)
 
     def _conclude(self, score: float | None = None) -> None:
+        """Let the worker finish, if it waits for a Trainer's last evaluation and save."""
         if self._engine.is_concluding:
             self._engine.conclude(score)
             self._renew_held_out()
             self._raise_failure()
 
     def _complete_round(self) -> None:
-        """Do the rest of the round without steps; the run ends there if all loops have ended.
+        """Finish the current round without further steps, after the user's loop has ended early.
 
-        A loop that names no length may have left to resume later, unless it is in the last round.
+        The run ends with that round if the loops of all sites have ended. A loop that has given no
+        length may have left in order to resume later, so only the run's last round is finished for
+        it.
         """
         is_in_last = self.rounds_completed + 1 == self.num_rounds and not self._is_at_boundary
         if self.tokens is not None or not (
@@ -425,6 +451,7 @@ class SiteRun(Registration):
             self._reserved = self._holder = None
 
     def _finish(self, error: BaseException | None) -> None:
+        """Leave the run, and warn or raise `ConfigError` if the loop has ended before the run."""
         is_early = error is None and not self.over
         counts = (self.steps_completed, self._engine.steps_here)
         has_counted_steps = is_early and self.tokens is not None and self.num_steps in counts
@@ -436,7 +463,7 @@ class SiteRun(Registration):
                 "run.end_early: this loop has ended before the run, so it lacks the run's model; "
                 "after that call, train on until `run.step` returns False"
             )
-        if has_counted_steps:  # all workers would leave so, and none would have the run's model
+        if has_counted_steps:  # all workers would leave like this, and none would get the model
             raise ConfigError(
                 f"this loop has ended after `run.num_steps` = {self.num_steps} steps, at "
                 f"{self._position()}: with train.tokens a worker's steps are not known in advance; "
@@ -450,7 +477,7 @@ class SiteRun(Registration):
             )
 
     def _position(self) -> str:
-        """Return how far the run is, for messages."""
+        """Return the run's progress as text for messages, such as "30 of 100 steps"."""
         if self.tokens is None:
             return f"{self.steps_completed} of {self.num_steps} steps"
         return f"{int(100 * self.progress)}% of the run's {self.tokens:g} tokens"
@@ -530,7 +557,10 @@ class SiteRun(Registration):
             self._in_network_thread(self._process.ending.ask, str(reason))
 
     def _note_held_out(self, rank_sums: Sums) -> None:
-        """Record a Trainer's own evaluation, the first in each round; called on all ranks."""
+        """Report a Trainer's evaluation result to the run; all ranks must call this.
+
+        Only the first evaluation in each round is reported.
+        """
         if self._phase is not _Phase.INSIDE or self._options.evaluate is not None:
             return
         if self.over and not self._engine.is_concluding:
@@ -548,7 +578,7 @@ class SiteRun(Registration):
         self._renew_held_out()
 
     def _renew_held_out(self) -> None:
-        """Give all ranks the same `held_out`, so that they decide alike."""
+        """Broadcast rank 0's evaluation results to `held_out`, so that all ranks decide alike."""
 
         def changes() -> dict[str, Any]:
             known = self._process._client.held_out if self._process is not None else ()
@@ -556,13 +586,13 @@ class SiteRun(Registration):
             kept, self._last_known = len(list(same)), known
             return {"kept": kept, "new": [loss.model_dump() for loss in known[kept:]]}
 
-        found = self._site.broadcast(changes)
-        new = (HeldOutLoss(**fields) for fields in found["new"])
-        self.held_out = (*self.held_out[: found["kept"]], *new)
+        update = self._site.broadcast(changes)
+        new = (HeldOutLoss(**fields) for fields in update["new"])
+        self.held_out = (*self.held_out[: update["kept"]], *new)
 
     def _in_network_thread(self, call: Callable[..., None], *args: Any) -> None:
         assert self._loop is not None
-        with contextlib.suppress(RuntimeError):  # it has ended, which the next step reports
+        with contextlib.suppress(RuntimeError):  # the thread has ended; the next step says so
             self._loop.call_soon_threadsafe(call, *args)
 
     @property
@@ -626,7 +656,7 @@ class SiteRun(Registration):
         if not self._phase.has_started:
             self.start()
         try:
-            yield  # after an exception the run is left as `start` says, when its cause is known
+            yield  # after an exception the exit handler leaves the run, as it knows the cause
         except GeneratorExit:
             if is_left_by_break():
                 self._has_broken_off = True
@@ -635,7 +665,11 @@ class SiteRun(Registration):
         self.finish()
 
     def _check_late_loop(self, steps: int) -> None:
-        """Accept the first loop of a run that `with` has started, as --rounds gave its length."""
+        """Check a call of `steps` or `epochs` on a run that a `with` block has already started.
+
+        That is allowed for the run's first loop, if --rounds has given the length. Raises
+        `ConfigError` otherwise, and warns if `steps` differs from that length.
+        """
         if self._wanted or self._num_step_calls or self._phase is _Phase.LEFT:
             raise ConfigError(
                 "a run has one loop of `run.steps` or `run.epochs`, and this one has trained "
@@ -654,7 +688,7 @@ class SiteRun(Registration):
             )
 
     def _next_step(self) -> int | None:
-        if self._engine.position is None:  # `with` has started it
+        if self._engine.position is None:  # `with` has started the run, without a step queue
             return None if self.over else self.steps_completed
         return super()._next_step()
 
@@ -671,7 +705,10 @@ class SiteRun(Registration):
         self._engine.begin_pass(epoch)
 
     def _note_shards(self) -> None:
-        """Prepare for a program that may divide its data by hand."""
+        """Record the number of data shards if there is no prepared loader; warn if they overlap.
+
+        Such a program may shard its data by `run.num_workers`, which is larger on an added site.
+        """
         if self._loader is not None:
             return
         self._state.num_shards = self.num_workers
@@ -698,6 +735,7 @@ class SiteRun(Registration):
             self._engine.end(EndOfPart.of(done))
 
     def _raise_failure(self) -> None:
+        """Raise the error that has ended the worker, if any, or a deferred `KeyboardInterrupt`."""
         assert self._engine.outcome is not None
         if self._watchdog.is_interrupted:
             with contextlib.suppress(Interrupted):
@@ -706,10 +744,10 @@ class SiteRun(Registration):
         self._engine.outcome.raise_error()
 
     def _leave(self, error: BaseException | None = None) -> None:
-        """Stop the network thread, and wait until it has ended.
+        """Leave the run: stop the network thread, wait for it, and release all resources.
 
         Args:
-            error: the exception of the user's program, which is reported to the others.
+            error: the exception of the user's program, which is reported to the other workers.
         """
         self._watchdog.is_leaving = True
         is_aborted = (
@@ -720,7 +758,7 @@ class SiteRun(Registration):
         if self._result is not None and not self._result.done():
             self._begun.wait()
             assert self._loop is not None
-            with contextlib.suppress(RuntimeError):  # it has ended in this moment
+            with contextlib.suppress(RuntimeError):  # the network thread has just ended
                 self._loop.call_soon_threadsafe(self._stop, error)
             self._engine.end(EndOfPart())
         self._thread.shutdown(wait=True)
@@ -747,12 +785,15 @@ class SiteRun(Registration):
             self._main.cancel(repr(error) if isinstance(error, Exception) else None)
 
     def _run_network_thread(self) -> dict[str, Any]:
-        """Run this worker; its arithmetic on a device does not queue behind the user's steps."""
+        """Run the worker's event loop, and return the worker's summary.
+
+        It uses a separate device stream, so that its kernels do not queue behind the user's steps.
+        """
         with own_stream(self._engine.replica.parameters.device):
             return asyncio.run(self._take_part())
 
     async def _take_part(self) -> dict[str, Any]:
-        """Run this worker, in the network thread."""
+        """Create the worker process in the network thread, run it, and return its summary."""
         self._loop = asyncio.get_running_loop()
         self._main = asyncio.current_task()
         self._begun.set()
@@ -800,7 +841,7 @@ class SiteRun(Registration):
             self._engine.on_changes = partial(self._loop.call_soon_threadsafe, announce)
             progress = self._process.progress
             self._engine.shared_model = self._process.shared_model
-            process = self._process  # a resumed one may keep the settings of its checkpoints
+            process = self._process  # on a resume its job may take the settings of the checkpoint
             self._engine.scales_steps = lambda: process.job.method.scales_steps
             self._engine.always_scales = lambda: process.job.method.always_scales
             self._engine.count_rounds = lambda: progress.rounds_completed

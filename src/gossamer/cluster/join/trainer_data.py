@@ -1,7 +1,10 @@
-"""A Trainer's data: its epochs in the run's order, and loaders that stay outside the order.
+"""Divides the data of a framework's Trainer among the sites, and keeps its epochs in step.
 
-Without `shard=` the sites' samples decide whether all have the same, as released programs with
-shards made by hand rely on that.
+Where possible the Trainer's loader is replaced by one that reads the data order shared by all
+sites. Any other loader stays as it is, and is only reseeded.
+
+Without `shard=`, the sites compare samples of their data to find out whether they have the same
+dataset. Programs written for earlier releases, which shard their data by hand, rely on that.
 """
 
 from __future__ import annotations
@@ -24,11 +27,13 @@ from gossamer.membership.protocol import Declaration, Stage
 
 
 class TrainerData:
-    """A Trainer's loader and epochs in the run's data order.
+    """Fits a Trainer's data loader and epochs to the data order that all sites share.
 
     Attributes:
-        epoch_steps: the Trainer's in an epoch of the run's order; None without one, or a length.
-        optimizer_steps, uncounted: the Trainer's steps in one of the run's, and since the last.
+        epoch_steps: the Trainer's steps in an epoch; None if its loader is not in the shared order,
+            or has no length.
+        optimizer_steps: the Trainer's steps that make up one step of the run.
+        uncounted: the Trainer's steps since the run's last step.
         epoch: the run's epoch that the Trainer is in.
     """
 
@@ -45,11 +50,12 @@ class TrainerData:
         obstacle: str | None = None,
         optimizer_steps: int = 1,
     ) -> Any:
-        """Return a loader in the run's data order; None if the Trainer has to keep its own.
+        """Return a loader of this rank's part of the data; None if the Trainer must keep `loader`.
 
         Args:
-            obstacle: a setting of the Trainer that the run's order does not allow.
-            optimizer_steps: that reuse `accumulate` batches, and are one step of the run.
+            obstacle: describes a setting of the Trainer that keeps the run from dividing the data.
+            optimizer_steps: the number of optimizer steps that reuse the same `accumulate` batches,
+                and count as one step of the run.
         """
         run = self._run
         if run._loader is None:  # otherwise the program has prepared it
@@ -60,19 +66,19 @@ class TrainerData:
             elif any(hasattr(sampler, "repeat_count") for sampler in samplers_of(loader)):
                 obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
             try:
-                is_other = (user := UserLoader(loader)).is_plain and (
+                is_unsupported = (user_loader := UserLoader(loader)).is_plain and (
                     run._began_before_0_7() or not _reads_one_loader(loader)
                 )
             except ConfigError:
-                is_other = True
-            if is_other:
+                is_unsupported = True
+            if is_unsupported:
                 obstacle = obstacle or f"a {type(loader).__name__} is no single, plain DataLoader"
             if obstacle:
                 run._unprepared, run._implies_size = loader, self._shard is False
                 self.warn_of_own_order(obstacle)
                 return None
             is_declared = self._shard is not None or run._has_data_weights
-            run.prepare(loader, shard=self._shard if is_declared else is_shared(run, user))
+            run.prepare(loader, shard=self._shard if is_declared else is_shared(run, user_loader))
             run._implies_size &= is_declared  # data that merely differ may be one dataset's shards
         prepared = run._loader
         assert prepared is not None
@@ -83,7 +89,10 @@ class TrainerData:
         return prepared
 
     def divide_over_ranks(self) -> None:
-        """Make `prepare` divide a loader even if the ranks' data differs, as the Trainer would."""
+        """Make `prepare` shard the loader over the ranks without comparing the ranks' data.
+
+        The Trainer would do the same with its `DistributedSampler`.
+        """
         self._run._compares_ranks = False
 
     @property
@@ -92,7 +101,7 @@ class TrainerData:
         return self._run._began_before_0_7()
 
     def warn_of_own_order(self, obstacle: str) -> None:
-        """Tell the user that the run does not divide the Trainer's data."""
+        """Warn that the run cannot divide the Trainer's data among the sites, due to `obstacle`."""
         if is_site(self._run) and self._run.num_workers > 1:
             notify_of_site(
                 self._run._site,
@@ -103,7 +112,7 @@ class TrainerData:
 
     @property
     def is_ordered(self) -> bool:
-        """Return whether the Trainer reads the run's data order."""
+        """True if the Trainer's loader is prepared, and so follows the run's data order."""
         return self._run._loader is not None
 
     @property
@@ -113,26 +122,26 @@ class TrainerData:
 
     @property
     def has_epoch_ended(self) -> bool:
-        """Return whether the next step is in another epoch of the run's order."""
+        """True if the run's next step no longer belongs to the Trainer's current epoch."""
         return self.is_ordered and self._run._epoch() != self.epoch
 
     @property
     def steps_in_epoch(self) -> int:
-        """The Trainer's steps that are done in `epoch`."""
+        """The Trainer's completed steps in the current epoch; without epochs, the run's steps."""
         if self.epoch_steps is None or self.epoch is None:
             return self._run.steps_completed
         left = max(0, self._epoch_end - self._run.steps_completed) * self.optimizer_steps
         return max(0, self.epoch_steps - left)
 
     def begin_epoch(self) -> None:
-        """Enter the epoch of the run's next step."""
+        """Set `epoch` to that of the run's next step, and prepare schedulers and RNGs for it."""
         self.epoch = self._run._epoch()
         if self.epoch is not None and (queue := self._run._queue()) is not None:
             self._epoch_end = queue.settings.division.end_of(self.epoch)
             self._run._begin_pass(self.epoch)
 
     def is_last_step(self) -> bool:
-        """Return whether the step under way is the last of `epoch`."""
+        """Return True if the training step under way is the last of the current epoch."""
         if (queue := self._run._queue()) is not None:
             queue.top_up(0)
             if (after := queue.peek(1)) is not None:
@@ -141,7 +150,7 @@ class TrainerData:
 
 
 def _reads_one_loader(given: object) -> bool:
-    """Return whether an iterable passes on a `DataLoader`'s batches, as a dispatcher does."""
+    """Return True if an iterable wraps exactly one `DataLoader`, as a batch dispatcher does."""
     loaders = [
         part for part in getattr(given, "__dict__", {}).values() if isinstance(part, DataLoader)
     ]
@@ -149,21 +158,24 @@ def _reads_one_loader(given: object) -> bool:
 
 
 def is_shared(run: SiteRun, user: UserLoader) -> bool:
-    """Wait for the other sites, and return whether all have this dataset."""
+    """Compare data samples with the other sites, and return True if all have the same dataset.
+
+    This waits for the other sites, and warns if the result is False.
+    """
     if run.num_workers == 1:
         return True
     sample = sample_of(lambda: user.given) if user.is_plain else sample_of_loader(user)
-    asked = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample)
-    agreement = declare(asked, run._options, run._site).agreement
+    declaration = Declaration(worker=run.worker, stage=Stage.DATASET, sample=sample)
+    agreement = declare(declaration, run._options, run._site).agreement
     is_same = agreement.sites[0].is_shared if agreement.sites else agreement.has_one_dataset
-    found = "the sites' training data differs"
+    cause = "the sites' training data differs"
     if is_same is None:  # programs up to 0.4.0 have shards and --rounds
-        is_same, found = not run._has_given_rounds, "no other site is there to compare data with"
+        is_same, cause = not run._has_given_rounds, "no other site is there to compare data with"
     if not is_same:
         notify_of_site(
             run._site,
             "own_data",
-            f"{found}, so each site trains on all of its own in every epoch. If it is meant to be "
+            f"{cause}, so each site trains on all of its own in every epoch. If it is meant to be "
             f"one dataset, sort lists of files, seed each split and shuffle, and give the callback "
             f"`shard=True`: after an unseeded `train_test_split`, sites train on each other's test "
             f"rows, and the held-out loss is too low. If each has its own, give it `shard=False`",
@@ -172,7 +184,7 @@ def is_shared(run: SiteRun, user: UserLoader) -> bool:
 
 
 def samplers_of(loader: Any) -> list[Any]:
-    """Return a loader's samplers, from the outermost on."""
+    """Return a loader's chain of nested batch samplers and samplers, outermost first."""
     for name in ("batch_sampler", "sampler"):
         if (inner := getattr(loader, name, None)) is not None:
             return [inner, *samplers_of(inner)]
@@ -180,7 +192,12 @@ def samplers_of(loader: Any) -> list[Any]:
 
 
 def shuffle_anew(run: Run, loader: Any, step: int) -> None:
-    """Give a loader outside the run's order a seed of its site, and of the step it begins at."""
+    """Reseed PyTorch and the samplers of a loader that the run does not divide among sites.
+
+    The seeds depend on the worker index and on the starting `step`, so that sites shuffle
+    differently, and a resumed worker does not repeat its order. Nothing changes if `state=` saves
+    the loader's position.
+    """
     if not is_site(run) or run._state.has_position_of(loader):
         return
     shift = step + (run.worker << 20)

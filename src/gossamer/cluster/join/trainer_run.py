@@ -1,4 +1,8 @@
-"""A run as the Trainer of any framework sees it: its length, its data, its step and its pauses."""
+"""Lets the Trainer of any framework, which owns its training loop, be a worker of a run.
+
+A framework's adapter calls `TrainerRun` from the Trainer's hooks, to pass on the training length,
+the data loader, each step, and pauses such as evaluations.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +25,15 @@ MARK = "gossamer"  # the key of `TrainerRun.mark` in a Trainer's checkpoints
 
 
 class TrainerRun:
-    """The interface by which an adapter makes a framework's Trainer a worker, or trains alone.
+    """The interface through which an adapter connects a framework's Trainer to a `Run`.
+
+    The Trainer then is a worker of a distributed run, or trains alone if there is no coordinator.
 
     Args:
-        pause_at_most: how long announced work may last; see `Run.busy`.
-        shard: whether all sites have the same dataset; None: they compare some examples.
-        resume_option: the Trainer's name for a checkpoint to continue from.
+        pause_at_most: how long other workers wait for work between steps; see `Run.busy`.
+        shard: True if all sites have the same dataset, which the run then divides; None: the sites
+            compare some examples to find out.
+        resume_option: the name of the Trainer's option to resume from a checkpoint, for messages.
 
     Attributes:
         first_step: the Trainer's step at the run's beginning: 0, or that of an earlier checkpoint.
@@ -44,8 +51,8 @@ class TrainerRun:
         self.data = TrainerData(run, shard)
         self.schedule = TrainerSchedule(self)
         self.first_step = self._resumed_step = 0
-        self._within = 0  # the most `data.uncounted` at this step of the run, which may repeat
-        self._num_samples: Tensor | int = 0  # of the uncounted steps
+        self._within = 0  # highest `data.uncounted` in this step of the run, which may repeat
+        self._num_samples: Tensor | int = 0  # samples since the last call of `run.step`
         self.has_started = False
         self.hooks = ExitStack()
         self._pause_at_most, self._resume_option = pause_at_most, resume_option
@@ -55,7 +62,7 @@ class TrainerRun:
     # ----------------------------------------------------------------------------- before the start
 
     def check_new(self, ranks: int, advice: str = "make the process group first") -> None:
-        """Raise `ConfigError` if the run has started, or its site lacks some of these `ranks`."""
+        """Raise `ConfigError` if the run has started, or its site has fewer than `ranks` ranks."""
         self.run._check_new()
         if is_site(self.run) and ranks > self.run._site.size:
             raise ConfigError(
@@ -65,7 +72,7 @@ class TrainerRun:
 
     @property
     def given_steps(self) -> int | None:
-        """The run's steps, if --rounds decides them."""
+        """The run's total steps if --rounds has set them; otherwise None."""
         return self.run.num_steps if is_site(self.run) and self.run._has_given_rounds else None
 
     @property
@@ -74,7 +81,7 @@ class TrainerRun:
         return is_site(self.run) and self.run._keeps_former_schedule()
 
     def mark(self) -> dict[str, Any]:
-        """Return what tells this run's checkpoints of the Trainer from earlier ones."""
+        """Return the metadata that marks a Trainer's checkpoint as written during this run."""
         if not is_site(self.run):
             return {}
         options = self.run._options
@@ -86,21 +93,29 @@ class TrainerRun:
         }
 
     def is_own(self, mark: Mapping[str, Any] | None) -> bool:
-        """Return whether a checkpoint is of this run, whose identity is unknown until it starts."""
+        """Return True if a Trainer's checkpoint with this `mark` was written during this run.
+
+        The folder and the coordinator's address decide, as the run's ID is unknown until it starts.
+        """
         if not mark:
             return False
         same = {name for name, value in self.mark().items() if mark.get(name) == value}
         return "folder" in same or ("coordinator" in same and "worker" not in same)
 
     def resume(self, step: int, mark: Mapping[str, Any] | None) -> None:
-        """Note the Trainer's checkpoint: the run continues an earlier one, and ignores its own."""
+        """Set `first_step` from the checkpoint at `step` that the Trainer resumes from.
+
+        A checkpoint of earlier training makes the run begin at `step`. One that was written during
+        this run, as its `mark` shows, keeps the original `first_step`: the run restores its own
+        progress.
+        """
         if mark is not None and self.is_own(mark):
             self.first_step = mark["first_step"]
         else:
             self.first_step = self._resumed_step = step
 
     def add_ema(self, average: object) -> None:
-        """Treat an average of the weights that the Trainer updates like one in `ema=`."""
+        """Register the Trainer's moving average of the weights, as `gm.join(ema=...)` would."""
         if is_site(self.run):
             self.run._ema.add_of_trainer(average)
 
@@ -114,7 +129,7 @@ class TrainerRun:
     ) -> None:
         """Start the run with the Trainer's length. Raises `ConfigError` if nothing is left.
 
-        The `tokenizer` is saved with the model; with `compares`, all sites must have the same.
+        The `tokenizer` is saved with the model; with `compares`, it must be equal at all sites.
         """
         run, given = self.run, self.given_steps
         run._tokenizer = tokenizer
@@ -139,12 +154,15 @@ class TrainerRun:
 
     @property
     def step(self) -> int:
-        """The Trainer's `global_step`."""
+        """The value that the Trainer's `global_step` should have at the run's current progress."""
         return self.first_step + self.run.steps_completed * self.data.optimizer_steps + self._within
 
     @property
     def last_step(self) -> int:
-        """The Trainer's step at the end; always ahead while tokens keep the run going."""
+        """The Trainer's `global_step` at which training ends.
+
+        It stays above `step` until the run is over, as a token budget may keep the run going.
+        """
         if self.run.over:
             return self.step
         return max(self.first_step + self.run.num_steps * self.data.optimizer_steps, self.step + 1)
@@ -161,7 +179,10 @@ class TrainerRun:
 
     @property
     def rank_share(self) -> float:
-        """The part of a whole site's count that each rank gives to `count_step` or `report`."""
+        """The factor that turns a site-wide count into this rank's, for `count_step` or `report`.
+
+        It is 1 divided by the number of data-parallel ranks.
+        """
         run = self.run
         return (
             run._engine.ranks_per_batch / run._site.size
@@ -172,9 +193,10 @@ class TrainerRun:
     def count_step(
         self, loss: Tensor | float | None, num_samples: Tensor | int | None = None
     ) -> range:
-        """Count an optimizer step, and return the Trainer's steps that it has completed.
+        """Count an optimizer step, and return the range of `global_step` values that it completes.
 
-        There are none for some steps while this site does another's work, and several after a skip.
+        The range is empty for some steps while this site makes up for a missing site, and has
+        several values when this site skips ahead.
         """
         run, data, before, completed = self.run, self.data, self.step, self.run.steps_completed
         if num_samples is not None:
@@ -189,35 +211,51 @@ class TrainerRun:
         return range(min(before + 1, self.step) if self.run.over else before + 1, self.step + 1)
 
     def announce(self, work: str) -> AbstractContextManager[object]:
-        """Announce to the others work that lasts until `end_pause`, or the end of a `with`."""
+        """Tell the other workers to wait for `work` between two steps, such as an evaluation.
+
+        The pause lasts until `end_pause`, or until the returned context exits.
+        """
         self.end_pause()
         if self.has_started and not self.run.over:
             self._pause.enter_context(self.run.busy(work, at_most=self._pause_at_most))
         return self._pause
 
     def long_step(self, work: str) -> AbstractContextManager[None]:
-        """Return a context for announced work that counts as training time."""
+        """Return a context for a slow part of a step, such as a rollout; other workers wait for it.
+
+        Unlike a pause, it counts as training time.
+        """
         if not is_site(self.run) or (process := self.run._process) is None:
             return nullcontext()
         return process.progress.busy(work, allowance_s(self._pause_at_most), is_step=True)
 
     def expect_sparse_rewards(self) -> None:
-        """Tell the update guard that rounds may lack a gradient, so that norms may jump."""
+        """Tell the check for outlier updates that whole rounds may have no gradient.
+
+        With sparse rewards the norm of an update may jump although nothing is wrong.
+        """
         if is_site(self.run):
             self.run._engine.replica.sparse_steps = self.data.optimizer_steps
 
     def end_pause(self) -> None:
-        """End the announced work."""
+        """End the pause that `announce` has begun, if there is one."""
         self._pause.close()
 
     def shared_model(self) -> AbstractContextManager[None]:
-        """Return a context in which the model has the run's weights, to evaluate or save them."""
+        """Return a context for evaluating or saving the weights that the sites last agreed on.
+
+        The model gets them temporarily, and only in a run that weights sites by their own data.
+        Otherwise it keeps this site's weights.
+        """
         if not is_site(self.run):
             return nullcontext()
         return self.run._engine.using_shared_model(is_at_boundary=self.run._is_at_boundary)
 
     def report(self, means: Mapping[str, float], count: float) -> None:
-        """Pool this rank's held-out "loss" and other means of `count` examples with the sites'."""
+        """Report this rank's evaluation result, which the run pools with those of all sites.
+
+        `means` has the held-out "loss" and any other metrics, as means over `count` examples.
+        """
         if is_site(self.run):
             self.run._note_held_out({name: (mean * count, count) for name, mean in means.items()})
 
@@ -229,13 +267,15 @@ class TrainerRun:
         *,
         keeps: bool,
     ) -> bool:
-        """Make the best of the sites' checkpoints the run's model; False if this site has left.
+        """Make the best checkpoint among all sites the run's final model.
+
+        Returns False if this site has left the run before its end.
 
         Args:
             load: loads this site's best checkpoint, if any, and returns its score; lower is better.
             save: saves the model as the best checkpoint, with this score.
-            metric: its name, and the sign that makes a score of it.
-            keeps: the program goes on with that model, and not with the last.
+            metric: the metric's name, and the sign that turns its value into a score.
+            keeps: True if the program continues with the best weights, and False for the last ones.
         """
         run = self.run
         self.end_pause()
@@ -262,9 +302,10 @@ class TrainerRun:
         return True
 
     def share_last(self, call_hooks: Callable[[], bool]) -> None:
-        """Call the Trainer's last hooks, which return whether they have changed the weights.
+        """Call the Trainer's end-of-training hooks, and share any change that they make to weights.
 
-        If so, the mean of the sites' weights becomes the run's model, unless a best one has.
+        `call_hooks` returns whether the weights have changed. If so, the mean of the sites' weights
+        becomes the run's final model, unless `share_best` has already chosen one.
         """
         run = self.run
         self.end_pause()
@@ -275,14 +316,15 @@ class TrainerRun:
         assert is_site(run)
         has_result = _reaches_end(run)
         if call_hooks() and has_result:
-            if not run._engine.steps_here:  # its hooks have seen no training
+            if not run._engine.steps_here:  # this site has not trained, so undo the hooks' change
                 run._engine.values.give()
             run._conclude(0.0 if run._engine.steps_here else math.inf)
 
     def leave(self, error: BaseException | None = None, *, is_interrupted: bool = False) -> None:
-        """Undo the hooks and leave the run. A Trainer that has stopped is like a loop's `break`.
+        """Undo the adapter's changes to the Trainer, and leave the run.
 
-        With --rounds it may have stopped to resume later, as up to 0.4.0, and leaves at once.
+        A Trainer that has stopped early is treated like a loop's `break`. With --rounds it may have
+        stopped in order to resume later, as up to 0.4.0, so it leaves without finishing the round.
         """
         run = self.run
         self.end_pause()
@@ -309,20 +351,23 @@ class TrainerRun:
 
 
 def _reaches_end(run: SiteRun) -> bool:
-    """Complete the round of a Trainer that has stopped; return whether the run has its result."""
+    """Finish the round of a Trainer that has stopped; return True if the run has a final model."""
     if not (run.over or run._has_given_rounds):
         run._complete_round()
     return run._engine.outcome is not None and run._engine.outcome.summary is not None
 
 
 class TrainerSchedule:
-    """A Trainer's learning-rate schedule, which by epochs is the one that it has alone."""
+    """Works out the length of a Trainer's learning-rate schedule in a distributed run.
+
+    A Trainer that counts epochs keeps the schedule that it would have without other sites.
+    """
 
     def __init__(self, part: TrainerRun) -> None:
         self._part = part
 
     def steps(self, wanted: int, *, is_by_epochs: bool) -> int:
-        """Return the length for a Trainer's schedule, which must last for any given --rounds."""
+        """Return the steps of the Trainer's schedule: `wanted`, adjusted to any given --rounds."""
         run, given = self._part.run, self._part.given_steps
         if given is None:
             return wanted
@@ -332,7 +377,10 @@ class TrainerSchedule:
         return given if is_by_epochs else max(wanted, given)
 
     def check(self, last_step: int, *, is_constant: bool) -> None:
-        """Raise `ConfigError` if a resumed schedule ends before the given rounds of a new run."""
+        """Raise `ConfigError` if a resumed learning-rate schedule would end before the run does.
+
+        That can happen when a new run with --rounds starts from a Trainer's earlier checkpoint.
+        """
         run, step = self._part.run, self._part._resumed_step
         if not step or run.is_alone or step + run.num_steps <= last_step:
             return
@@ -348,12 +396,19 @@ class TrainerSchedule:
             )
 
     def is_fixed(self) -> bool:
-        """Return whether a setting or earlier training has fixed the schedule's steps."""
+        """Return True if the learning-rate schedule must keep its length in steps.
+
+        That holds with --rounds or a token budget, after a Trainer's earlier checkpoint, without
+        other sites, and in runs that began before 0.6.0.
+        """
         is_set = self._part.first_step or self._part.given_steps or self._part.run.tokens
         return bool(is_set or self._part.run.is_alone or self._part.began_before_0_6)
 
     def batches_alone(self) -> int | None:
-        """Return the batches of an epoch alone; None unless the sites divide one dataset."""
+        """Return the batches per epoch that this site would have without other sites.
+
+        Returns None unless the sites divide one dataset.
+        """
         loader, schedules = self._part.run._loader, self._part.run._schedules
         if loader is None or not self._part.data.epoch_steps or not loader._is_shared:
             return None
@@ -362,15 +417,21 @@ class TrainerSchedule:
         return schedules.batches
 
     def steps_alone(self) -> int | None:
-        """Return the optimizer's steps for `batches_alone`."""
+        """Return the optimizer steps per epoch that this site would have without other sites.
+
+        Returns None unless the sites divide one dataset.
+        """
         if (loader := self._part.run._loader) is None or not (batches := self.batches_alone()):
             return None
         return math.ceil(batches / loader.accumulate) * loader.optimizer_steps
 
     def length_alone(self) -> AbstractContextManager[None]:
-        """Return a context in which the prepared loader's length is `batches_alone`."""
+        """Return a context in which the prepared loader's `len` is that of the undivided loader."""
         return self._part.run._schedules.length_alone()
 
     def count_alone(self, schedulers: object) -> None:
-        """Let the run move schedulers that were made for `batches_alone`, by its examples."""
+        """Register schedulers that were sized for training without other sites.
+
+        The run then advances them by the examples that all sites together have trained on.
+        """
         self._part.run._schedules.count_alone(schedulers)
