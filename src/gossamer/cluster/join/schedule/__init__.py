@@ -1,5 +1,8 @@
-"""A program's learning rates and other hyperparameters.
+"""Keeps a program's learning rates and other hyperparameters right in a run of several sites.
 
-`loop_rates` keeps the schedulers at the run's position, by the `schedule_clock` that
-`program_schedules` chooses. `hyperparameters` applies the edits of a program that is resumed.
+A schedule is written for the *standalone* program (`alone` in the code), but a site takes fewer
+steps, may skip or repeat some, and may restart. `loop_rates` therefore keeps the schedulers at the
+run's global step, converted by the `schedule_clock` that `program_schedules` chooses. `step_cut`
+and `scaled_steps` raise the learning rate to make up for the fewer steps. `hyperparameters` applies
+the edits of a program that is resumed.
 """

@@ -1,7 +1,8 @@
-"""The hyperparameters in a user's program, which may have been edited since its state was saved.
+"""Resolves conflicts between a program's hyperparameters and those in a state that it loads.
 
-Against the worker's own checkpoint the program counts: that is how a run is changed. Against a
-donor the run counts, so that a site with an outdated program does not undo a change.
+The program may have been edited since the state was saved. Against the worker's own checkpoint the
+program wins: that is how a user changes a run. Against the state of another worker (a *donor*) the
+run wins, so that a site with an outdated program does not undo a change.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _RENAMED = ("_milestones", "_schedule_phases", "max_lrs", "min_lrs", "total_size
 
 
 class _Place(NamedTuple):
-    """The place of a hyperparameter: a group, or a scheduler's attributes or keywords."""
+    """A reference to one hyperparameter: a key in a parameter group or a scheduler's dict."""
 
     holder: dict[str, Any]
     name: str
@@ -48,7 +49,11 @@ class _Place(NamedTuple):
 
 
 class Hyperparameters:
-    """The values with which a program has made its optimizers and schedulers, and those in use."""
+    """Reconciles the hyperparameters in the user's code with those of a loaded state.
+
+    It records the values with which the program built its optimizers and schedulers, and those in
+    use.
+    """
 
     def __init__(self, optimizer: UserOptimizer, schedule: PacedSchedule | None) -> None:
         self._optimizer = optimizer
@@ -64,11 +69,18 @@ class Hyperparameters:
         self._outdated: dict[str, Any] = {}  # such values that the program had when it joined
 
     def state(self) -> dict[str, Any]:
-        """Return what checkpoints and joiners get, as JSON."""
+        """Return the hyperparameters in use and their history as JSON data, for checkpoints.
+
+        Joining workers receive it too.
+        """
         return {"used": self._used, "former": self._former, "outdated": self._outdated}
 
     def resume(self, saved: Mapping[str, Any] | None) -> Changes:
-        """Apply and return the program's changes, after the worker's own schedule was loaded."""
+        """Apply the hyperparameters that the user has edited since the checkpoint `saved`.
+
+        Call it after the worker's own schedule was loaded. Returns `[old, new]` by name. If the
+        program only has values that the run has overruled before, the stored ones stay.
+        """
         differences = self._compare(saved)
         outdated = (saved or {}).get("outdated", {})
         if all(outdated.get(key) == value for key, (_, value) in differences.items()):
@@ -84,21 +96,24 @@ class Hyperparameters:
             group = places[key].holder
             if not _is_rate(key):
                 places[key].write(new)
-            elif self._schedule is not None and not is_replayed:  # what it has decayed by stays
+            elif self._schedule is not None and not is_replayed:  # keep the decay so far
                 _Place(group, "lr").write(float(group["lr"]) * new / old if old else new)
                 for rates, index in self._base_rates(group):
                     rates[index] = new
         return differences
 
     def follow(self, saved: Mapping[str, Any] | None) -> Changes:
-        """Adopt the run's changes after a donor's schedule was loaded; return what is overruled."""
+        """Adopt the run's hyperparameters, after loading the schedule of another worker.
+
+        Returns `[the run's value, the program's]` by name, for the values that were overruled.
+        """
         differences, loaded = self._compare(saved), self._read()
         self._outdated = {
             key: value
             for key, (_, value) in differences.items()
             if value in self._former.get(key, ())
         }
-        # Otherwise sites may differ on purpose, in what a schedule does not carry.
+        # Other differences stay: sites may differ on purpose in values that no schedule carries.
         overruled = {
             key: pair
             for key, pair in differences.items()
@@ -109,7 +124,7 @@ class Hyperparameters:
         return overruled
 
     def _keep(self, differences: Changes) -> None:
-        """Use the stored values in place of the program's."""
+        """Use the stored value of each of these hyperparameters in place of the program's."""
         self._used |= {key: stored for key, (stored, _) in differences.items()}
         places = self._places()
         for key, (stored, _) in differences.items():
@@ -117,7 +132,7 @@ class Hyperparameters:
                 places[key].write(stored)
 
     def _compare(self, saved: Mapping[str, Any] | None) -> Changes:
-        """Return the stored and the program's value wherever they differ."""
+        """Return `[stored, program's]` for each hyperparameter that differs; load the history."""
         if saved is None:  # up to 0.3.0: only what loading the schedule has overwritten is known
             saved = {"used": self._constants()}
         self._former = dict(saved.get("former", {}))
@@ -138,7 +153,7 @@ class Hyperparameters:
         return {key: value for key, value in values.items() if value is not None}
 
     def _base_rates(self, group: dict[str, Any]) -> Iterator[tuple[list[Any], int]]:
-        """Yield the lists in which schedulers keep a group's rate, with its index."""
+        """Yield `(list, index)` for each scheduler's entry of a group's base learning rate."""
         for _, scheduler in self._schedulers():
             groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", ())
             rates = getattr(scheduler, "base_lrs", getattr(scheduler, "base_values", []))  # timm
@@ -154,15 +169,16 @@ class Hyperparameters:
 
 
 def _by_name(each: Iterable[Any]) -> list[tuple[str, Any]]:
-    """Return the schedulers by name, with those that `SequentialLR` and its like contain."""
+    """Return `(name, scheduler)` pairs, including those nested in `SequentialLR` and the like."""
     found = [(_numbered("scheduler", i), scheduler) for i, scheduler in enumerate(each)]
-    for name, outer in found:  # which grows
+    for name, outer in found:  # the list grows, so this also visits nested schedulers
         inner = getattr(outer, "_schedulers", ())
         found.extend((f"{name}.{i}", child) for i, child in enumerate(inner))
     return found
 
 
 def _places_in(optimizers: Iterable[Any], schedulers: list[tuple[str, Any]]) -> dict[str, _Place]:
+    """Return a reference to each hyperparameter of the optimizers and schedulers, by name."""
     places = {}
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     for index, group in enumerate(groups):
@@ -194,7 +210,12 @@ def values_in(optimizers: Iterable[Any], schedulers: object) -> dict[str, Any]:
 
 
 def warn_of_restored(option: str, wanted: Mapping[str, Any], loaded: Mapping[str, Any]) -> None:
-    """Warn of a program's values that its Trainer's checkpoint has replaced; see `values_in`."""
+    """Warn if a Trainer's checkpoint has overwritten hyperparameters that the program set.
+
+    Args:
+        option: the Trainer's option that loads the checkpoint.
+        wanted, loaded: the results of `values_in` before and after loading.
+    """
     values = [
         f"{key} = {loaded[key]} (not {v})" for key, v in wanted.items() if loaded.get(key, v) != v
     ]
@@ -208,7 +229,7 @@ def warn_of_restored(option: str, wanted: Mapping[str, Any], loaded: Mapping[str
 
 
 def overruled_warning(overruled: Changes) -> str:
-    """Return the warning for the result of `Hyperparameters.follow`."""
+    """Return a warning that a joining worker uses the run's hyperparameters, not its own."""
     values = ", ".join(f"{key} = {run} (not {wanted})" for key, (run, wanted) in overruled.items())
     return (
         f"this worker takes the run's {values} in place of its program's; to change them, stop "

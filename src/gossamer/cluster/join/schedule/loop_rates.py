@@ -1,4 +1,9 @@
-"""The learning rates of a user's loop: restored with a state, kept at the run's step, reported."""
+"""Keeps the learning rates of a user's training loop in line with the run.
+
+A site may restart, join late, or step at another pace than the others, yet all sites should use the
+same learning rate at the same global step. `LoopRates` restores the schedulers from a loaded state,
+moves them to the run's step, and records the learning rates for the coordinator to compare.
+"""
 
 from __future__ import annotations
 
@@ -30,24 +35,26 @@ from gossamer.cluster.process.position import Position
 from gossamer.membership.protocol import RATES_REPORTED, UsedRate
 from gossamer.notices import notify, notify_once
 
-_STEPS_SEEN = 3  # that show how a loop steps its schedulers
+_STEPS_SEEN = 3  # steps that it takes to see how a loop calls its schedulers
 RATES_APART = 2.0
 """Learning rates that differ by a larger factor are assumed to be from different schedules."""
 
 
 def has_former_schedule(label: Mapping[str, Any]) -> bool:
-    """Return whether a worker's checkpoint has a schedule that began before 0.6.0."""
+    """Return whether a checkpoint's metadata has an LR schedule begun before release 0.6.0."""
     saved = label.get("schedule") or {}
     return bool(saved.get("is_former", "schedulers" in saved and label.get("steps_completed")))
 
 
 class LoopRates:
-    """The part of the engine that knows the rates, in the user's thread of each rank.
+    """Restores a loop's LR schedulers, keeps them at the run's step, and records the rates used.
+
+    Each rank has one, in its training thread.
 
     Attributes:
-        used: the first rate of each recent round, which the coordinator compares.
-        is_former: see `has_former_schedule`.
-        is_of_trainer: a Trainer steps the schedulers, which therefore have no phases.
+        used: the first learning rate of each recent round, which the coordinator compares.
+        is_former: the schedule began before release 0.6.0.
+        is_of_trainer: a Trainer steps the schedulers, so the loop does not switch between them.
         reads_progress: the program uses `Run.progress`.
     """
 
@@ -70,14 +77,19 @@ class LoopRates:
         self._program = None if optimizer is None else Hyperparameters(optimizer, self.schedule)
         self.drift = DriftCheck(optimizer, self.schedule)
         self.used: tuple[UsedRate, ...] = ()
-        self._step = 0.0  # the run's; between two steps if tokens end the run
+        self._step = 0.0  # the run's step; fractional if a token budget ends the run
         self._epoch: int | None = None  # of `Run.epochs`
         self._steps_here = 0
         self._sees_optimizer = False
-        self._saved_rate = 0.0  # of an own checkpoint without a schedule, until the next step
+        self._saved_rate = 0.0  # this worker's checkpointed rate, to compare with the next step's
 
     def pace(self, plan: EpochPlan | None, clock: ScheduleClock | None) -> None:
-        """Set the program's epochs and its schedulers' clock, before `begin`."""
+        """Set how the run's steps map to the schedulers' steps; call it before `begin`.
+
+        Args:
+            plan: the sizes of the program's epochs, if known.
+            clock: converts the steps; None if the schedulers count the run's steps.
+        """
         self._unchecked, self._clock = plan, clock
         if self.schedule is not None:
             self.schedule.has_clock = clock is not None
@@ -85,14 +97,14 @@ class LoopRates:
             steps = plan.batching.epoch_steps
             unit = 1 / float(clock.epoch_steps if clock else steps)  # as in `epoch + i / batches`
             self.schedule.time_units = {1 / steps: unit, unit: unit}
-            lengths = (stated_length(each) or 0 for each in self.schedule.schedulers)
+            lengths = (stated_length(scheduler) or 0 for scheduler in self.schedule.schedulers)
             is_short = min(lengths) < self._time(plan.epochs * steps - 1)
             # A lone `scheduler=` was made for the run's steps, and follows them exactly.
             is_exact = self.is_of_trainer or not (clock or self.schedule.schedulers[1:])
             self._may_have_phases = is_short and not is_exact
 
     def begin(self, inner_steps: int, position: Position | None) -> None:
-        """Start to watch the loop."""
+        """Hook the optimizer's step, and start counting the loop's scheduler calls."""
         self._inner_steps, self._position = inner_steps, position
         if self._optimizer is not None:
             self._hooks = call_before_steps(self._optimizer, self.before_step)
@@ -100,7 +112,7 @@ class LoopRates:
             self.schedule.count_calls()
 
     def close(self) -> None:
-        """Stop watching the loop."""
+        """Remove the optimizer hooks, and stop intercepting the schedulers' calls."""
         for hook in self._hooks:
             hook.remove()
         if self.schedule is not None:
@@ -109,7 +121,7 @@ class LoopRates:
     # -------------------------------------------------------------------------------- between turns
 
     def state(self, worker: int) -> dict[str, Any]:
-        """Return what checkpoints and joiners get, as JSON."""
+        """Return schedule and hyperparameters as JSON data, for checkpoints and joining workers."""
         assert self._program is not None
         state = self.schedule.state() | {"is_former": self.is_former} if self.schedule else {}
         if self._length is not None:
@@ -119,7 +131,13 @@ class LoopRates:
         return state | {"worker": worker, "program": self._program.state(), "plan": self._plan()}
 
     def follow(self, command: SiteCommand, length: RunLength | None, saved_rate: float) -> Changes:
-        """Take a command's state and position; return how the program has changed since."""
+        """Load any schedule state in `command`, and move the schedulers to its global step.
+
+        Returns the hyperparameters that the user has edited since that state was saved.
+
+        Args:
+            saved_rate: the last learning rate in that state, to detect a schedule that restarts.
+        """
         self._length, share = length, command.share_of_run
         step = command.steps_completed if share is None or not length else share * length.num_steps
         changes: Changes = {}
@@ -136,7 +154,10 @@ class LoopRates:
         return changes
 
     def catch_up(self) -> None:
-        """Complete a loaded state, once the next step is known; see `PacedSchedule.catch_up`."""
+        """After loading a state, make the scheduler calls that were still due when it was saved.
+
+        Call it once the next step, and so its epoch, is known.
+        """
         epoch = self._next_epoch()
         if epoch is not None and self._epoch is not None:  # the loader goes on in that epoch
             self._epoch = epoch
@@ -145,25 +166,36 @@ class LoopRates:
             self.move_to(self._step)
 
     def _plan(self) -> list[int | None] | None:
-        """Return the numbers that a program derives its schedule from, and a resume may change."""
+        """Return the run's total steps and steps per epoch, from which schedules are derived.
+
+        A resumed run may have other values.
+        """
         if self._position is None:
             return None
         data_plan = self._position.data_plan
         return [data_plan.steps, data_plan.batching.epoch_steps if data_plan.is_by_epochs else None]
 
     def _load(self, given: dict[str, Any], command: SiteCommand, step: int) -> Changes:
-        """Load a checkpoint's or a donor's schedule, and settle how the program differs from it."""
+        """Load a checkpoint's or peer's schedule, and reconcile it with the program's settings.
+
+        Returns the hyperparameters that the user has edited.
+        """
         assert self._program is not None
         if self.schedule is not None and "schedulers" in given:
             self.schedule.load(given, command.steps_completed, self._time(step))
             self.schedule.now.time = self._time(self._within_epoch(step))
-            ours, theirs = self._clock.state() if self._clock else {}, given.get("clock", {})
-            if ours != theirs and ours and theirs:  # as with another batch
-                scale = Fraction(int(ours["calls"]), theirs["calls"])
-                self.schedule.change_clock(scale, ours["epoch_steps"] / theirs["epoch_steps"])
-            elif ours != theirs and (self.schedule.by_steps() or not step):
+            our_clock, saved_clock = (
+                self._clock.state() if self._clock else {},
+                given.get("clock", {}),
+            )
+            if our_clock != saved_clock and our_clock and saved_clock:  # as with another batch
+                scale = Fraction(int(our_clock["calls"]), saved_clock["calls"])
+                self.schedule.change_clock(
+                    scale, our_clock["epoch_steps"] / saved_clock["epoch_steps"]
+                )
+            elif our_clock != saved_clock and (self.schedule.by_steps() or not step):
                 self.schedule.change_clock(Fraction(1))
-        # After a resize even a donor may have no other schedule yet than that of the former plan.
+        # After a resize, even another worker's schedule may still be that of the old plan.
         is_outdated = given.get("plan", self._plan()) != self._plan()
         changes: Changes = {}
         if is_outdated or given.get("worker", command.worker) == command.worker:
@@ -180,28 +212,28 @@ class LoopRates:
     # ------------------------------------------------------------------------------------- the loop
 
     def check_passed(self, state: Iterable[object]) -> None:
-        """Warn of a scheduler that the run has not got, also not among the objects of `state`."""
+        """Warn of an LR scheduler that was passed neither to the run nor in `state=`."""
         passed = [stateful for stateful in state if hasattr(stateful, "optimizer")]
         passed += self.schedule.schedulers if self.schedule else []
         if self._optimizer and (warning := unpassed_warning(self._optimizer, passed)):
             notify_of_site(self._site, "scheduler_not_passed", warning)
 
     def begin_epoch(self, epoch: int) -> None:
-        """Follow `Run.epochs`."""
+        """Move the schedulers to the epoch that `Run.epochs` is starting."""
         self._epoch = epoch
         if self.schedule is not None:
             self.schedule.begin_epoch(epoch)
 
     def before_step(self) -> None:
-        """Settle and note the rate that the optimizer, or the method, is about to use."""
+        """Update the schedulers just before an optimizer step, and record its learning rate."""
         self._sees_optimizer = True
         if self.schedule is not None:
             self.schedule.before_step()
         self._note_rate(0.0)
 
     def after_step(self) -> None:
-        """Count a call of `run.step`."""
-        if not self._sees_optimizer:  # this may be the next step's rate: compare it with its like
+        """Advance the step counts at a call of `run.step`, and warn of mistakes in the schedule."""
+        if not self._sees_optimizer:  # perhaps the next step's rate, so filed under a half step
             self._note_rate(0.5)
         self._step += 1
         self._check_new_schedulers()
@@ -225,7 +257,10 @@ class LoopRates:
                 )
 
     def _report_phase(self, schedule: PacedSchedule) -> None:
-        """Report a phase that the loop may have begun by its own count, which no run can see."""
+        """Tell the user that the loop has switched to another scheduler, perhaps too late.
+
+        It is too late if the loop decides by its own step count, which the run cannot see.
+        """
         steps, time = schedule.now.steps - 2, schedule.now.from_time
         if schedule.has_clock and time > 1.2 * (steps + 1) and self._site.is_leader:
             notify(
@@ -243,7 +278,7 @@ class LoopRates:
                 notify_of_site(self._site, "schedule_length", warning)
 
     def _time(self, step: float) -> int:
-        """Return the schedule's position at a step of the run."""
+        """Convert a global step of the run to the steps that the schedulers count."""
         return int(step) if self._clock is None else self._clock.step_at(int(step))
 
     def _next_epoch(self) -> int | None:
@@ -255,7 +290,10 @@ class LoopRates:
         return None if (step := queue.peek(0)) is None else step.epoch
 
     def _within_epoch(self, step: float) -> float:
-        """Keep an asynchronous site's step within the loop's epoch, as a phase may end with it."""
+        """Clamp the run's step to the loop's current epoch, for an asynchronous site.
+
+        The loop may switch schedulers at the end of an epoch, so none must run past that early.
+        """
         plan = self._position.data_plan if self._position and self._may_have_phases else None
         if not (self.schedule and plan and plan.is_asynchronous and plan.is_by_epochs):
             return step
@@ -266,15 +304,19 @@ class LoopRates:
         return min(epoch * steps + within, plan.steps or step)
 
     def move_to(self, step: float) -> None:
-        """Follow the run's step, which is not always the loop's own count."""
+        """Move the schedulers to the run's global step, which may differ from the loop's count."""
         self._step = step
         if self.schedule is not None:
-            # Where an epoch has one step, only calls after `run.step` are taken for the epoch's.
+            # If an epoch has one step, only calls after `run.step` count as per-epoch calls.
             has_steps = self._position and self._position.data_plan.batching.epoch_steps > 1
             epoch = self._next_epoch() if has_steps and self._epoch is not None else None
             self.schedule.move_to(self._time(self._within_epoch(step)), epoch)
 
     def _note_rate(self, within: float) -> None:
+        """Record a round's first learning rate in `used`, and warn of a jump after a restart.
+
+        `within` is added to the step, so that only comparable records of sites share a step.
+        """
         step = self._step if self.schedule is None else int(self._step)
         if self.schedule is not None and self.schedule.is_by_steps:
             if self.schedule.now.has_gaps or self.schedule.now.time != self._time(step):

@@ -1,4 +1,9 @@
-"""What a run knows of its program's schedulers before it starts."""
+"""Works out, before a run starts, which steps a program's learning-rate schedulers count.
+
+A schedule may be sized for the standalone program, which reads the whole loader, or for a site's
+share of it. The schedulers' stated lengths, and how the program passed them, decide whether a
+`ScheduleClock` has to convert the run's steps.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +23,13 @@ from gossamer.cluster.join.state.zero_engines import is_engine
 
 
 class ProgramSchedules:
-    """A program's schedulers, and the loader from whose length it may have made them.
+    """Collects a program's LR schedulers and loader, to infer what their lengths count.
 
     Attributes:
-        unprepared: those that only `gm.join` or `Run.use` has got.
-        batches: of an epoch alone, if not the length of the program's loader.
-        knows_share: see `EpochPlan`.
+        unprepared: the schedulers passed to `gm.join` or `Run.use`, but not to `Run.prepare`.
+        batches: the batches in an epoch of the standalone program; by default its loader's length.
+        knows_share: the program read the prepared loader's length, a site's share, before it passed
+            the schedulers, and may have sized them by that.
     """
 
     made_for: MadeFor = "run unless stated"
@@ -36,39 +42,46 @@ class ProgramSchedules:
     _whole_loader: object = None
 
     def note_loader(self, whole: object, prepared: PreparedLoader) -> None:
-        """Note the argument and the result of `Run.prepare`."""
+        """Record the user's original loader, and the one that `Run.prepare` made of it."""
         self._whole_loader, self._loader = whole, prepared
 
     def use(self, given: object, model: Any = None) -> None:
-        """Note the `scheduler=` of `Run.use`; that of a DeepSpeed engine counts as prepared."""
+        """Record the schedulers passed as `scheduler=` to `gm.join` or `Run.use`.
+
+        A DeepSpeed engine's scheduler is assumed to count standalone steps, as a prepared one does.
+        """
         if (schedulers := _listed(given)) != self._schedulers:
             self.knows_share = self._loader is not None and self._loader.has_told_length
         self._schedulers = schedulers
-        self.unprepared = [each for each in schedulers if each not in self._prepared]
+        self.unprepared = [scheduler for scheduler in schedulers if scheduler not in self._prepared]
         is_engines = is_engine(model) and model.lr_scheduler in schedulers_in(given)
         if is_engines and not (self._prepared or self.knows_share):
             self.made_for = "alone unless stated"
 
     def prepare(self, given: Sequence[Any]) -> list[Any]:
-        """Add the schedulers of `Run.prepare`, and return all."""
+        """Register the schedulers passed to `Run.prepare`, and return all known schedulers."""
         added = _listed(given)
         self._prepared = [*self._prepared, *added]
         # A wrapper takes the place of its scheduler, which would otherwise be moved twice.
-        wrappers = {id(inner): each for each in added for inner in schedulers_in(each)}
-        known = [wrappers.get(id(each), each) for each in self._schedulers]
-        self.use(list({id(each): each for each in (*known, *added)}.values()))
+        wrappers = {id(inner): outer for outer in added for inner in schedulers_in(outer)}
+        known = [wrappers.get(id(scheduler), scheduler) for scheduler in self._schedulers]
+        self.use(list({id(scheduler): scheduler for scheduler in (*known, *added)}.values()))
         self.made_for = "alone unless stated" if self.knows_share else "alone"
         return list(self._schedulers)
 
     def count_alone(self, given: object) -> None:
-        """Note the schedulers of a Trainer, which has been told the lengths that it has alone."""
+        """Register a Trainer's schedulers, which were sized for training on all data by itself."""
         self.use(given)
         self.made_for, self.knows_share = "alone unless stated", False
 
     def fit(
         self, epochs: float | None, num_processes: int, *, began_before_0_6: bool = False
     ) -> tuple[EpochPlan | None, ScheduleClock | None]:
-        """Return the program's epochs and its schedulers' clock, as the run starts."""
+        """Return the epochs' sizes, and the clock that maps run steps to scheduler steps.
+
+        Call it as the run starts. Both are None without a loader, schedulers or epochs; the clock
+        is also None if the schedulers count the run's own steps.
+        """
         loader, schedulers = self._loader, self._schedulers
         if loader is None or not schedulers:
             return None, None
@@ -77,7 +90,7 @@ class ProgramSchedules:
             evaluate_within(self._prepared, self.length_alone)
         if not (epochs and self.batches):
             return None, None
-        calls = max(calls_by_wrapper(each, num_processes) for each in schedulers)
+        calls = max(calls_by_wrapper(scheduler, num_processes) for scheduler in schedulers)
         plan = EpochPlan(
             batching=loader.batching(),
             epochs=epochs,
@@ -93,9 +106,10 @@ class ProgramSchedules:
     def rates_alone(
         self, optimizers: Sequence[Any], epochs: float | None, num_processes: int
     ) -> LoopRates | None:
-        """Start to pace a program that trains alone, if its prepared loader has other steps.
+        """Start pacing the schedulers of a program that trains without a coordinator, if needed.
 
-        That is so if the loader is divided over ranks, or fills a last accumulation.
+        It is needed if the prepared loader has another number of steps than the original: when it
+        is divided over ranks, or fills a last gradient accumulation. Otherwise returns None.
         """
         _, clock = self.fit(epochs, num_processes)
         if clock is None or clock.epoch_steps == clock.batching.epoch_steps or not any(optimizers):
@@ -108,7 +122,10 @@ class ProgramSchedules:
 
     @contextmanager
     def length_alone(self) -> Iterator[None]:
-        """Give the prepared loader the length of the whole one, whose name it has taken."""
+        """Within the block, make `len()` of the prepared loader return the original's length.
+
+        The prepared loader usually takes the original's variable, which a schedule may read.
+        """
         assert self._loader is not None
         before, self._loader.shown_length = self._loader.shown_length, self.batches
         try:
@@ -119,5 +136,5 @@ class ProgramSchedules:
 
 def _listed(given: object) -> list[Any]:
     if isinstance(given, Sequence):
-        return [scheduler for each in given for scheduler in _listed(each)]
+        return [scheduler for item in given for scheduler in _listed(item)]
     return [] if given is None else [given]

@@ -1,4 +1,8 @@
-"""Watches the learning rates that a user's loop trains with."""
+"""Warns of learning-rate schedules that do not follow the run.
+
+A scheduler that the run was not given begins again at a restart, and one that counts only the
+site's steps drifts from the run's. Both would go unnoticed, so this module looks for them.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,10 @@ DRIFT_SHARE = 0.1  # of the run; a schedule that is further off gets a warning
 
 
 def call_before_steps(optimizer: UserOptimizer, call: Callable[[], None]) -> list[RemovableHandle]:
-    """Have a function called before each step of the first optimizer, unless that is compiled."""
+    """Register `call` as a step pre-hook of the first optimizer, and return the hooks' handles.
+
+    It is not called within a compiled step.
+    """
 
     def hook(*_: object) -> None:
         if not torch.compiler.is_compiling():  # each new count would compile the step again
@@ -48,26 +55,28 @@ def unpassed_warning(optimizer: UserOptimizer, passed: Iterable[object]) -> str 
 
 
 class DriftCheck:
-    """Finds a learning rate that goes by the loop's own steps where the run does not.
+    """Detects a learning-rate schedule that follows the site's step count, not the run's.
 
     Attributes:
-        is_over: the loop has been warned, or reads `Run.progress` to set its rate.
+        is_over: the check has ended: it has warned, or the loop reads `Run.progress` to set its
+            learning rate.
     """
 
     def __init__(self, optimizer: UserOptimizer | None, schedule: PacedSchedule | None) -> None:
         self._optimizer = optimizer
         self._schedule = schedule
-        self._first: tuple[int, int, float] | None = None  # position, own steps and rate
+        self._first: tuple[int, int, float] | None = None  # run step, site steps, learning rate
         self.is_over = False
 
     def begin_again(self) -> None:
-        """Compare from now on, as the schedule is a donor's or a checkpoint's."""
+        """Restart the drift measurement, after a schedule was loaded from a checkpoint or peer."""
         self._first = None
 
     def warning(self, length: RunLength, position: int, own_steps: int) -> str | None:
-        """Return a warning, once, if the run has left the schedule behind or fallen behind it.
+        """Return a warning, once, if the learning-rate schedule has drifted far from the run.
 
         Args:
+            position: the run's global step, in the steps that the schedule counts.
             own_steps: the steps that this process has done.
         """
         if self.is_over or self._optimizer is None:
@@ -79,17 +88,17 @@ class DriftCheck:
         if is_near or own_steps < 3:  # fewer do not show how the loop steps its schedulers
             return None
         if self._schedule is not None:
-            what = " and ".join(self._schedule.unmoved())
+            culprit = " and ".join(self._schedule.unmoved())
         else:  # without tokens, a rate that the loop computes may go by `steps_completed`
             has_scheduler = any(map(_has_scheduler, layers_of(self._optimizer.optimizers[0])))
             is_off = rate != first_rate and (has_scheduler or length.tokens is not None)
-            what = "its learning-rate schedule" if is_off else ""
-        if not what:
+            culprit = "its learning-rate schedule" if is_off else ""
+        if not culprit:
             return None
         self.is_over = True
         return (
             f"the run has gone from step {began} to {position} of {length.num_steps} while this "
-            f"worker did {own_steps} steps, and {what} does not follow: pass a scheduler of "
+            f"worker did {own_steps} steps, and {culprit} does not follow: pass a scheduler of "
             f"PyTorch to `run.prepare` and step it with each step, or compute the rate from "
             f"`run.progress`"
         )

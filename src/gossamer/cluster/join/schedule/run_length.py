@@ -1,4 +1,8 @@
-"""The length of a run around a user's loop, and checks of the tokens that may decide it."""
+"""The planned length of a run, and a check that a token budget agrees with it.
+
+If `train.tokens` ends a run, a loop that counts another unit would make the run far longer or
+shorter than its schedule. So the counts of the first steps are extrapolated.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ from dataclasses import dataclass
 from gossamer.errors import ConfigError
 
 CHECKED_STEPS = 20  # a loop's first steps, which show how many tokens it counts
-LENGTHS_APART = 10  # a factor that unequal batches hardly explain, unlike another unit
+LENGTHS_APART = 10  # a mismatch by this factor points to a wrong unit, not to unequal batches
 
 
 @dataclass(frozen=True)
@@ -25,15 +29,15 @@ class RunLength:
 
 
 class TokenCheck:
-    """Finds a loop whose counts do not fit the `train.tokens` that end its run."""
+    """Detects a loop whose `num_samples` do not fit the run's token budget (`train.tokens`)."""
 
     def __init__(self) -> None:
         self._num_steps = self._num_tokens = 0
 
     def add(self, length: RunLength, num_steps: int, num_tokens: int) -> str | None:
-        """Count a site's steps; return a warning if the run will be far from its planned length.
+        """Add a site's steps and tokens; return a warning if they are far off the planned length.
 
-        Raises `ConfigError` if the loop counts no tokens.
+        The check is made once, after the first steps. Raises `ConfigError` if they have no tokens.
         """
         if length.tokens is None or self._num_steps >= CHECKED_STEPS:
             return None

@@ -1,7 +1,8 @@
-"""The step factor (`gossamer.training.step_factor`) in a program's optimizers.
+"""Applies learning-rate scaling (`gossamer.training.step_factor`) to a program's optimizers.
 
-Hooks replace each group's rate for the length of the optimizer's step. Schedulers, closures and
-checkpoints see the program's own.
+Sites that divide the data take fewer steps than the standalone program, and make up for that with a
+higher learning rate. Hooks replace each group's learning rate only during `optimizer.step()`, so
+schedulers, closures and checkpoints see the program's own.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _NAMES_MAX = 4  # layer-wise rates give dozens of groups
 
 @dataclass
 class _Group:
-    """A group's rates: the declared peak, the highest so far, and those of the newest step."""
+    """A parameter group's learning rates: declared peak, highest so far, and the latest step's."""
 
     peak: float
     is_scheduled: bool  # a scheduler is on its way to `peak`; otherwise only used rates count
@@ -40,14 +41,17 @@ class _Group:
     safe: float = 0.0
 
     def factor(self, cut: float) -> float:
-        """Return the newest step's factor; for a rate in a tensor, the most that it can be."""
+        """Return the latest step's scaled learning rate divided by the unscaled one.
+
+        A learning rate in a tensor is not read; the result is then its upper bound, `cut`.
+        """
         if isinstance(self.unscaled, Tensor):
             return cut
         return float(self.used / self.unscaled) if self.unscaled else 1.0
 
     @property
     def known_peak(self) -> float:
-        """The peak rate, as far as it can be told without reading a tensor."""
+        """The group's peak learning rate, as far as it is known without reading a tensor."""
         if isinstance(self.highest, Tensor):
             return self.peak
         return float(max(self.highest, self.peak * self.is_scheduled))
@@ -59,13 +63,15 @@ def _rates_of(group: Mapping[str, Any]) -> _Group:
 
 
 class ScaledSteps:
-    """The hooks on all of a program's optimizers, on one rank.
+    """Optimizer hooks that raise each group's learning rate for the duration of a step.
 
     Attributes:
-        cut, safe, always: see `scaled_rate`.
+        cut: the speed-up: the standalone program's steps for each step of this site.
+        safe: the learning rate up to which Adam's may be raised; see `scaled_rate`.
+        always: scale also groups whose peak learning rate is not below their safe one.
         safe_of_tables: the safe rate for SparseAdam, and for a model that trains only embeddings.
             None in a run that was begun before 0.7.0, where only Adam's family has a safe rate.
-        has_stepped: a step has passed the hooks.
+        has_stepped: the hooks have run in at least one step.
     """
 
     cut = 1.0
@@ -81,11 +87,13 @@ class ScaledSteps:
         ]
         # Wrappers share their groups with the optimizer that does the step.
         self._optimizers = [layer for layer in hookable if len(layers_of(layer)) == 1]
-        self._groups = [list(map(_rates_of, each.param_groups)) for each in self._optimizers]
+        self._groups = [
+            list(map(_rates_of, optimizer.param_groups)) for optimizer in self._optimizers
+        ]
         self._hooks: list[Any] = []
 
     def begin(self) -> None:
-        """Add the hooks, within those that the optimizers have."""
+        """Register the hooks innermost, so that existing hooks see the unscaled learning rates."""
         for index, optimizer in enumerate(self._optimizers):
             has_tensors = all(isinstance(g.get("lr"), Tensor) for g in optimizer.param_groups)
             before = _hook(partial(self._before_step, index), has_tensors=has_tensors)
@@ -95,7 +103,7 @@ class ScaledSteps:
             optimizer._optimizer_step_post_hooks.move_to_end(self._hooks[-1].id, last=False)
 
     def close(self) -> None:
-        """Remove the hooks, and the rates that a failed step has left."""
+        """Remove the hooks, and restore any learning rates that a failed step has left scaled."""
         for hook in self._hooks:
             hook.remove()
         for index in range(len(self._optimizers)):
@@ -103,12 +111,18 @@ class ScaledSteps:
 
     @property
     def factor(self) -> float:
-        """The largest factor in the newest step; for a rate in a tensor, the most it can be."""
+        """The largest factor by which the latest step scaled a learning rate; at least 1.
+
+        For a learning rate in a tensor, its upper bound counts.
+        """
         return max([1.0, *(group.factor(self.cut) for groups in self._groups for group in groups)])
 
     @property
     def outer_gain_max(self) -> float:
-        """The lowest limit that a group's newest step sets the outer step."""
+        """The most by which the outer step may amplify the inner steps, given their scaling.
+
+        It is the lowest of the parameter groups' limits in the latest step.
+        """
         limits = (
             outer_gain_max(cut=self.cut, factor=g.factor(self.cut), peak=g.known_peak, safe=g.safe)
             for groups in self._groups
@@ -118,7 +132,7 @@ class ScaledSteps:
         return min(limits, default=math.inf)
 
     def _limits(self) -> list[tuple[str, float, float]]:
-        """Return a name, the peak and the safe rate of each group that has a rate."""
+        """Return the name, the peak and the safe learning rate of each group that has an `lr`."""
         return [
             (f"{type(optimizer).__name__} group {number}", rates.peak, self._safe_for(index, group))
             for index, optimizer in enumerate(self._optimizers)
@@ -128,11 +142,14 @@ class ScaledSteps:
 
     @property
     def has_effect(self) -> bool:
-        """Return whether a cut gives any group a factor."""
+        """Return whether scaling would raise the learning rate of any parameter group."""
         return any(self.always or peak < safe for _, peak, safe in self._limits())
 
     def describe(self, cut: float) -> str:
-        """Return the factor of the group with the most headroom, and the groups without any."""
+        """Return a sentence for the user on the learning-rate scaling at the speed-up `cut`.
+
+        It gives the largest factor, and names the groups whose peak learning rate is not raised.
+        """
         if not (limits := self._limits()):
             return "no step factor, as the run has no `optimizer=` of PyTorch with a learning rate"
         _, peak, safe = max(limits, key=lambda limit: limit[1] and limit[2] / limit[1])
@@ -143,14 +160,17 @@ class ScaledSteps:
         return f"{text}; the peak rate stays as written for {', '.join(names[:_NAMES_MAX])}{more}"
 
     def state(self) -> dict[str, Any]:
-        """Return what checkpoints and joiners get, as JSON."""
+        """Return the safe, peak and highest learning rates as JSON data, for checkpoints.
+
+        Joining workers receive it too.
+        """
         rates = [
             [[group.peak, float(group.highest)] for group in groups] for groups in self._groups
         ]
         return {"safe_rate": self.safe, "safe_of_tables": self.safe_of_tables, "rates": rates}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Load a `state`; the program may have another peak rate by now."""
+        """Load a `state`; rescale its highest learning rates if the program's peak differs."""
         self.safe, self.safe_of_tables = state["safe_rate"], state.get("safe_of_tables")
         for groups, saved in zip(self._groups, state["rates"], strict=False):
             for group, (peak, highest) in zip(groups, saved, strict=False):
@@ -158,19 +178,21 @@ class ScaledSteps:
                 group.highest = highest if is_same else highest * group.peak / peak
 
     def _safe_for(self, index: int, group: Mapping[str, Any]) -> float:
+        """Return the learning rate up to which a group of optimizer `index` may be raised."""
         if self.safe_of_tables is None:
             return self.safe if is_of_adam(group) else 0.0
         is_sparse = isinstance(self._optimizers[index], torch.optim.SparseAdam)
         return safe_rate_in(group, self.safe_of_tables if is_sparse or not self.safe else self.safe)
 
     def _paired(self, index: int) -> zip[tuple[dict[str, Any], _Group]]:
+        """Pair the parameter groups of optimizer `index` with their records, adding new ones."""
         groups, known = self._optimizers[index].param_groups, self._groups[index]
         known += [_rates_of(added) for added in groups[len(known) :]]
         return zip(groups, known, strict=False)
 
     def _before_step(self, index: int, args: Any, named: dict[str, Any]) -> Any:
         has_cuda = is_initialized()  # type: ignore[no-untyped-call]  # torch leaves it untyped
-        if has_cuda and is_current_stream_capturing():  # a graph would fix the factor
+        if has_cuda and is_current_stream_capturing():  # a CUDA graph would freeze the factor
             return None
         self.has_stepped = True
         self._scale(index)
@@ -181,14 +203,17 @@ class ScaledSteps:
         return None
 
     def _call_unscaled(self, index: int, closure: Callable[..., Any], *a: Any, **k: Any) -> Any:
-        """Call a closure, which in Lightning is the program's whole `training_step`."""
+        """Call an optimizer's closure with the unscaled learning rates, then scale them again.
+
+        In Lightning the closure is the program's whole `training_step`.
+        """
         self._restore(index)
         result = closure(*a, **k)
         self._scale(index)
         return result
 
     def _scale(self, index: int) -> None:
-        self._restore(index)  # after a failed step, or in that of a base class
+        self._restore(index)  # still scaled after a failed step, or in a base class's `step`
         for group, rates in self._paired(index):
             if (unscaled := group.get("lr")) is None:
                 continue
@@ -212,7 +237,11 @@ class ScaledSteps:
 
 
 def _hook(call: Callable[..., Any], *, has_tensors: bool) -> Callable[..., Any]:
-    """Return a hook that is never compiled; a new rate that is no tensor would compile a step."""
+    """Wrap `call` as an optimizer step hook that `torch.compile` never traces.
+
+    Within a compiled step it runs only if the learning rates are tensors (`has_tensors`), as each
+    new float would make the step recompile.
+    """
 
     def always(_: object, args: Any, named: Any) -> Any:
         return call(args, named)

@@ -1,8 +1,11 @@
-"""A run repeats and skips steps, and a program's learning rates have to follow its position.
+"""Keeps a program's learning-rate schedulers at the run's position, whatever the loop's pace.
 
-The loop's calls of its schedulers take effect at once. When the length of their step is known, they
-are repeated as `call_counts` says, or taken back by loading the state from before them. A state is
-saved within `run.step`, so the late calls that a restarted loop would miss are made in advance.
+A run repeats and skips steps, but a scheduler only counts its calls. The loop's calls take effect
+at once. When it is known how far their step has advanced the run, they are repeated as
+`call_counts` says, or undone by loading the state from before them.
+
+A state is saved within `run.step`, so a restarted loop would miss the *late* calls, those after
+`run.step`. They are made for it in advance.
 """
 
 from __future__ import annotations
@@ -28,15 +31,17 @@ from gossamer.cluster.join.state.optimizer import UserSchedule
 from gossamer.errors import ConfigError
 from gossamer.migrations.schedules import CALLS, stored_calls
 
-_FAR_BACK = 0.99  # of the time; for less, a schedule waits and is not replayed from its start
+_FAR_BACK = 0.99  # replay only on a jump back below this fraction; else wait for the run
 
 
 class PacedSchedule:
-    """A program's schedulers, kept at the run's position.
+    """Repeats or undoes a loop's LR scheduler calls, so the schedulers follow the run's position.
+
+    A *time* is a position in the schedule, in the steps that the schedule was made for.
 
     Attributes:
         expects_late_calls: the loop is told to step its schedulers after `run.step`.
-        has_clock: the times are those of a `ScheduleClock`, which the loop does not know.
+        has_clock: times are converted by a `ScheduleClock`, and so are unknown to the loop.
         time_units: see `WatchedScheduler.learn_time`.
     """
 
@@ -44,29 +49,34 @@ class PacedSchedule:
     time_units: Mapping[float, float] = {}
     _is_in_step = False
     _calling: WatchedScheduler | None = None
-    _undo: tuple[dict[str, Any], list[int]] | None = None  # with the calls made
+    _undo: tuple[dict[str, Any], list[int]] | None = None  # an earlier state, and its call counts
 
     def __init__(self, schedule: UserSchedule) -> None:
         self._schedule, self.now = schedule, Progress()
         self.schedulers = list(schedulers_in(schedule.schedulers))
-        self._watched = [WatchedScheduler(each, self._on_call) for each in self.schedulers]
+        self._watched = [
+            WatchedScheduler(scheduler, self._on_call) for scheduler in self.schedulers
+        ]
         self._in_call_order = list(self._watched)
-        self._first = schedule.state(), [count_of(each) for each in self.schedulers]
+        self._first = schedule.state(), [count_of(scheduler) for scheduler in self.schedulers]
 
     def close(self) -> None:
-        """Leave the schedulers to the program."""
+        """Stop intercepting the schedulers' calls."""
         for watched in self._watched:
             watched.close()
 
     def state(self) -> dict[str, Any]:
-        """Return `UserSchedule.state`, with the counts of calls."""
+        """Return the schedulers' states and the counts of their calls, as JSON data."""
         counts = [asdict(watched.count) for watched in self._watched]
         return self._schedule.state() | {CALLS: {"progress": asdict(self.now), "counts": counts}}
 
     def load(self, given: Mapping[str, Any], steps: int, time: int | None = None) -> None:
-        """Load a `state` from the run's step `steps`, to go on at `time` after `catch_up`."""
+        """Load scheduler states and call counts that were saved at the run's step `steps`.
+
+        `time` is the position in the schedule from which to go on, after `catch_up`.
+        """
         self._schedule.load(given)
-        known = [(count_of(each.scheduler), each) for each in self._watched]
+        known = [(count_of(watched.scheduler), watched) for watched in self._watched]
         saved = stored_calls(given, steps, time, known, is_late=self.expects_late_calls)
         self.now = Progress(**saved["progress"] | ({} if time is None else {"time": time}))
         self._undo = None
@@ -74,10 +84,10 @@ class PacedSchedule:
             watched.load(CallCount(**fields), self.now)
 
     def replay(self, scale: Fraction = Fraction(1)) -> bool:
-        """Step the schedulers from how the program has made them to the run's position.
+        """Reset the schedulers to their initial state, and step them to the run's position.
 
-        Returns False, and does nothing, if one cannot be stepped, or was made further on.
-        `scale` is as for `change_clock`.
+        Returns False, and does nothing, if one cannot be stepped by the run, or was created beyond
+        that position. `scale` multiplies the number of calls of per-step schedulers.
         """
         (state, firsts), calls = self._first, {}
         for watched, first in zip(self._watched, firsts, strict=True):
@@ -93,9 +103,10 @@ class PacedSchedule:
         return True
 
     def change_clock(self, scale: Fraction, stretch: float = 1.0) -> None:
-        """`replay` a loaded state that has counted other steps, or else go on from it as it is.
+        """Convert a loaded scheduler state that counted other steps, as with another batch size.
 
-        This loop has `scale` times the calls in a step, and `stretch` times the steps in an epoch.
+        The schedulers are replayed if possible, and otherwise go on as they are. This loop has
+        `scale` times the calls in a step, and `stretch` times the steps in an epoch.
         """
         counts = [watched.count for watched in self._watched if watched.count.is_by_steps]
         for count in counts:
@@ -108,7 +119,10 @@ class PacedSchedule:
         self._forget_owed()
 
     def catch_up(self, epoch: int | None) -> None:
-        """Make the late calls that a loaded state lacks, given the epoch of the next step."""
+        """Make the scheduler calls that were still due after `run.step` when a state was saved.
+
+        `epoch` is that of the next step, if known.
+        """
         if epoch is not None and self.now.epoch is not None:
             self.now.epoch = epoch
         for watched in self._watched:
@@ -116,12 +130,12 @@ class PacedSchedule:
         self._settle()
 
     def begin_epoch(self, epoch: int) -> None:
-        """Follow `Run.epochs`, which may repeat an epoch or skip some."""
+        """Move the schedulers to the start of `epoch`; `Run.epochs` may repeat or skip epochs."""
         self.now.is_between_epochs = True
         self.move_to(self.now.time, epoch)
 
     def before_step(self) -> None:
-        """Settle the learning rates that the optimizer is about to use."""
+        """Bring the schedulers up to date just before the optimizer uses their learning rates."""
         if self._calling is not None:  # to repeat this call would repeat the optimizer's step
             self._calling.count.is_repeatable = self._calling.takes_time = False
         if self._is_in_step:  # one step of the run may have several of the optimizer
@@ -135,7 +149,7 @@ class PacedSchedule:
         self._is_in_step = True
 
     def after_step(self) -> None:
-        """Count a call of `run.step`."""
+        """Advance the step count and the schedule's position by one, at a call of `run.step`."""
         if not self._is_in_step:  # the optimizer's step was left out, or is compiled
             self._end_step()
         self._is_in_step = False
@@ -144,12 +158,18 @@ class PacedSchedule:
         self.count_calls(is_late=False)
 
     def move_to(self, time: int, epoch: int | None = None) -> None:
-        """Move the schedulers to the time of the loop's next step, and to its epoch if known."""
+        """Move the schedulers to schedule step `time`, and to `epoch` unless that is None."""
         self.now.time, self.now.epoch = time, self.now.epoch if epoch is None else epoch
         self._settle()
 
     def count_calls(self, *, is_late: bool = True) -> None:
-        """Count the loop's new calls to its newest step; those before the first stay single."""
+        """Attribute the loop's new scheduler calls to its latest step.
+
+        Calls before the first step are not counted, and so are never repeated.
+
+        Args:
+            is_late: the calls came after `run.step`.
+        """
         for watched in self._watched:
             calls, watched.uncounted = watched.uncounted if self.now.steps else 0, 0
             watched.count.add(calls, is_late=is_late)
@@ -162,30 +182,42 @@ class PacedSchedule:
 
     @property
     def has_begun_phase(self) -> bool:
-        """Return whether a scheduler got its first call in the previous step, within an epoch."""
+        """Return whether the loop began to call another scheduler in mid-epoch, one step ago."""
         step, counts = self.now.steps - 1, [watched.count for watched in self._watched]
         is_new = any(count.first_step == step and count.in_step + count.is_late for count in counts)
         return is_new and step > self.now.epoch_began + OVERFLOWS_MAX * (len(counts) == 1) + 1
 
     def by_steps(self) -> list[tuple[Any, int]]:
-        """Return the schedulers that the loop calls in each step, with the number of calls."""
+        """Return `(scheduler, calls per step)` for those that the loop calls in every step."""
         return [
-            (each.scheduler, each.count.usual) for each in self._watched if each.count.is_steady
+            (watched.scheduler, watched.count.usual)
+            for watched in self._watched
+            if watched.count.is_steady
         ]
 
     def unmoved(self) -> list[str]:
-        """Return the names of the schedulers that go by time, and cannot follow the run's."""
+        """Return the class names of the schedulers that the run cannot keep at its position.
+
+        Schedulers that follow a metric, such as `ReduceLROnPlateau`, are left out.
+        """
         epochs = () if self.now.epoch is None else (self.now.from_epoch, self.now.epoch)
-        stepped = [each for each in self._watched if each.count.is_by_steps]
-        told = (each for each in stepped if not (each.count.is_repeatable or each.count.unit))
-        fixed = [each.scheduler for each in told if each.argument not in epochs]
+        stepped = [watched for watched in self._watched if watched.count.is_by_steps]
+        with_arguments = (
+            watched
+            for watched in stepped
+            if not (watched.count.is_repeatable or watched.count.unit)
+        )
+        fixed = [watched.scheduler for watched in with_arguments if watched.argument not in epochs]
         unmoved = fixed if stepped or self.now.epoch is not None else self.schedulers
-        return [type(each).__name__ for each in unmoved if not needs_metric(each)]
+        return [type(scheduler).__name__ for scheduler in unmoved if not needs_metric(scheduler)]
 
     def _on_call(
         self, watched: WatchedScheduler, call: Callable[[], Any], given: Sequence[Any]
     ) -> Any:
-        """Make and note a call of the loop, which has `given` arguments."""
+        """Handle an intercepted scheduler call: count it, and make it unless it was made already.
+
+        `given` holds the call's arguments.
+        """
         if self._calling is not None:  # by the run, a subclass or another scheduler
             return call()
         count = watched.count
@@ -194,14 +226,14 @@ class PacedSchedule:
         if watched.in_advance:
             watched.in_advance -= 1
         elif is_late and count.is_repeatable and not given:
-            count.add(1, is_late=True)  # the length of its step is known already
+            count.add(1, is_late=True)  # it is already known how far this step has moved
             self._settle()
         else:
             if given:
                 watched.note_arguments(given[0])
                 self._undo = None
-            elif not any(each.uncounted for each in self._watched):
-                self._undo = self._schedule.state(), [each.count.made for each in self._watched]
+            elif not any(other.uncounted for other in self._watched):
+                self._undo = self._schedule.state(), [other.count.made for other in self._watched]
             self._call(watched, call)
             watched.uncounted += 1
             if is_late:
@@ -212,6 +244,7 @@ class PacedSchedule:
         return any(watched.count.owed(self.now) < 0 for watched in self._watched)
 
     def _forget_owed(self) -> None:
+        """Declare every scheduler up to date, without calling it."""
         for watched in self._watched:
             watched.count.made += watched.count.owed(self.now)
 
@@ -225,7 +258,10 @@ class PacedSchedule:
         now.from_time, now.from_epoch, now.is_between_epochs = now.time, now.epoch, False
 
     def _settle(self) -> None:
-        """Give each scheduler the calls, or the time, that it has in the program alone."""
+        """Repeat or undo calls, until each scheduler is where the standalone program's would be.
+
+        A scheduler that takes its step or epoch as an argument is called with the right value.
+        """
         self.count_calls()
         now = self.now
         for watched in self._watched:
@@ -245,13 +281,18 @@ class PacedSchedule:
                 self._call(watched, partial(watched.step, time))
 
     def _repeat(self, calls: Mapping[WatchedScheduler, int], *, in_phases: bool = False) -> None:
-        """Step the schedulers in turn; `in_phases`: each over the steps in which the loop did."""
-        turns = []
+        """Step each scheduler the given number of times, with the calls evenly interleaved.
+
+        With `in_phases`, each one's calls span only the steps in which the loop called it.
+        """
+        ordered_calls = []
         for watched, number in calls.items():
             first, last = watched.count.phase(self.now) if in_phases else (0, 1)
-            turns += [(first + (last - first) * (n + 1) / number, watched) for n in range(number)]
+            ordered_calls += [
+                (first + (last - first) * (n + 1) / number, watched) for n in range(number)
+            ]
         try:
-            for _, watched in sorted(turns, key=lambda turn: turn[0]):
+            for _, watched in sorted(ordered_calls, key=lambda turn: turn[0]):
                 # PyTorch warns of a first call before the optimizer's. Later calls get no filter,
                 # as each change of the filters makes Python repeat the program's own warnings.
                 counts = [getattr(p, "_step_count", 0) for _, p in parts_of(watched.scheduler)]
@@ -267,8 +308,8 @@ class PacedSchedule:
     def _call(self, watched: WatchedScheduler, call: Callable[[], Any]) -> Any:
         outer, self._calling = self._calling, watched
         try:
-            if self.has_clock and is_at_end(watched.scheduler):  # multiples are rounded
-                watched.count.made -= 1  # which the caller counts
+            if self.has_clock and is_at_end(watched.scheduler):  # rounding may overshoot the end
+                watched.count.made -= 1  # the caller counts this skipped call
             else:
                 watched.result = call()
         finally:

@@ -1,4 +1,8 @@
-"""The kinds of learning-rate schedulers: those that count their calls, and those told the time."""
+"""Inspects the learning-rate schedulers of PyTorch, Transformers, DeepSpeed and timm.
+
+They share no interface: some count their calls, others are passed the step or a metric, and each
+stores its length under another name. These functions give uniform answers.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +29,17 @@ def is_scheduler(given: object) -> bool:
 def schedulers_in(given: object) -> Iterator[Any]:
     """Yield the schedulers in lists and torchtitan's containers, without Accelerate's wrappers."""
     if isinstance(given, Iterable):
-        for each in given:
-            yield from schedulers_in(each)
+        for member in given:
+            yield from schedulers_in(member)
     elif given is not None:
         yield given if isinstance(given, LRScheduler) else getattr(given, "scheduler", given)
 
 
 def parts_of(scheduler: Any, first: int = 0) -> Iterator[tuple[int, Any]]:
-    """Yield the parts of a `SequentialLR` or its like, or else itself, after their first steps."""
+    """Yield `(first step, scheduler)` for each innermost part of a `SequentialLR` or the like.
+
+    A plain scheduler yields itself.
+    """
     inner = getattr(scheduler, "_schedulers", ())
     if not inner:
         yield first, scheduler
@@ -56,7 +63,10 @@ def stated_length(scheduler: Any) -> int | None:
 
 
 def calls_by_wrapper(given: object, num_processes: int) -> int:
-    """Return how often one `step()` of a scheduler steps it; Accelerate's do so for each rank."""
+    """Return how many scheduler steps one `step()` call makes: 1, or one for each process.
+
+    The latter holds for Accelerate's wrapper, unless it splits batches.
+    """
     is_idle = type(given).__name__.endswith("SchedulerWrapper")  # an engine steps what it wraps
     is_wrapper = getattr(given, "step_with_optimizer", False) and not is_idle
     return num_processes if is_wrapper and not getattr(given, "split_batches", True) else 1
@@ -72,7 +82,7 @@ def count_of(scheduler: Any) -> int | None:
 
 
 def needs_metric(scheduler: Any) -> bool:
-    """Return whether only the program can step a scheduler, as `ReduceLROnPlateau`."""
+    """Return whether a scheduler's `step` takes a metric, as `ReduceLROnPlateau`'s does."""
     step = getattr(getattr(scheduler, "lr_scheduler", scheduler), "step", None)  # timm wraps it
     return step is not None and "metrics" in inspect.signature(step).parameters
 
@@ -87,11 +97,11 @@ def accepts(method: Any, *arguments: object) -> bool:
 
 
 def stepping_method(scheduler: Any) -> str:
-    """Return the name of the method that moves a scheduler; timm's have one for each unit."""
+    """Return the name of the method that advances a scheduler: `step` or timm's `step_update`."""
     return "step" if getattr(scheduler, "t_in_epochs", True) else "step_update"
 
 
 def is_at_end(scheduler: Any) -> bool:
-    """Return whether a `OneCycleLR`, which raises an error beyond its end, has its last rate."""
+    """Return whether a scheduler is a `OneCycleLR` at its last step, beyond which it raises."""
     _, last = list(parts_of(scheduler))[-1]
     return isinstance(last, OneCycleLR) and last.last_epoch + 1 >= last.total_steps

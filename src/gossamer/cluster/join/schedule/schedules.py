@@ -1,4 +1,8 @@
-"""Fits learning-rate schedules to a run, and finds those whose length does not fit."""
+"""Matches the length of a learning-rate schedule to a run, and warns if it does not fit.
+
+A schedule sized for the standalone program would be cut short by a run's fewer steps, and one sized
+for the run would end early if it were sped up. Its stated length tells which of them it is.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,10 @@ from gossamer.errors import ConfigError
 from gossamer.order.division import Batching
 
 MadeFor = Literal["alone", "alone unless stated", "run unless stated"]
-"""The steps that a program's schedulers count; some state their length, and so tell."""
+"""The steps that schedulers count: the standalone program's ("alone"), or the run's.
+
+With "unless stated", a scheduler's stated length can overrule that assumption.
+"""
 
 PREPARE_BOTH = (
     "make it as the program does alone, from the whole loader, and in your own loop write "
@@ -35,13 +42,14 @@ PREPARE_BOTH = (
 
 @dataclass(frozen=True, kw_only=True)
 class EpochPlan:
-    """A program's epochs, alone and in its run.
+    """The sizes of a program's epochs and steps, both standalone and as a site of a run.
 
     Args:
-        batches: of an epoch alone.
-        size: examples in one of the site's steps.
-        calls: see `ScheduleClock`.
-        knows_share: the schedulers may have been made from the prepared loader's length.
+        batches: the batches in an epoch of the standalone program.
+        size: the examples in one of the site's steps.
+        calls: the scheduler steps for each of the program's calls; see `ScheduleClock`.
+        knows_share: the schedulers may have been sized by the prepared loader's length, which is a
+            site's share of an epoch.
     """
 
     batching: Batching
@@ -57,20 +65,26 @@ class EpochPlan:
         return -(-self.batches // self.accumulate)
 
     def clock_for(self, given: object, made_for: MadeFor) -> ScheduleClock | None:
-        """Return the clock of a program's schedulers; None if they count the run's steps."""
-        lengths = [length for each in schedulers_in(given) if (length := stated_length(each))]
+        """Return the conversion from the run's steps to those that the `given` schedulers count.
+
+        Returns None if they count the run's steps already.
+        """
+        lengths = [length for member in schedulers_in(given) if (length := stated_length(member))]
         if made_for != "alone" and any(map(self._fits_run, lengths)):
             return None
         clock = ScheduleClock(self.batching, Fraction(self._steps_alone), self.size, self.calls)
-        fitted = (each for length in lengths for each in self._clocks_of_length(clock, length))
+        fitted = (
+            candidate for length in lengths for candidate in self._clocks_of_length(clock, length)
+        )
         return next(fitted, None if made_for == "run unless stated" else clock)
 
     def _fits_run(self, length: int) -> bool:
+        """Return whether a schedule of `length` steps was sized for the run's number of steps."""
         paces = (1, self.calls, self.accumulate) if self.knows_share else (self.calls,)
         return any(length == math.ceil(self.epochs * self.batching.epoch_steps) * n for n in paces)
 
     def _clocks_of_length(self, clock: ScheduleClock, length: int) -> Iterator[ScheduleClock]:
-        """Yield the clocks by which a schedule ends with the epochs."""
+        """Yield the variants of `clock` under which a schedule of `length` ends with the run."""
         for calls in (self.calls, self.accumulate * self.calls):
             steps = Fraction(length, calls) / Fraction(self.epochs)
             if self.batches // self.accumulate <= steps < clock.epoch_steps:
@@ -111,11 +125,14 @@ class EpochPlan:
 
 
 def _factors(scheduler: Any, steps: int, alone: int) -> tuple[float, float, float]:
-    """Return a `LambdaLR`'s highest factor up to `steps`, that one, and the last before `alone`."""
+    """Return a `LambdaLR`'s factors: its peak up to `steps`, at `steps`, and at `alone - 1`.
+
+    All are 0 for other schedulers, or if the function cannot be evaluated there.
+    """
     first, last = list(parts_of(scheduler))[-1]
     points = [steps * tenth // 10 for tenth in range(11)] + [alone - 1]
     for function in getattr(last, "lr_lambdas", ())[:1]:
-        # One that was made for the run's steps need not be defined beyond them.
+        # A function that was made for the run's steps need not be defined beyond them.
         with suppress(LookupError, ArithmeticError, AssertionError, TypeError, ValueError):
             *factors, beyond = (float(function(max(0, point - first))) for point in points)
             return max(factors), factors[-1], beyond
@@ -123,7 +140,10 @@ def _factors(scheduler: Any, steps: int, alone: int) -> tuple[float, float, floa
 
 
 def evaluate_within(given: object, context: Callable[[], AbstractContextManager[None]]) -> None:
-    """Let each `LambdaLR` call its functions in a context, as they may read a length each time."""
+    """Wrap the `lr_lambdas` of the `given` schedulers so that they run inside `context()`.
+
+    Such a function may read a loader's length at each call, which the context can override.
+    """
 
     def within(function: Callable[[int], float]) -> Callable[[int], float]:
         def factor(step: int) -> float:
@@ -139,13 +159,13 @@ def evaluate_within(given: object, context: Callable[[], AbstractContextManager[
 
 
 def check_pace(given: object, num_processes: int, num_steps: Callable[[], int]) -> None:
-    """Raise `ConfigError` for a schedule of the run's steps that is stepped once for each process.
+    """Raise `ConfigError` if Accelerate would step a schedule too fast, once for each process.
 
-    There is a warning if its length cannot be seen.
+    That is so if the schedule is no longer than the run. If its length is unknown, only warn.
 
     Args:
         given: the `scheduler=` of `gm.join`.
-        num_steps: returns those of the run; all processes of the site call it.
+        num_steps: returns the run's total steps; all processes of the site call it.
     """
     for wrapper in given if isinstance(given, Sequence) else (given,):
         if calls_by_wrapper(wrapper, num_processes) == 1:
@@ -170,17 +190,17 @@ def check_pace(given: object, num_processes: int, num_steps: Callable[[], int]) 
 
 
 def steps_left_in(given: object) -> list[int]:
-    """Return the steps up to the end of each of these schedulers that shows its length."""
-    each = given if isinstance(given, Sequence) else (given,)
+    """Return the remaining steps of each given scheduler that states its total length."""
+    schedulers = given if isinstance(given, Sequence) else (given,)
     return [
         length - (count_of(member) or 0)
-        for member in each
+        for member in schedulers
         if (length := stated_length(member)) is not None
     ]
 
 
 def length_warning(steps_left: Sequence[int], run: RunLength) -> str | None:
-    """Return a warning if tokens end the run, and a schedule was made for many more steps."""
+    """Return a warning if a token budget ends the run long before the LR schedule's end."""
     longest = max(steps_left, default=0)
     if run.tokens is None or longest <= (1 + DRIFT_SHARE) * run.num_steps:
         return None

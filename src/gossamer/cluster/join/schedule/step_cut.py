@@ -1,4 +1,9 @@
-"""The ratio by which a run cuts a program's steps, and the line that tells the user of it."""
+"""Computes the speed-up by which a site scales its learning rates, and reports it to the user.
+
+Sites that divide a program's data take fewer steps than the standalone program would. The ratio is
+the speed-up (`cut` in the code), and changes as sites fail, join or slow down. `ScaledSteps` raises
+the learning rates by up to that factor.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +25,16 @@ _UNSEEN_STEPS_MAX = 30  # a `GradScaler` skips fewer at the start
 
 
 class StepCut:
-    """Keeps `ScaledSteps` at the run's cut. All ranks have the same commands and queues.
+    """Keeps a site's learning-rate scaling (`ScaledSteps`) at the run's current speed-up.
+
+    The speed-up, `cut`, is the standalone program's steps for each step of this site. All ranks
+    compute the same value, as they have the same commands and queues.
 
     Args:
-        has_whole_data: the program alone would read all sites' data; None without a loader.
+        has_whole_data: the standalone program would read all sites' data; None without a loader.
 
     Attributes:
-        steps_alone: the program's steps alone for each step of the planned sites, at equal speeds.
+        steps_alone: the speed-up if all planned sites train, at equal speeds.
     """
 
     def __init__(
@@ -48,13 +56,17 @@ class StepCut:
             if plan.is_by_epochs and has_whole_data:
                 largest = max(plan.batching.sizes)
                 self.steps_alone = _epoch_steps_alone(plan, largest) / plan.batching.epoch_steps
-        self._speedup: float | None = None  # None: no factor
+        self._speedup: float | None = None  # None: no learning-rate scaling
         self._has_optimizer = optimizer is not None
         self._has_begun = self._knows_safe = False
         self._num_cut_steps = 0
 
     def follow(self, command: SiteCommand) -> None:
-        """Take a command's speedup and state; the model has the run's weights."""
+        """Adopt the speed-up and any saved scaling state from a command of rank 0.
+
+        The first command to train also installs the optimizer hooks and tells the user. The model
+        must have the run's weights by then, as the safe learning rate is derived from them.
+        """
         self._speedup = command.speedup if self._data_plan and self._has_optimizer else None
         self._steps.always = command.always_scales
         if command.schedule and STORED in command.schedule:
@@ -76,7 +88,7 @@ class StepCut:
             notify("steps_and_batch", "; ".join(filter(None, parts)), severity="info")
 
     def prepare_step(self) -> None:
-        """Set the cut of the next step, once that is queued."""
+        """Set the speed-up for scaling the next step's learning rate, once that step is queued."""
         plan, position = self._data_plan, self._position
         if self._speedup is None or plan is None or position is None or position.queue is None:
             return
@@ -86,7 +98,10 @@ class StepCut:
             self._steps.cut = self.steps_alone * position.queue.stride
 
     def stepped(self) -> tuple[float, float]:
-        """Count a step, and return its factor and its limit on the outer step's gain."""
+        """Count a step; return its learning-rate factor and the limit on the outer step's gain.
+
+        Warns once if the hooks never run, as with a compiled optimizer step.
+        """
         if self._speedup is None or self._steps.cut <= 1:
             return 1.0, math.inf
         self._num_cut_steps += 1
@@ -102,11 +117,11 @@ class StepCut:
         return self._steps.factor, self._steps.outer_gain_max
 
     def state(self) -> dict[str, Any]:
-        """Return the entry for `Replica.schedule`, if there is one."""
+        """Return the learning-rate scaling's state for checkpoints; {} if scaling is not in use."""
         return {STORED: self._steps.state()} if self._knows_safe else {}
 
     def close(self) -> None:
-        """Leave the optimizers as they were."""
+        """Remove the learning-rate scaling hooks from the optimizers."""
         self._steps.close()
 
     def _describe_steps(self) -> str | None:

@@ -1,4 +1,9 @@
-"""Schedulers have no hooks, and the run has to see and to repeat the calls that a loop makes."""
+"""Intercepts the calls of learning-rate schedulers, which have no hooks of their own.
+
+The run has to see a loop's calls in order to repeat or undo them. So the stepping method of each
+scheduler's class is wrapped, as is `LRScheduler.__init__`, to notice schedulers made during the
+run.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +25,14 @@ _newest: WeakKeyDictionary[object, str] = WeakKeyDictionary()  # a scheduler's c
 
 
 class WatchedScheduler:
-    """A scheduler whose calls go to `on_call`, with this object, the call and its arguments."""
+    """Intercepts one LR scheduler's `step` calls, and keeps the counts needed to repeat them.
 
-    uncounted = 0  # calls of which it is not known yet to which step they belong
-    in_advance = 0  # late calls that were made for the loop after a restart
+    Each call goes to `on_call(this object, the original call, its arguments)`. A *time* is a step
+    or epoch number that the loop passes to the scheduler.
+    """
+
+    uncounted = 0  # calls that are not yet attributed to a step
+    in_advance = 0  # the loop's next calls to skip, as the run has made them after a restart
     argument: float | None = None  # the time in the loop's newest call
     result: Any = None  # of the newest call
     _earlier: tuple[float, int] | None = None  # an `argument`, and its step
@@ -38,11 +47,11 @@ class WatchedScheduler:
         _hook_class(type(scheduler), self._name)
 
     def close(self) -> None:
-        """Stop watching the scheduler."""
+        """Stop intercepting the scheduler's calls."""
         _watched.pop((id(self.scheduler), self._name), None)
 
     def load(self, count: CallCount, now: Progress) -> None:
-        """Go on from a checkpoint's or a donor's count."""
+        """Adopt the scheduler's call counts from a checkpoint or another worker."""
         # A running loop that is sent back to the first step still makes its late calls.
         self.in_advance = 0 if now.steps else self.count.usual * self.count.is_late
         if self.count.unit is not None:
@@ -53,23 +62,29 @@ class WatchedScheduler:
         self.count_missed(now)
 
     def count_missed(self, now: Progress) -> None:
-        """Count the late calls that a loaded state lacks, as if the loop had made them."""
+        """Count the calls still due after `run.step` in a loaded state, as if they were made."""
         self.count.add(calls := self.count.expected(now), is_late=True)
         if self.count.is_repeatable or self.time_argument(now) is not None:
             self.in_advance += calls
 
     def step(self, *time: float) -> Any:
-        """Call the scheduler."""
+        """Call the scheduler's stepping method, with a step or epoch number if one is given."""
         return getattr(self.scheduler, self._name)(*time)
 
     def note_arguments(self, first: Any) -> None:
-        """Note a call with arguments, of which the first may be a time or a metric."""
+        """Record the first argument of a scheduler call: a step or epoch number, or a metric.
+
+        A call with arguments cannot simply be repeated.
+        """
         self.count.is_repeatable = False
         self.takes_time &= isinstance(first, Real)
         self.argument = float(first) if self.takes_time else None
 
     def time_argument(self, now: Progress) -> float | None:
-        """Return the time that the program alone passes; None if the loop's is left alone."""
+        """Return the step or epoch number that the standalone program would pass the scheduler.
+
+        Returns None if the loop's own argument needs no correction, or cannot be corrected.
+        """
         count = self.count
         if count.is_repeatable or not (self.takes_time and count.in_step):
             return None
@@ -81,10 +96,13 @@ class WatchedScheduler:
         return max(0, (now.epoch or 0) + int(count.offset)) if is_off else None
 
     def learn_time(self, now: Progress, units: Mapping[float, float], *, has_clock: bool) -> None:
-        """Find out from the first two arguments whether they count the loop's steps or batches.
+        """Infer the unit and offset of the number that the loop passes to the scheduler.
+
+        Its first two values show whether it counts steps, batches or fractions of an epoch.
 
         Args:
-            units: for other rises of the argument in a step of the loop, its rise alone.
+            units: maps further possible increases of the argument in one loop step to the increase
+                in one step of the standalone program.
         """
         count, rise = self.count, 1.0
         if self.argument is None or count.unit is not None or not count.in_step:
@@ -96,7 +114,9 @@ class WatchedScheduler:
         if self._earlier and now.steps > self._earlier[1]:
             rise = (self.argument - self._earlier[0]) / (now.steps - self._earlier[1])
             known = {**units, 1: 1, count.in_step: count.in_step}
-            count.unit = next((known[each] for each in known if math.isclose(each, rise)), 0)
+            count.unit = next(
+                (known[candidate] for candidate in known if math.isclose(candidate, rise)), 0
+            )
         self._earlier, counted = (self.argument, now.steps), round(self.argument / (rise or 1), 6)
         count.offset = counted - now.steps
         if abs(count.offset) > 1:  # the loop's count has begun with a phase, or before this site
@@ -104,7 +124,10 @@ class WatchedScheduler:
 
 
 def take_new_scheduler(optimizer: object) -> str | None:
-    """Return the class of a PyTorch scheduler that an optimizer has got since the last call."""
+    """Return the class name of an LR scheduler created for `optimizer` since the last call.
+
+    Returns None if there is none. The first call wraps `LRScheduler.__init__` to find out.
+    """
     _hook_constructor()
     return _newest.pop(optimizer) if optimizer in _newest else None
 
@@ -122,7 +145,10 @@ def _hook_constructor() -> None:
 
 
 def _hook_class(kind: type, name: str) -> None:
-    """Wrap a method of the class, as an object's attributes end up in its `state_dict`."""
+    """Wrap a scheduler class's method, so that calls on watched instances go to `on_call`.
+
+    The class is patched because an instance's attributes would end up in its `state_dict`.
+    """
     method = getattr(kind, name, None)
     if method is None or hasattr(method, "is_watched"):
         return
