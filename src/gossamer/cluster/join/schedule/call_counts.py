@@ -47,9 +47,7 @@ class CallCount:
     is_repeatable: bool = True  # the calls have no arguments, and do not step the optimizer
     is_late: bool = False  # the loop has made a late call
     in_step: int = 0  # the loop's calls in its newest step
-    usual: int = (
-        1  # the loop's calls in the last step with any, or else at the last end of an epoch
-    )
+    usual: int = 1  # its calls in the last step that had any, or at the last end of an epoch
     first_step: int = 0  # the first and the last step with calls
     last_step: int = 0
     period: int = 0  # the distance between the last two steps with calls

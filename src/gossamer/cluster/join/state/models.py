@@ -151,7 +151,7 @@ def with_outside(model: nn.Module, outside: Sequence[Tensor], site: Site | None)
 
 
 def apart_from(tensors: Mapping[K, Tensor], others: Iterable[Tensor]) -> dict[K, Tensor]:
-    """Return those of `tensors` that share no memory with any of `others`."""
+    """Return the entries of `tensors` that share no memory with any tensor in `others`."""
     known = {f"other {index}": local_part(other) for index, other in enumerate(others)}
     pairs = overlapping(known | {repr(key): local_part(value) for key, value in tensors.items()})
     shared = {name for pair in pairs if known.keys() & pair for name in pair}
