@@ -1,4 +1,9 @@
-"""A site's account of the data order: the places that it holds, and those that are done."""
+"""Each site must know which examples it is to train on, and which are already in the model.
+
+Its `Account` tracks both as ranges of positions in the run's data order. The site sends the account
+to the coordinator as a `Claim`, updates it from each `Answer`, and saves it in checkpoints. While
+the coordinator is unreachable, the account picks the site's next positions by itself.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +27,10 @@ division_from_json = TypeAdapter(Division).validate_python
 
 
 def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, Ranges]:
-    """Return the division and the places that are done, from an `Account.state`.
+    """Return the data's division among the sites, and the trained positions, from a checkpoint.
 
-    Without a state of this dataset, the order continues as if it had been used up to `step`.
+    `saved` is a result of `Account.state`. If it is missing, or is for a dataset of another size, a
+    new division is made in which all data up to the global step `step` counts as trained.
     """
     if (
         saved
@@ -39,15 +45,17 @@ def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, R
 
 
 class Account:
-    """The account of one worker, from its entry into the run on.
+    """One worker's record of which data positions are assigned to it, and which have been trained.
 
-    The loop's thread may call `add_step` and `run_step`, while another calls the rest.
+    Each time the worker joins the run it gets a new account. The training loop's thread may call
+    `add_step` and `run_step` while another thread calls the other methods.
 
     Attributes:
-        claim: what the coordinator is told; see `next_claim`.
-        answer: the coordinator's newest.
-        num_steps: that an asynchronous site has trained.
-        has_run_out: the site has finished its share without the coordinator, which may have more.
+        claim: the record in the form that is sent to the coordinator; see `next_claim`.
+        answer: the coordinator's latest reply.
+        num_steps: the steps that this site has trained, if it is asynchronous.
+        has_run_out: the site has used up the data that it may take without the coordinator, which
+            may have more.
     """
 
     def __init__(self, worker: int, claim: Claim) -> None:
@@ -56,21 +64,21 @@ class Account:
         self.answer = Answer()
         self.has_run_out = False
         self.num_steps = self._num_settled = self._num_claimed = 0
-        self._new: deque[Ranges] = deque()  # the places of each step that is not in `claim` yet
-        self._unmerged: deque[Ranges] = deque()  # and of each in `claim.unmerged`
-        self._count = claim.step, 0  # the run's step as last heard, and `num_steps` then
-        self._due = 0  # of the coordinator's furthest grant
-        self._lost = NONE  # given up since its last grant
-        self._lane: Iterator[Grant] | None = None  # what is left to train without it
-        self._unspread = NONE  # the last round's places, if only some sites have its update
+        self._new: deque[Ranges] = deque()  # positions of each step not yet in `claim`
+        self._unmerged: deque[Ranges] = deque()  # positions of each step in `claim.unmerged`
+        self._count = claim.step, 0  # the global step last received, and `num_steps` then
+        self._due = 0  # the latest due step of any grant from the coordinator
+        self._lost = NONE  # positions of steps discarded since the coordinator's last grant
+        self._lane: Iterator[Grant] | None = None  # remaining grants without the coordinator
+        self._unspread = NONE  # the last round's positions, if only some sites have its update
 
     def state(self) -> dict[str, Any]:
-        """Return what a checkpoint or a joiner needs, as JSON."""
+        """Return the data's division and trained positions as JSON, for a checkpoint or joiner."""
         done = Ranges(self.claim.done) | self._unspread
         return {"division": asdict(self.claim.division), "done": done.spans}
 
     def next_claim(self, request: DataRequest | StreamRequest | None = None) -> Claim:
-        """Return the claim to send now."""
+        """Return the up-to-date account to send to the coordinator, with any request for data."""
         self._enter_steps()
         self._num_claimed = self._num_settled + len(self._unmerged)
         if isinstance(request, StreamRequest):
@@ -78,7 +86,7 @@ class Account:
         return replace(self.claim, wish=request)
 
     def take(self, answer: Answer) -> None:
-        """Enter the coordinator's answer."""
+        """Update the account from the coordinator's reply: division, trained data and grants."""
         self.answer = answer
         claim, division = self.claim, answer.division
         if division is None:
@@ -101,17 +109,30 @@ class Account:
             self.has_run_out = False
 
     def add_step(self, places: Ranges) -> None:
-        """Count an asynchronous site's step, whose places stay held until they are settled."""
+        """Record one training step of an asynchronous site, on the data positions `places`.
+
+        The positions stay assigned to this site until `settle` marks the step as merged or lost.
+        """
         self._new.append(places)
         self.num_steps += 1
 
     def run_step(self) -> int:
-        """Return the run's step, as if all sites had kept this one's pace since the last answer."""
-        (step, then), planned = self._count, len(self.claim.batching.sizes)
-        return step + (self.num_steps - then) * (len(self.answer.sites) or planned) // planned
+        """Estimate the run's global step, assuming that all sites train as fast as this one.
+
+        The estimate extrapolates from the step in the coordinator's last reply.
+        """
+        (step, local_steps_then), planned = self._count, len(self.claim.batching.sizes)
+        return (
+            step
+            + (self.num_steps - local_steps_then) * (len(self.answer.sites) or planned) // planned
+        )
 
     def settle(self, num_steps: int, *, are_lost: bool = False) -> bool:
-        """Count the first steps as merged, or free their places; return whether any is new."""
+        """Mark this site's first `num_steps` steps as merged into the global weights.
+
+        With `are_lost`, those not yet merged count as discarded instead, and their data positions
+        are freed to be trained again. Returns whether any step was newly marked.
+        """
         self._enter_steps()
         if (count := min(num_steps - self._num_settled, len(self._unmerged))) <= 0:
             return False
@@ -127,15 +148,19 @@ class Account:
         return True
 
     def _enter_steps(self) -> None:
+        """Move the steps that the training thread has recorded into `claim.unmerged`."""
         if new := [self._new.popleft() for _ in range(len(self._new))]:
             self._unmerged += new
             unmerged = Ranges.union([Ranges(self.claim.unmerged), *new])
             self.claim = replace(self.claim, unmerged=unmerged.spans)
 
     def missed(self, absent: Collection[int]) -> int:
-        """Return the places, lost here or due at absent sites, that are not known to be trained."""
+        """Return the number of data positions that should have been trained, but may not have been.
+
+        These belong to this site's discarded steps, or are in the `absent` sites' shards so far.
+        """
         claim, division = self.claim, self.claim.division
-        if claim.is_asynchronous:  # the shards of sites that were lost earlier are dealt out
+        if claim.is_asynchronous:  # the shards of sites lost earlier have been redistributed
             absent = {*absent} & {*self._sites()}
         due = Ranges.union(division.shard(site, 0, claim.step) for site in absent)
         return len((due - Ranges(self.answer.taken) | self._lost) - Ranges(claim.done))
@@ -143,11 +168,12 @@ class Account:
     def complete_round(
         self, index: int, step: int, trained: Ranges, skipped: Ranges, *, is_spread: bool = True
     ) -> None:
-        """Enter a boundary: what was `trained` is in the model, and what was `skipped` is free.
+        """Record a round's end: the `trained` data positions are done, the `skipped` ones freed.
 
         Args:
-            is_spread: all sites have the round's update. Otherwise its places stay held for one
-                more round, as the site may be lost together with its partners.
+            index, step: the completed rounds and the global step at that point.
+            is_spread: all sites have the round's update. Otherwise its positions stay assigned to
+                this site for one more round, as it may fail together with its gossip partners.
         """
         done = Ranges.of(self.claim.done + self.claim.merged) | self._unspread
         done |= trained if is_spread else NONE
@@ -164,11 +190,14 @@ class Account:
         )
 
     def grant_alone(self, request: DataRequest) -> Grant:
-        """Return an asynchronous site's next places, as the coordinator does not answer."""
+        """Choose the site's next data positions locally, while the coordinator is unreachable.
+
+        Positions of discarded steps come first. A synchronous site gets an empty grant.
+        """
         claim, division = self.claim, self.claim.division
         if not claim.is_asynchronous:
             return Grant()
-        self._lane = self._lane or self._own_lane(request)
+        self._lane = self._lane or self._fallback_grants(request)
         for epoch, places in division.by_epoch(self._lost):
             self._lost -= places
             if lost := places - division.dropped(epoch):
@@ -180,12 +209,12 @@ class Account:
         return grant
 
     def end_shards(self, beyond_ends: Ranges) -> None:
-        """Count the places of a stream at which no examples were found as done."""
+        """Mark the positions past the ends of a stream's shards as done: they hold no examples."""
         done, held = Ranges(self.claim.done) | beyond_ends, Ranges(self.claim.held) - beyond_ends
         self.claim = replace(self.claim, done=done.spans, held=held.spans)
 
     def grant_stream_alone(self, request: StreamRequest) -> StreamGrant:
-        """Return the site's next places of a stream, as the coordinator does not answer."""
+        """Choose the site's next positions in a stream locally, without the coordinator."""
         claim, among = self.claim, self._sites()
         taken = Ranges.of(claim.done + claim.merged + claim.held + self.answer.taken)
         grant = Dealer(request, taken, turn=(among.index(self._worker), len(among))).grant()
@@ -193,14 +222,16 @@ class Account:
         return grant
 
     def _sites(self) -> tuple[int, ...]:
+        """Return the sites last known to be training, or else the planned ones, and this site."""
         planned = range(len(self.claim.batching.sizes))
         return tuple(sorted({self._worker, *(self.answer.sites or planned)}))
 
-    def _own_lane(self, request: DataRequest) -> Iterator[Grant]:
-        """Yield the free places of the site's share of each round, among the sites last heard of.
+    def _fallback_grants(self, request: DataRequest) -> Iterator[Grant]:
+        """Yield grants from this site's fixed share of each round, for use without the coordinator.
 
-        Those of the next round come last in their epoch: the others may have been granted them
-        since, or may still reach the coordinator.
+        Shares are computed among the sites last known to be training, and omit positions that are
+        taken. The next round's positions come last in their epoch: other sites may have been
+        granted them since, or may still reach the coordinator.
         """
         claim, division, among = self.claim, self.claim.division, self._sites()
         taken = Ranges.of(claim.done + claim.merged + claim.held + self.answer.taken)
@@ -214,6 +245,6 @@ class Account:
                 stop = min(end, start + length)
                 if not free & division.due_by(stop) and start < ahead:
                     break
-                lane = share(division, self._worker, among, start, stop) & free
-                for part in lane.chunks((request.steps or 1) * request.size):
+                free_share = share(division, self._worker, among, start, stop) & free
+                for part in free_share.chunks((request.steps or 1) * request.size):
                     yield Grant(part.spans, stop)

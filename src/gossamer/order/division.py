@@ -1,4 +1,9 @@
-"""The division of each epoch into the sites' shards, and the step by which each place is due."""
+"""All sites must agree on who trains which examples and when, without communicating.
+
+A `Division` splits the positions of each epoch into one shard per planned site, and gives each
+position the global step by which it is due to be trained. It is computed from the dataset's size
+and the sites' batch sizes (`Batching`).
+"""
 
 from __future__ import annotations
 
@@ -12,14 +17,17 @@ from gossamer.order.ranges import NONE, Ranges, Spans
 
 @dataclass(frozen=True)
 class Batching:
-    """The dataset's size and the sites' batches, as the programs have declared them.
+    """The dataset's size and each site's batch size, as the training programs declared them.
 
     Args:
-        sizes: examples in one step of each planned site, over its ranks and accumulated batches.
-        least: examples that a step needs to leave no batch of any rank empty.
+        sizes: examples in one step of each planned site, over all its ranks and accumulated
+            batches.
+        least: the fewest examples in a step that leave no batch of any rank empty.
         drops_last: an epoch leaves out the examples that do not fill a step of all sites.
-        is_interleaved: the sites take turns in each step, so all pass the places in their order.
-        readers: a site's ranks and loader processes, as far as a stream's order depends on them.
+        is_interleaved: each step's consecutive examples are split among the sites, so all sites
+            move through the data in order. Otherwise each site has one contiguous shard per epoch.
+        readers: a site's numbers of ranks and loader processes, if a stream's order depends on
+            them.
     """
 
     examples: int
@@ -34,29 +42,31 @@ class Batching:
             raise ValueError(f"{self} has no step")
 
     def size_of(self, site: int) -> int:
-        """Return the examples in a site's step; newcomers count as the planned sites, in turn."""
+        """Return a site's examples per step; added sites cycle through the planned sites' sizes."""
         return self.sizes[site % len(self.sizes)]
 
     def steps_for(self, examples: int) -> int:
-        """Return the steps in which all sites together pass so many examples."""
+        """Return the number of steps that all sites together need for this many examples."""
         steps, rest = divmod(examples, sum(self.sizes))
         return steps + (rest > 0 and not self.drops_last)
 
     @cached_property
     def epoch_steps(self) -> int:
-        """The steps of a whole epoch."""
+        """The number of steps in a whole epoch."""
         return self.steps_for(self.examples)
 
 
 @dataclass(frozen=True)
 class Division:
-    """The shards of all epochs from `first_step` on.
+    """The assignment of each epoch's data positions to sites and global steps, from `first_step`.
 
     Args:
-        stride, block: the sites and the first one's step at the run's beginning; see `strided`.
-        rest: the places up to the end of `first_epoch` that were left at `first_step`.
-        skipped_steps: the steps whose data rollbacks had skipped by then.
-        version: of the rules by which loaders find a place's example; 0 in runs begun up to 0.6.0.
+        stride, block: the number of sites, and the first site's examples per step, when the run
+            began; see `strided`.
+        rest: the positions up to the end of `first_epoch` that were untrained at `first_step`.
+        skipped_steps: the number of steps whose data rollbacks had skipped by `first_step`.
+        version: of the rules by which loaders map positions to examples; 0 in runs begun up to
+            0.6.0.
     """
 
     batching: Batching
@@ -70,12 +80,12 @@ class Division:
 
     @classmethod
     def of(cls, batching: Batching) -> Division:
-        """Return the division of a new run."""
+        """Return the division of the data among the sites for a new run, starting at step 0."""
         sizes = batching.sizes
         return cls(batching, len(sizes), ((0, batching.examples),), block=sizes[0], version=1)
 
     def end_of(self, epoch: int) -> int:
-        """Return the step at which an epoch is over."""
+        """Return the global step at which an epoch is over."""
         if epoch < self.first_epoch:
             return self.first_step
         return self._first_end + (epoch - self.first_epoch) * self.batching.epoch_steps
@@ -85,18 +95,18 @@ class Division:
         return self.first_step + self.batching.steps_for(len(Ranges(self.rest)))
 
     def epoch_at(self, step: int) -> int:
-        """Return the epoch that a step belongs to."""
+        """Return the epoch that a global step belongs to."""
         beyond = step - self.end_of(self.first_epoch)
         return self.first_epoch + max(0, 1 + beyond // self.batching.epoch_steps)
 
     def step_after(self, count: int) -> int:
-        """Return the run's step when so many places are trained, whichever they are."""
+        """Return the global step that corresponds to `count` trained examples, over all sites."""
         epoch = max(self.first_epoch, count // self.batching.examples)
         before = (epoch + 1) * self.batching.examples - len(self._places(epoch))
         return self.end_of(epoch - 1) + max(0, count - before) // sum(self.batching.sizes)
 
     def by_epoch(self, places: Ranges) -> Iterator[tuple[int, Ranges]]:
-        """Yield each epoch that has some of these places, with them."""
+        """Split the data positions `places` by epoch, and yield (epoch, its positions)."""
         examples = self.batching.examples
 
         def cut() -> Iterator[tuple[int, int, int]]:
@@ -113,7 +123,7 @@ class Division:
             yield epoch, Ranges.of(span[1:] for span in spans)
 
     def dropped(self, epoch: int) -> Ranges:
-        """Return the places of an epoch that are in no shard, because of `drops_last`."""
+        """Return the data positions that `drops_last` leaves out of an epoch."""
         if not self.batching.drops_last:
             return NONE
         places = self._places(epoch)
@@ -121,13 +131,13 @@ class Division:
         return places.part(used, len(places))
 
     def shard(self, site: int, start: int, stop: int) -> Ranges:
-        """Return the places of a planned site for the steps of `range(start, stop)`."""
+        """Return the data positions assigned to a site for global steps `range(start, stop)`."""
         epochs = range(self.epoch_at(start), self.epoch_at(stop - 1) + 1)
         return Ranges.union(self._shard_in(epoch, site, start, stop) for epoch in epochs)
 
     @lru_cache(256)  # noqa: B019 (the ledger searches the same steps for each grant)
     def due_by(self, step: int) -> Ranges:
-        """Return the places of all sites for the steps before `step`."""
+        """Return the data positions that all sites together should have trained before `step`."""
         epoch = self.epoch_at(max(self.first_step, step - 1))
         earlier = Ranges.between(0, (epoch + 1) * self.batching.examples) - self._places(epoch)
         sites = range(len(self.batching.sizes))
@@ -136,12 +146,12 @@ class Division:
         return Ranges.union([earlier, *(self._shard_in(epoch, site, 0, step) for site in sites)])
 
     def again(self, batching: Batching, done: Ranges, step: int, *, rescales: bool) -> Division:
-        """Return a division of the places that are left, for other sites or batches.
+        """Return a new division of the data that is not `done`, for changed sites or batch sizes.
 
         Args:
-            step: the run's step.
-            rescales: the run's step becomes the one that it would be had these batches been used
-                from the beginning, as the program derives its schedule from `len(loader)`.
+            step: the current global step, at which the new division starts.
+            rescales: replace `step` with the step that the run would have reached with these batch
+                sizes from the start, as the program derives its schedule from `len(loader)`.
         """
         newest = max(0, done.spans[-1][1] - 1) if done.spans else 0
         epoch = newest // batching.examples
@@ -151,6 +161,7 @@ class Division:
         return replace(self, batching=batching, rest=rest.spans, first_step=step, first_epoch=epoch)
 
     def _places(self, epoch: int) -> Ranges:
+        """Return the data positions that this division distributes in an epoch."""
         if epoch <= self.first_epoch:
             return Ranges(self.rest) if epoch == self.first_epoch else NONE
         return Ranges.between(epoch * self.batching.examples, (epoch + 1) * self.batching.examples)
@@ -168,7 +179,7 @@ class Division:
 
     @lru_cache(256)  # noqa: B019 (each site's shard needs the same ones)
     def _passed(self, epoch: int, step: int) -> tuple[int, ...]:
-        """Return the number of each site's places in an epoch's steps before `step`."""
+        """Return, for each site, how many examples of an epoch it trains on before `step`."""
         count, sizes = len(self._places(epoch)), self.batching.sizes
         steps, total = self.batching.steps_for(count), sum(sizes)
         count = min(count, steps * total)
@@ -177,7 +188,7 @@ class Division:
         number = min(steps, max(0, step - self.end_of(epoch - 1)))
 
         def passed(site: int) -> int:
-            # The steps before the last one leave it enough examples, if they can spare them.
+            # Reserve `least` examples for each remaining step, if the shard is long enough.
             length = lengths[site] + (site < spare)
             reserved = (steps - number) * min(self.batching.least, length // max(1, steps))
             return min(number * sizes[site], length - reserved)

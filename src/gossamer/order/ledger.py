@@ -1,9 +1,14 @@
-"""The coordinator's side of the data order: it grants the places that no site has.
+"""When sites fail, join or differ in speed, someone must decide who trains the remaining data.
 
-A syncer that restarts keeps only the merges that a remaining site has received. So a site is told
-that places are done only once its own weights have their merge. After such a restart the ledger
-believes the remaining sites alone, and the places of lost merges are free again. So are those of
-merges that the run has gone on without, because the sites that have them were paused or had ended.
+The coordinator's `DataLedger` does. Each site sends it a `Claim`, which lists the data positions
+that the site holds and those that it knows to be trained (*done*). The ledger grants the positions
+that are in nobody's claim.
+
+A syncer that restarts keeps only the merges that a surviving site has received. So a site is told
+that positions are done only once its own weights include their merge. After such a restart the
+ledger trusts only the surviving sites, and frees the positions of lost merges. It also frees those
+of merges that the run has continued without, because the sites that have them were paused or had
+ended.
 """
 
 from __future__ import annotations
@@ -23,19 +28,20 @@ from gossamer.order.ranges import NONE, Ranges
 from gossamer.order.shares import share, sharers
 from gossamer.order.stream_places import Dealer
 
-_ROUNDS_KEPT = 3  # behind the slowest site; a run that resumes there still learns what was done
+_ROUNDS_KEPT = 3  # behind the slowest site, so a run that resumes there learns what was trained
 
 
 @dataclass(frozen=True)
 class Sites:
-    """The membership, as far as the ledger needs it.
+    """A snapshot of the run's workers and syncers, from which the coordinator assigns data.
 
     Args:
-        incarnations: of the workers that have a state or are receiving one.
-        running: those of them that have one.
-        present: those that take part in the claim's round.
-        members: returns the workers that a round was planned with, lost ones included.
-        syncers: peer id and incarnation of those that are up.
+        incarnations: by worker, the number that identifies its current join; only for workers that
+            have a training state or are receiving one.
+        running: the workers that have a training state.
+        present: the workers that take part in the round of the claim being answered.
+        members: returns the workers that a round was planned with, failed ones included.
+        syncers: the peer id and incarnation of each running syncer.
     """
 
     incarnations: Mapping[int, int]
@@ -47,12 +53,13 @@ class Sites:
 
 @dataclass(frozen=True)
 class _Done:
-    """The places that are done, by round, and the `Claim.versions` that have all of them."""
+    """The trained data positions by round, and the fragment versions whose weights include them."""
 
     by_round: Mapping[int, Ranges]
     versions: tuple[int, ...] = ()
 
     def with_claim(self, claim: Claim) -> _Done:
+        """Return a copy that includes the trained positions and fragment versions in a claim."""
         by_round = dict(self.by_round)
         for index, spans in (claim.round, claim.done), (claim.round + 1, claim.merged), claim.ahead:
             by_round[index] = by_round.get(index, NONE) | Ranges.of(spans)
@@ -60,15 +67,20 @@ class _Done:
         return _Done(by_round, tuple(newest))
 
     def is_received_by(self, claim: Claim) -> bool:
+        """Return whether the claiming site's weights include all these merges, or the run stops."""
         pairs = zip_longest(self.versions, claim.versions, fillvalue=0)
         return claim.stops or all(needed <= received for needed, received in pairs)
 
     def until(self, last: float = math.inf) -> Ranges:
+        """Return the data positions trained in all rounds up to and including `last`."""
         return Ranges.union(places for index, places in self.by_round.items() if index <= last)
 
 
 class DataLedger:
-    """The sites' newest claims. It is not stored, as the next claims rebuild it."""
+    """The coordinator's record of which data each site holds or has trained; it grants the rest.
+
+    It keeps each site's latest `Claim`, and is never saved, as the next claims rebuild it.
+    """
 
     def __init__(self) -> None:
         self._division: Division | None = None
@@ -77,15 +89,19 @@ class DataLedger:
         self._served: dict[int, int] = {}  # by worker: the step up to which it has had its share
         self._sent: dict[int, Ranges] = {}  # by worker: a grant that no claim has confirmed yet
         self._done = _Done({})
-        self._untold: dict[int, _Done] = {}  # by worker: held back until it has those merges
+        self._untold: dict[int, _Done] = {}  # by worker: withheld until it has those merges
         self._syncers: Sequence[tuple[int, int]] = ()
-        self._first: dict[int, Claim] = {}  # by worker: its first claim under these syncers
-        self._suspects = set[int]()  # the sites that may have merges which these syncers lack
-        self._lost = NONE  # the places of lost merges, until they are granted again
-        self._step = 0  # the run's; it stands still while lost places are trained again
+        self._first: dict[int, Claim] = {}  # by worker: its first claim since the syncers changed
+        self._suspects = set[int]()  # sites that may have merges which the current syncers lack
+        self._lost = NONE  # the positions of lost merges, until they are granted again
+        self._step = 0  # the global step; it stands still while lost positions are trained again
 
     def answer(self, worker: int, claim: Claim, sites: Sites) -> Answer:
-        """Enter a worker's claim, and grant its wish as far as places are free."""
+        """Record a worker's report of its data (`claim`), and reply with the run's data progress.
+
+        If the claim requests more data, the reply grants positions that no site holds or has
+        trained.
+        """
         if worker not in sites.incarnations:
             return Answer()
         self._forget_lost(sites)
@@ -98,7 +114,7 @@ class DataLedger:
         self._enter(worker, claim, sites)
         self._find_lost_merges()
         has_all = self._claims.keys() >= set(sites.running)
-        self._division = division = self._division or self._divided(claim, has_all=has_all)
+        self._division = division = self._division or self._division_for(claim, has_all=has_all)
         if division is None:
             return Answer()
         claims = self._claims.values()
@@ -106,7 +122,7 @@ class DataLedger:
         if claim.is_asynchronous:
             trained = Ranges.union([taken, *(Ranges(other.unmerged) for other in claims)])
             self._step = max(self._step, division.step_after(len(trained - cursors_in(trained))))
-        # The merges of a site that trains on outdate the unmerged steps of those that have ended.
+        # A merge by a site that still trains makes the finished sites' unmerged steps stale.
         outdates = bool(claim.merged and (claim.wish or claim.stream_wish))
         holders = [
             other for other in claims if not (outdates and other.has_ended) or other is claim
@@ -119,25 +135,27 @@ class DataLedger:
             taken |= Ranges(grant.places)
         stream_grant = None
         if has_all and claim.stream_wish is not None:
-            others = self._other_askers(worker, sites).values()
+            others = self._other_unfinished(worker, sites).values()
             reading = [slot for other in others for slot in other.reading]
             stream_grant = Dealer(claim.stream_wish, taken, reading).grant()
             self._claims[worker] = claim.holding_stream(stream_grant)
         self._lost -= Ranges.of(self._claims[worker].held)
-        # A grant may never arrive, so a site that goes on alone must not count on the others'.
+        # A grant may never arrive, so others' unconfirmed grants are not reported as taken.
         self._sent[worker] = Ranges(grant.places) if claim.is_asynchronous else NONE
-        unsure = Ranges.union(self._sent.get(site, NONE) for site in self._claims if site != worker)
-        told = self._tell(worker, claim)
-        done = told.until(claim.round)
-        merged = told.by_round[claim.round + 1] - done if claim.is_asynchronous else NONE
-        ahead = told.until() - done - merged if claim.is_asynchronous else NONE
-        will_be_asked_for = claim.is_asynchronous and self._other_askers(worker, sites)
+        unconfirmed = Ranges.union(
+            self._sent.get(site, NONE) for site in self._claims if site != worker
+        )
+        known_done = self._tell(worker, claim)
+        done = known_done.until(claim.round)
+        merged = known_done.by_round[claim.round + 1] - done if claim.is_asynchronous else NONE
+        ahead = known_done.until() - done - merged if claim.is_asynchronous else NONE
+        will_be_asked_for = claim.is_asynchronous and self._other_unfinished(worker, sites)
         return Answer(
             division=division,
             done=done.spans,
             merged=merged.spans,
-            ahead=(max(told.by_round), ahead.spans),
-            taken=(taken - unsure).spans,
+            ahead=(max(known_done.by_round), ahead.spans),
+            taken=(taken - unconfirmed).spans,
             grant=grant,
             stream_grant=stream_grant,
             overdue=0 if will_be_asked_for else len(self._free(claim, claim.step, taken, sites)),
@@ -147,14 +165,14 @@ class DataLedger:
             is_settled=has_all and all(other.round >= claim.round for other in claims),
         )
 
-    def _other_askers(self, worker: int, sites: Sites) -> dict[int, Claim]:
-        """Return the claims of the other sites that have yet to reach the run's end."""
+    def _other_unfinished(self, worker: int, sites: Sites) -> dict[int, Claim]:
+        """Return the claims of the other running sites that have not done their last step yet."""
         others = self._claims.keys() & {*sites.running} - {worker}
-        each = self._claims.items()
-        return {site: claim for site, claim in each if site in others and not claim.has_ended}
+        claims = self._claims.items()
+        return {site: claim for site, claim in claims if site in others and not claim.has_ended}
 
     def _tell(self, worker: int, claim: Claim) -> _Done:
-        """Return the places that are done, as far as a site's weights are known to have them."""
+        """Return the trained positions to report to a site: only those that its weights include."""
         for done in self._done, self._untold.setdefault(worker, self._done):
             if done.is_received_by(claim):
                 self._untold[worker] = self._done
@@ -162,7 +180,7 @@ class DataLedger:
         return _Done({}).with_claim(claim)
 
     def _forget_lost(self, sites: Sites) -> None:
-        """Forget the claims of lost sites, and the merges that may be lost with a syncer."""
+        """Drop the claims of failed sites, and the merges that a failed syncer may have lost."""
         if may_lack_merges := sites.syncers != self._syncers:
             self._syncers = sites.syncers
             self._first, self._suspects = dict(self._claims), {*sites.running, *self._claims}
@@ -180,7 +198,10 @@ class DataLedger:
             self._done, self._untold = reduce(_Done.with_claim, claims, _Done({})), {}
 
     def _find_lost_merges(self) -> None:
-        """Free the places of a site's merges if only sites that lacked them have merged since."""
+        """Free the data positions of merges that the run has lost, so that they are trained again.
+
+        A site's merges are lost if only sites that lacked them have merged since.
+        """
         for site in sorted(self._suspects & self._claims.keys()):
             held = _Done({}).with_claim(self._first[site])
             ahead = [
@@ -195,21 +216,23 @@ class DataLedger:
                 self._lost |= held.until() - reduce(_Done.with_claim, ahead, _Done({})).until()
                 self._suspects.remove(site)
 
-    def _has_slept(self, claim: Claim) -> bool:
-        """Return whether a site's first claim lacks most of the merges that this ledger has seen.
+    def _has_missed_merges(self, claim: Claim) -> bool:
+        """Return whether a site has been paused, and missed most merges that this ledger has seen.
 
-        A site that only reaches a new coordinator late has received those merges meanwhile.
+        `claim` is the site's first. A site that is merely late to reach a new coordinator has
+        received those merges meanwhile.
         """
         oldest = min((sum(first.versions) for first in self._first.values()), default=math.inf)
         return oldest < sum(claim.versions) < (oldest + sum(self._done.versions)) / 2
 
     def _enter(self, worker: int, claim: Claim, sites: Sites) -> None:
-        if not self._claims:  # the run begins again, without what was trained after this state
+        """Store a worker's claim, and add its trained positions to the record by round."""
+        if not self._claims:  # the run restarts: forget what was trained after this claim's state
             last = claim.round if claim.division == self._division else -1
             kept = {index: done for index, done in self._done.by_round.items() if index <= last}
             self._done = _Done(kept, self._done.versions if last >= 0 else ())
             self._untold, self._division, self._step, self._lost = {}, None, 0, NONE
-        if worker not in self._claims and not self._has_slept(claim):
+        if worker not in self._claims and not self._has_missed_merges(claim):
             self._suspects.discard(worker)
         self._claims[worker] = claim
         self._incarnations[worker] = sites.incarnations[worker]
@@ -220,8 +243,12 @@ class DataLedger:
         recent = {index: places for index, places in done.by_round.items() if index > oldest}
         self._done = replace(done, by_round=recent | {oldest: done.until(oldest)})
 
-    def _divided(self, claim: Claim, *, has_all: bool) -> Division | None:
-        """Return the run's division; None if it changes, and some sites' accounts are missing."""
+    def _division_for(self, claim: Claim, *, has_all: bool) -> Division | None:
+        """Return the division of the data among the sites for a run that starts or resumes.
+
+        Changed batch sizes or skipped data need a new division. The result is then None until all
+        sites have sent a claim (`has_all`).
+        """
         old = claim.division
         skipped = claim.skipped_steps - old.skipped_steps
         if old.batching == claim.batching and not skipped:
@@ -236,7 +263,10 @@ class DataLedger:
         return replace(new, skipped_steps=claim.skipped_steps)
 
     def _free(self, claim: Claim, until: int, taken: Ranges, sites: Sites) -> Ranges:
-        """Return the places that are due by a step, and that no site has or will train."""
+        """Return the data positions due by step `until` that are neither taken nor reserved.
+
+        A synchronous site's own share of each round is reserved for it.
+        """
         division = self._division
         assert division is not None
         free = division.due_by(until) - taken - division.dropped(division.epoch_at(until - 1) - 1)
@@ -251,6 +281,7 @@ class DataLedger:
         return free
 
     def _grant(self, worker: int, request: DataRequest, taken: Ranges, sites: Sites) -> Grant:
+        """Choose the free data positions with which to answer a worker's request for data."""
         claim, division = self._claims[worker], self._division
         assert division is not None
 
@@ -262,9 +293,11 @@ class DataLedger:
             takers = 1 + sum(self._served.get(site, 0) < request.until for site in able)
             steps = -(-len(free) // (request.size * takers)) if worker in able else 0
             return Grant(free.part(0, steps * request.size).spans, request.until)
-        # Programs act in certain epochs, so a step of each is kept for every site that counts them.
+        # Programs act in given epochs, so each site that counts epochs keeps a step of every one.
         others = (
-            self._other_askers(worker, sites) if claim.is_asynchronous and claim.rescales else {}
+            self._other_unfinished(worker, sites)
+            if claim.is_asynchronous and claim.rescales
+            else {}
         )
         for epoch, places in division.by_epoch(free):
             left = places - division.dropped(epoch)
@@ -276,12 +309,12 @@ class DataLedger:
             spare = (len(left) - kept) // request.size if kept else request.steps
             steps = min(request.steps, max(spare, int(claim.epoch < epoch)))
             if left and steps:
-                return _earliest(division, epoch, left, steps * request.size)
+                return _grant_earliest(division, epoch, left, steps * request.size)
         return Grant()
 
 
-def _earliest(division: Division, epoch: int, free: Ranges, count: int) -> Grant:
-    """Return so many of an epoch's free places, in a way that all shards advance together."""
+def _grant_earliest(division: Division, epoch: int, free: Ranges, count: int) -> Grant:
+    """Grant the `count` free positions of an epoch that are due first, so shards advance evenly."""
     due = bisect_left(
         range(division.end_of(epoch)),
         min(count, len(free)),

@@ -1,4 +1,8 @@
-"""The messages between a site's account and the coordinator's ledger."""
+"""Sites and the coordinator must agree on who trains which data, even if the coordinator restarts.
+
+So each site sends its whole record of the data as a `Claim`, optionally with a `DataRequest` for
+more. The coordinator's ledger replies with an `Answer`, which may contain a `Grant`.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,13 @@ from gossamer.order.stream_places import StreamGrant, StreamRequest
 
 @dataclass(frozen=True)
 class DataRequest:
-    """A site's request for places that are due by the step `until`.
+    """A site's request for more data: positions due to be trained by the global step `until`.
 
     Args:
         size: examples in one of the site's steps.
-        steps: how many it wants; None: an even share, beside the sites that have yet to ask.
-        steps_max: up to which `steps` may be raised, if they would last too short a time.
+        steps: how many steps' worth of data the site wants. None: an even share of the free data,
+            counting the sites that have yet to ask.
+        steps_max: the limit to which `steps` may be raised if a grant would be used up too quickly.
     """
 
     until: int
@@ -28,7 +33,7 @@ class DataRequest:
 
 @dataclass(frozen=True)
 class Grant:
-    """Places for a site to train, which are due by the step `due`."""
+    """Data positions assigned to a site, which are due to be trained by the global step `due`."""
 
     places: Spans = ()
     due: int = 0
@@ -36,24 +41,29 @@ class Grant:
 
 @dataclass(frozen=True, kw_only=True)
 class Claim:
-    """A site's whole account, so that a coordinator can lose its ledger at any time.
+    """A site's report to the coordinator of the data positions that it holds or knows as trained.
+
+    Each report is complete, so a restarted coordinator can rebuild its ledger from the next ones.
 
     Args:
-        division: the one that the site's state was trained with.
-        batching, skipped_steps, rescales: what a run that begins again is divided for.
-        round, step: of the site's last boundary. Its own share is reserved for it from there on.
-        inner_steps, last_step: the steps of a round and of the run; 0 until the site has entered.
-        done: the places that it knows to be trained, by any site, up to that round.
-        merged: those that it knows to be merged in the round after, which a rollback undoes.
-        ahead: a later round, and the places that faster sites have merged up to it. It only keeps
-            them for the next coordinator, as those sites may be gone by then.
-        versions: of the fragments of a learner's weights. It is only told of the merges in them.
-        stops: the whole run stops, and the syncers save all merges, so it is told of all.
-        held: the places that it was granted, and that are neither.
-        unmerged: those of them that it has trained.
-        epoch: the newest of which it was granted places.
-        is_behind: its method has skipped steps in that round, so it wants no others' places.
-        reading: the slots of a stream that its readers have open.
+        division: the division of the data with which the site's state was trained.
+        batching, skipped_steps, rescales: the inputs for a new division, if the run restarts.
+        round, step: the completed rounds and the global step at the end of the site's last round.
+            From there on, its own share of the data is reserved for it.
+        inner_steps, last_step: the steps of a round and of the run; 0 until the site has joined.
+        done: the positions known to be trained, by any site, up to `round`.
+        merged: the positions known to be merged in the following round, which a rollback undoes.
+        ahead: a later round, and the positions that faster sites have merged up to it. The site
+            only stores them for a restarted coordinator, as those sites may be gone by then.
+        versions: the version of each fragment (part) of a learner's weights. The site is told only
+            of merges that these versions include.
+        stops: the whole run stops and the syncers save all merges, so the site is told of all.
+        held: the positions granted to the site that are neither done nor merged.
+        unmerged: the held positions that the site has already trained on.
+        epoch: the latest epoch of which the site was granted positions.
+        is_behind: the site skipped steps in its last round, so it wants no data of other sites.
+        wish, stream_wish: a request for more data, from a dataset or from a stream.
+        reading: the slots (shards, numbered over all passes) that its stream readers have open.
     """
 
     division: Division
@@ -80,18 +90,18 @@ class Claim:
 
     @property
     def has_ended(self) -> bool:
-        """Return whether the site has passed a boundary after its last step."""
+        """Return whether the site has completed the round that contains the run's last step."""
         return 0 < self.last_step <= self.step
 
     def holding(self, grant: Grant) -> Claim:
-        """Return the claim of a site that has received a grant."""
+        """Return a copy of this claim with the granted data positions added to those it holds."""
         if not grant.places:
             return self
         epoch = max(self.epoch, self.division.epoch_at(grant.due - 1))
         return replace(self, held=Ranges.of(self.held + grant.places).spans, epoch=epoch)
 
     def holding_stream(self, grant: StreamGrant | None) -> Claim:
-        """Return the claim of a site that has received places of a stream."""
+        """Return a copy of this claim with the granted stream positions added to those it holds."""
         if grant is None:
             return self
         return replace(
@@ -101,18 +111,18 @@ class Claim:
 
 @dataclass(frozen=True, kw_only=True)
 class Answer:
-    """The ledger's answer to a claim.
+    """The coordinator's reply to a site's data `Claim`: the run's data progress, and new grants.
 
     Args:
-        division: the run's; None until it is decided.
+        division: the run's division of the data among the sites; None until it is decided.
         done, merged: as in `Claim`, for the claim's round.
         ahead: as in `Claim`.
-        taken: the places that are done in any round, or that a site is known to hold.
-        overdue: the number of places that were due by the claim's step, and that nobody has.
-        step: the run's, from the examples that all asynchronous sites have trained.
-        sites: those that train.
-        has_all: every site that trains has sent a claim; nothing is granted before.
-        is_settled: they have all completed the claim's round.
+        taken: the positions that were trained in any round, or that a site is known to hold.
+        overdue: the number of positions due by the claim's step that no site holds or has trained.
+        step: the global step, derived from the examples that all asynchronous sites have trained.
+        sites: the sites that are training.
+        has_all: every training site has sent a claim; nothing is granted before that.
+        is_settled: all of those sites have completed the claim's round.
     """
 
     division: Division | None = None

@@ -1,4 +1,7 @@
-"""The example at each place of the data order, computed without a table."""
+"""All sites need the same order of examples, without storing a table as large as the dataset.
+
+These functions compute the dataset index for any position in the order, shuffled or not.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,10 @@ _ROUNDS = 6  # of the Feistel network; with four, small datasets have too few di
 
 
 def shuffled(place: int, examples: int, seed: int) -> int:
-    """Return the index at a place, by a pseudo-random permutation of each epoch.
+    """Return the dataset index at position `place` of an order that is reshuffled in each epoch.
 
-    A Feistel network permutes the next power of four, and is applied until the index is in range.
+    The permutation is a Feistel network over the next power of four, applied repeatedly until the
+    index is in range.
     """
     epoch, index = divmod(place, examples)
     bits = max(2, ((examples - 1).bit_length() + 1) // 2)
@@ -26,10 +30,11 @@ def shuffled(place: int, examples: int, seed: int) -> int:
 
 
 def strided(place: int, examples: int, stride: int, block: int = 1) -> int:
-    """Return the index at a place, such that shard j of `stride` equal ones is `[j::stride]`.
+    """Return the dataset index at position `place` of an unshuffled order.
 
-    The sites then pass through an unshuffled dataset together, as the ranks of DDP do. They take
-    turns after `block` indices, so that a sampler's batches can stay together.
+    Shard j of `stride` equal, contiguous shards maps to `dataset[j::stride]`, so the sites pass
+    through the dataset together, as the ranks of DDP do. The shards alternate after `block`
+    indices, so that a sampler's batches can stay together.
     """
     place %= examples
     length, num_longer = divmod(examples, stride)

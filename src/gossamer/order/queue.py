@@ -1,6 +1,7 @@
-"""A site's next steps with their places, and the run's step that follows from them.
+"""A site's loader must know its next batches, though its share of the data changes during a run.
 
-All ranks of a site have equal queues, as `ask` gives them the same grants.
+A queue holds the data positions of the site's next steps, and derives the run's global step from
+them. All ranks of a site have equal queues, as the `ask` callback gives them the same grants.
 """
 
 from __future__ import annotations
@@ -18,13 +19,13 @@ from gossamer.order.shares import share, sharers
 from gossamer.order.stream_places import StreamSupply
 
 GRANT_STEPS_MAX = 16  # more would keep the others waiting for a slow site at the end
-_PARTS_LEAST = 32  # into which grants that are raised for their time cut the rest of a run
-SLACK_LEAST = 4  # steps by which a site may differ from the run's count
+_PARTS_LEAST = 32  # an enlarged grant is at most 1/32 of the run's remaining steps
+SLACK_LEAST = 4  # steps by which a site's count may always differ from the global step
 
 
 @dataclass(eq=False)
 class QueuedStep:
-    """The places of one of the site's steps, which is to be done by the run's step `due`."""
+    """The data positions for one training step of a site, to be done by the global step `due`."""
 
     places: Ranges
     epoch: int
@@ -34,16 +35,17 @@ class QueuedStep:
 
 @dataclass(frozen=True, kw_only=True)
 class QueueSettings:
-    """The site and the run that a queue is for.
+    """The settings of a site's queue of training steps: its data, batch size and range of steps.
 
     Args:
         size: examples in one of the site's steps.
-        step: the run's step at a boundary, from which the queue begins.
-        last_step: the run's step at its end.
-        prefetched: steps that the site's loader prepares ahead.
-        read: the position of the site's `Cursor`, if it `has_cursor`; with a stream of shards, the
-            examples that a rollback has yet to skip.
-        keeps_steps: the method needs each of a round's steps, so newcomers make batches smaller.
+        step: the global step at which the queue begins, between two rounds.
+        last_step: the global step at the run's end.
+        prefetched: the number of steps that the site's loader prepares ahead.
+        read: the examples that the site has read, if it `has_cursor` (reads data of its own); with
+            a sharded stream, the examples that a rollback has yet to skip.
+        keeps_steps: the method needs all of a round's steps, so added sites make the batches
+            smaller instead of the steps fewer.
     """
 
     division: Division
@@ -55,24 +57,28 @@ class QueueSettings:
     prefetched: int = 0
     read: int = 0
     has_cursor: bool = False
-    shards: int = 0  # of a stream that the run hands out
+    shards: int = 0  # the number of shards, if the coordinator distributes a stream
     keeps_steps: bool = False
 
 
 class StepQueue:
-    """The queue of a synchronous site: its shard, and in each round a share of what is overdue.
+    """A synchronous site's next training steps, each with the positions of its data.
 
-    The steps up to the end of a round or an epoch are a *stretch*. The run's step advances evenly
-    over a stretch, by one for each of the site's steps unless places were added or dealt out.
+    The queue holds the site's own shard, and in each round a share of the overdue data that other
+    sites have left. The steps up to the end of a round or an epoch are a *stretch*. The run's
+    global step advances evenly over a stretch: by one per local step, unless data was added or
+    given away.
 
     Attributes:
-        step: the run's step, of which the site's next step is a part.
-        num_drawn: the first queued steps, of which the loop has batches; they keep their order.
-        read: the cursor's position after the counted steps; the loader advances it.
-        trained, skipped: the places since the last `end_round`.
-        done: the places of an interleaved order that are known to be in the model.
-        sharers: of the present round; later rounds are queued as if they had the same.
-        supply: of a stream's places, which the loader adds to `trained`.
+        step: the global step to which the site's next step belongs.
+        num_drawn: how many queued steps the training loop has fetched batches for; these are never
+            reordered.
+        read: the examples of the site's own data read in the counted steps; the loader advances it.
+        trained, skipped: the positions trained and skipped since the last `end_round`.
+        done: with an interleaved order, the positions known to be in the model.
+        sharers: the sites that split the current round's data, if some were added; later rounds are
+            queued as if they had the same.
+        supply: the source of a stream's positions, which the loader adds to `trained`.
     """
 
     supply: StreamSupply | None = None
@@ -97,18 +103,18 @@ class StepQueue:
 
     @property
     def stride(self) -> float:
-        """Return the run's steps for each of a synchronous site's, in the present stretch."""
+        """Return how many global steps one step of this synchronous site currently counts for."""
         head = self.peek(0)
         return 1.0 if head is None else (head.due - float(self._exact)) / self._count_to(head.due)
 
     def peek(self, index: int) -> QueuedStep | None:
-        """Return a queued step, without asking anybody; None if it is not known."""
+        """Return the upcoming step at `index`, or None if unknown; the coordinator is not asked."""
         while index >= len(self._queued) and self._queue_shard():
             pass
         return self._queued[index] if index < len(self._queued) else None
 
     def begin_round(self, members: Sequence[int]) -> None:
-        """Queue the site's share again, if the round's members change it."""
+        """Rebuild the queue if the new round's `members` change this site's share of the data."""
         among = sharers(self.settings.division.batching, members)
         if among == self.sharers:
             return
@@ -133,14 +139,14 @@ class StepQueue:
         self._queued = drawn + sorted(new + granted, key=lambda queued: queued.due)
 
     def prepare(self) -> None:
-        """Ask for places before a step, if it begins a stretch."""
+        """Ask the coordinator for overdue data, if the next step begins a round or epoch."""
         head = self.peek(0)
         if head is not None and head.due > self._opened_to:
             self._opened_to = head.due
             self._add(head, None)
 
     def top_up(self, index: int) -> None:
-        """Ask for what is left of an epoch, if the queued step `index` would be its last."""
+        """Request an epoch's leftover data, if queued step `index` would be the epoch's last."""
         queued, after = self._queued[index], self.peek(index + 1)
         is_last = (
             after is None or after.epoch > queued.epoch
@@ -149,7 +155,7 @@ class StepQueue:
             self._closed_epoch = queued.epoch
 
     def advance(self) -> None:
-        """Count the first queued step as trained."""
+        """Mark the first queued step as trained, remove it, and advance the global step."""
         self.top_up(0)
         due = self._queued[0].due
         self._exact += (due - self._exact) / self._count_to(due)
@@ -159,7 +165,11 @@ class StepQueue:
         self.step = math.floor(self._exact)
 
     def skip_to(self, step: int) -> None:
-        """Give up the steps before a boundary, as the method does for a straggler."""
+        """Jump to the global step `step`, and record the data of the steps before it as skipped.
+
+        A method does this to let a straggler end its round early. Batches that the training loop
+        has already fetched stay queued.
+        """
         step = min(step, self.settings.last_step)
         if step <= self.step:
             return
@@ -173,7 +183,7 @@ class StepQueue:
         self.step, self._exact = step, Fraction(step)
 
     def end_round(self) -> tuple[Ranges, Ranges]:
-        """Return the places that were trained and skipped in a round, and forget them."""
+        """Return the data positions trained and skipped since the last call, and reset them."""
         places = self.trained, self.skipped
         self.trained = self.skipped = NONE
         return places
@@ -185,15 +195,17 @@ class StepQueue:
         del self._queued[0]
 
     def _count_to(self, due: int) -> int:
+        """Return the number of queued steps that are due by the global step `due`."""
         return bisect_right(self._queued, due, key=lambda queued: queued.due)
 
     def _stretch_end(self, step: int) -> int:
+        """Return the global step of the first end of a round, epoch or the run after `step`."""
         run, division = self.settings, self.settings.division
         round_end = step + run.inner_steps - (step - run.step) % run.inner_steps
         return min(round_end, division.end_of(division.epoch_at(step)), run.last_step)
 
     def _queue_shard(self) -> bool:
-        """Queue the site's own places of one more stretch; return False after the last."""
+        """Queue the site's own data up to the next round or epoch end; False at the run's end."""
         run, division, start = self.settings, self.settings.division, self._queued_to
         self._queued_to = due = self._stretch_end(start)
         epoch = division.epoch_at(start)
@@ -204,10 +216,13 @@ class StepQueue:
         return due > start
 
     def _own_steps(self, start: int, due: int) -> list[Ranges]:
-        """Return the site's places of a stretch, in as many parts as it needs steps at least."""
+        """Return the site's data positions for the global steps `range(start, due)`, in parts.
+
+        Each part takes at least one step. The caller splits parts that exceed the batch size.
+        """
         run, division = self.settings, self.settings.division
         if not self.sharers or start == due:
-            site = run.site % len(division.batching.sizes)  # a newcomer's only count its steps
+            site = run.site % len(division.batching.sizes)  # for an added site, only to count steps
             return [division.shard(site, step, step + 1) for step in range(start, due)]
         places = share(division, run.site, self.sharers, start, due)
         count, parts = len(places), 1
@@ -216,7 +231,10 @@ class StepQueue:
         return [places.part(count * n // parts, count * (n + 1) // parts) for n in range(parts)]
 
     def _add(self, beside: QueuedStep, steps: int | None) -> bool:
-        """Ask for overdue places, and queue them in the stretch of a step; return if any came."""
+        """Ask the coordinator for overdue data, and queue it with the same due step as `beside`.
+
+        Returns whether any data was granted.
+        """
         size = self.settings.size
         parts = Ranges.of(self._ask(DataRequest(beside.due, size, steps)).places).chunks(size)
         at = max(self.num_drawn, self._count_to(beside.due))
@@ -226,12 +244,14 @@ class StepQueue:
 
 
 class AsynchronousQueue(StepQueue):
-    """The queue of a site that asks for all of its places, and keeps near the run's step.
+    """An asynchronous site's next training steps, whose data all comes from the coordinator.
 
-    Its epoch rises by at most one in a step, from that of its state on.
+    The site's step count stays near the run's global step. Its epoch starts from that of the loaded
+    state, and rises by at most one per step.
 
     Attributes:
-        run_step: see `Account.run_step`; it is counted on until it is set again.
+        run_step: the estimated global step (`Account.run_step`); each local step adds one until it
+            is set again.
     """
 
     def __init__(self, settings: QueueSettings, ask: Callable[[DataRequest], Grant]) -> None:
@@ -258,14 +278,14 @@ class AsynchronousQueue(StepQueue):
         self._pop()
         self.run_step += 1
         self._fill(self.num_drawn)
-        # Programs act at certain steps, so none is left out or repeated for a mere jitter, and the
-        # site's last step is the run's last.
+        # Programs act at given steps, so jitter must not skip or repeat a step number, and the
+        # site's last step must be the run's last.
         exact, slack, last = self.run_step, self._slack, self.settings.last_step
         near = min(max(self.step + 1, exact - slack), exact + slack, last - 2)
         self.step = max(self.step, near if self._queued[1:] else last - len(self._queued))
 
     def skip_to(self, step: int) -> None:
-        """Go on to the run's step at an entry, or back from the end for places that were lost."""
+        """Move forward to global step `step`; a finished site may go back, to redo lost data."""
         if step > self.step or self.is_over:
             self.step = min(step, self.settings.last_step)
 
@@ -273,14 +293,14 @@ class AsynchronousQueue(StepQueue):
         return False
 
     def _fill(self, beyond: int) -> None:
-        """Ask for places, until the loader has enough after the first `beyond` queued steps."""
+        """Request data until the loader can prefetch past the first `beyond` queued steps."""
         run = self.settings
         most = max(1, run.division.batching.epoch_steps // 3)  # so that sites share a short epoch
         steps, steps_max = (
             min(most, self._grant_steps),
             min(most, (run.last_step - self.step) // _PARTS_LEAST),
         )
-        # Once nothing was left, only a lost site frees places: that is asked before the end.
+        # After an empty grant only a site's failure frees data, so ask again just before the end.
         while len(self._queued) < beyond + (2 + run.prefetched if self._has_more else 1):
             grant = self._ask(DataRequest(run.last_step, run.size, steps, steps_max))
             self._has_more = bool(grant.places)
@@ -288,7 +308,7 @@ class AsynchronousQueue(StepQueue):
                 self._end_in_last_epoch()
                 return
             parts = Ranges.of(grant.places).chunks(run.size)
-            # The others' steps are known about as late as a grant lasts.
+            # News of the other sites' steps lags by about the length of one grant.
             self._slack = max(
                 SLACK_LEAST, min(max(steps, len(parts)), run.last_step // _PARTS_LEAST)
             )
@@ -298,7 +318,7 @@ class AsynchronousQueue(StepQueue):
                 self._queued.append(QueuedStep(part, self._epoch, grant.due))
 
     def _end_in_last_epoch(self) -> None:
-        """Count the site's last step to the run's last epoch, after which programs save."""
+        """Assign the site's last queued step to the run's last epoch, after which programs save."""
         last = self.settings.division.epoch_at(self.settings.last_step - 1)
         if self._epoch < last and len(self._queued) > self.num_drawn:
             self._epoch = last

@@ -1,4 +1,7 @@
-"""Sets of integers, stored as ranges."""
+"""Sets of data positions can be as large as a dataset, and travel in messages and checkpoints.
+
+`Ranges` stores a set of integers as sorted intervals, so its size depends only on the gaps.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,13 @@ Spans = tuple[tuple[int, int], ...]
 
 @dataclass(frozen=True)
 class Ranges:
-    """A set of integers; `spans` are (start, stop), ascending and with gaps between them."""
+    """An immutable set of integers, stored as sorted, separate half-open (start, stop) `spans`."""
 
     spans: Spans = ()
 
     @classmethod
     def of(cls, spans: Iterable[Sequence[int]]) -> Ranges:
-        """Return the union of spans in any order."""
+        """Return the set covered by (start, stop) intervals, which may overlap or be unsorted."""
         merged: list[tuple[int, int]] = []
         for start, stop in sorted((start, stop) for start, stop in spans if start < stop):
             if merged and start <= merged[-1][1]:
@@ -40,7 +43,7 @@ class Ranges:
         return sum(stop - start for start, stop in self.spans)
 
     def __bool__(self) -> bool:
-        return bool(self.spans)  # `len` overflows with a stream's places
+        return bool(self.spans)  # `len` overflows with a stream's positions
 
     def __iter__(self) -> Iterator[int]:
         return itertools.chain.from_iterable(itertools.starmap(range, self.spans))
@@ -65,7 +68,7 @@ class Ranges:
         return self - (self - other)
 
     def part(self, first: int, end: int) -> Ranges:
-        """Return the members that `sorted(self)[first:end]` has."""
+        """Return the subset `sorted(self)[first:end]`."""
         kept, passed = [], 0
         for start, stop in self.spans:
             kept.append((start + max(0, first - passed), min(stop, start + end - passed)))
@@ -73,7 +76,7 @@ class Ranges:
         return Ranges.of(kept)
 
     def chunks(self, size: int) -> list[Ranges]:
-        """Return the members in parts of `size`, in order; the last may be smaller."""
+        """Split the set, in ascending order, into subsets of `size`; the last may be smaller."""
         return [self.part(first, first + size) for first in range(0, len(self), size)]
 
 

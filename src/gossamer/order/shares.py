@@ -1,8 +1,9 @@
-"""The shares of a round's members, once sites beyond the planned ones take part.
+"""Sites that join beyond the planned number have no shard, so each round's data is split again.
 
-Shares are a function of the division and the round's members, so they need no coordinator and are
-in no checkpoint. A planned site keeps the beginning of its shard, which its loader may have read
-ahead. The ends of the shards, and the shards of absent sites, are dealt out.
+A site's *share* of a round is computed from the division and the round's members, so shares need no
+coordinator and are in no checkpoint. A planned site keeps the beginning of its shard, which its
+loader may have prefetched. The ends of the shards, and the shards of absent sites, are
+redistributed.
 """
 
 from __future__ import annotations
@@ -15,27 +16,34 @@ from gossamer.order.ranges import NONE, Ranges
 
 
 def sharers(batching: Batching, members: Sequence[int]) -> tuple[int, ...]:
-    """Return a round's members if one of them has no shard; otherwise none."""
+    """Return the sites among which a round's data must be split again; empty if it need not be.
+
+    These are all `members`, if any of them joined beyond the planned sites and so has no shard.
+    """
     return tuple(sorted(members)) if max(members, default=0) >= len(batching.sizes) else ()
 
 
 def share(division: Division, site: int, among: tuple[int, ...], start: int, stop: int) -> Ranges:
-    """Return a site's places for the steps of a round; `among` are the round's `sharers`."""
+    """Return the data positions that a site trains on in the global steps `range(start, stop)`.
+
+    The data is split among the sites `among` (see `sharers`). If that is empty, the site gets its
+    planned shard.
+    """
     if not among:
         return division.shard(site, start, stop) if site < len(division.batching.sizes) else NONE
     places = NONE
     while start < stop:
         end = min(stop, division.end_of(division.epoch_at(start)))
-        places |= _dealt(division, among, start, end).get(site, NONE)
+        places |= _shares_by_site(division, among, start, end).get(site, NONE)
         start = end
     return places
 
 
 @lru_cache(32)  # the ledger needs the same ones for each site and claim
-def _dealt(
+def _shares_by_site(
     division: Division, among: tuple[int, ...], start: int, stop: int
 ) -> Mapping[int, Ranges]:
-    """Return each site's places for some steps of one epoch."""
+    """Split the data of steps `range(start, stop)` of one epoch among the sites `among`."""
     batching = division.batching
     shards = {site: division.shard(site, start, stop) for site in range(len(batching.sizes))}
     whole = Ranges.union(shards.values())
@@ -50,7 +58,11 @@ def _dealt(
 
 
 def _counts(examples: int, sizes: Sequence[int]) -> list[int]:
-    """Return each site's examples: whole batches, unless there are too few for one at each site."""
+    """Split a number of examples among sites with these batch sizes, and return each site's count.
+
+    The counts are whole batches as far as possible, unless there are too few examples for one batch
+    at each site.
+    """
     steps = examples // sum(sizes)
     counts = [steps * size or examples * size // sum(sizes) for size in sizes]
     left = examples - sum(counts)
