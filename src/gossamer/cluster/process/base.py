@@ -1,7 +1,8 @@
-"""The base of worker and syncer processes: a transport, and a connection to the coordinator.
+"""Workers and syncers both have to join a run, stay in touch with its coordinator, and leave.
 
-A process asks which run there is, listens, and takes part in it (`gossamer.runtime.participant`).
-Meanwhile it follows the coordinator's views, and reports several times in each deadline. Network,
+Their base class `Process` asks the coordinator for the run, opens a transport to its peers, and
+takes part (`gossamer.runtime.participant`). Meanwhile it follows the coordinator's *views*
+(snapshots of the membership), and reports its progress several times per failure timeout. Network,
 control and method code share one asyncio loop; training runs in a thread.
 """
 
@@ -78,11 +79,11 @@ Events = Callable[[str, dict[str, Any]], None]
 _log = logging.getLogger(__name__)
 R = TypeVar("R")
 
-RESTART_S = 60.0  # long enough for a coordinator that is started again by a program
-EVENTS_EVERY_S = 0.25  # a process that is killed takes the newer ones with it
+RESTART_S = 60.0  # long enough for a supervisor to restart the coordinator
+EVENTS_EVERY_S = 0.25  # short, as a killed process loses the events that it has not sent
 SMALL_PAYLOAD_BYTES = 64 * 2**20  # predictions and reports are below this
 CHUNKS_UNTAKEN, UNTAKEN_LEAST = 3, 16 * 2**20
-LONG_VECTOR = 1 << 20  # parameters; arithmetic on fewer takes less time than another thread
+LONG_VECTOR = 1 << 20  # parameters; with fewer, a thread costs more than the arithmetic
 
 
 def silent(kind: str, fields: dict[str, Any]) -> None:
@@ -90,33 +91,33 @@ def silent(kind: str, fields: dict[str, Any]) -> None:
 
 
 class Process(Participant):
-    """One process of a run from joining to the end.
+    """The base class of worker and syncer processes, which takes one from joining a run to exit.
 
     Args:
-        job: what is run; must equal the coordinator's.
+        job: the training job; must equal the coordinator's.
         events: called with each event, as (kind, fields).
     """
 
     finished: ClassVar[str]  # the reason that the coordinator is given at the end
 
-    index: int  # among those of its role
+    index: int  # among the workers, or among the syncers
     run_id: str
-    summary: dict[str, Any] | None = None  # once its results are written
-    stop_reason = "stopped by its program"  # that the coordinator is given after a cancellation
-    show_progress: Callable[[str], None] | None = None  # takes the lines for its console
-    root: Path | None = None  # its folder, where it writes
-    _runs_home: Path | None = None  # where that is, as its user gave it: with "{run}"
-    _copies: UrlCopy | None = None  # of that folder, where it has a URL
-    _checkpoints: Checkpoints | None = None  # in that folder
-    _keeper: Keeper | None = None  # of those that a rollback can go to
-    _tape: Tape | None = None  # in that folder
-    _journal: Journal | None = None  # in that folder
-    _entered: Entry  # the coordinator's newest decision on how it gets its state
+    summary: dict[str, Any] | None = None  # set once the results are written
+    stop_reason = "stopped by its program"  # sent to the coordinator after a cancellation
+    show_progress: Callable[[str], None] | None = None  # prints a progress line
+    root: Path | None = None  # this process's output folder
+    _runs_home: Path | None = None  # the run's folder as the user gave it, with "{run}" unexpanded
+    _copies: UrlCopy | None = None  # uploads `root`, if the folder has a URL
+    _checkpoints: Checkpoints | None = None  # in `root`
+    _keeper: Keeper | None = None  # retains the checkpoints that a rollback can go to
+    _tape: Tape | None = None  # in `root`
+    _journal: Journal | None = None  # in `root`
+    _entered: Entry  # the coordinator's latest decision on where this process gets its state
     first_step_s = FIRST_STEP_S  # the time that the coordinator allows for a first step
     progress: ProcessProgress
     _transport: GrpcTransport
-    _rates: RateLog  # of that transport
-    _start_digest = ""  # of a recipe's model, as this process has built it
+    _rates: RateLog  # the bandwidth measured by `_transport`
+    _start_digest = ""  # checksum of a recipe's initial model, as this process has built it
 
     def __init__(self, job: Work, link: ProcessLink, events: Events) -> None:
         super().__init__()
@@ -146,7 +147,7 @@ class Process(Participant):
     # --------------------------------------------------------------------------------- what differs
 
     def _build(self) -> tuple[StepEngine, Replica]:
-        """Return the engine and the replica that this process starts with."""
+        """Build the training engine and the model replica that this process starts with."""
         engine = self.job.build_engine()
         _, (replica,) = engine.new_replicas(1)
         if isinstance(engine, Engine):
@@ -156,13 +157,13 @@ class Process(Participant):
 
     @abstractmethod
     def _take_peer_id(self, status: Status) -> None:
-        """Set `peer_id` and what depends on it, for the coordinator's run."""
+        """Set this process's `peer_id` in the run, and what depends on it, like its folder."""
 
     @abstractmethod
     def _offer(self) -> Offer:
-        """Return the checkpoints that this process can resume from.
+        """Return the checkpoints that this process can resume from, to offer to the coordinator.
 
-        Runs in the thread, as it reads all of them to leave out damaged ones.
+        Runs in the training thread, as it reads all of them to leave out damaged ones.
         """
 
     def _num_ranks(self) -> int:
@@ -171,7 +172,7 @@ class Process(Participant):
         return parameters.group.size if isinstance(parameters, ShardedTensor) else 1
 
     def _works_without_coordinator(self) -> bool:
-        """Return whether this process can work without the coordinator, as a running method can."""
+        """Return whether the process can go on without the coordinator (while its method runs)."""
         return self._in_method
 
     @abstractmethod
@@ -180,38 +181,39 @@ class Process(Participant):
 
     @abstractmethod
     def _position(self) -> ProgressPoint | None:
-        """Return the position for the progress lines; None while there is no training."""
+        """Return the training progress to show on the console; None while there is no training."""
 
     def _expect_checkpoints(self) -> None:
+        """Start the timers that report the time since the last checkpoint and the last upload."""
         self.progress.expect("checkpoint")
         if self._copies is not None:
             self.progress.expect("upload")
 
     @abstractmethod
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
-        """Save the method's state at a boundary."""
+        """Handle the end of a round (on a syncer, of a merge): save the method's state if due."""
 
     @abstractmethod
     def _finish(self, state: MethodState) -> dict[str, Any]:
-        """Write the results to the folder, and return the summary.
+        """Write the final results to this process's folder, and return the summary.
 
-        Its "failure", if it has one, says in one line why the result is spoilt. The process then
+        If the result is not valid, the summary's "failure" says why in one line. The process then
         ends with that error, and so does the coordinator.
         """
 
     async def _close(self) -> None:
-        """Close the connections to the others."""
+        """Close the connections to the other workers and syncers."""
         await self._transport.close(0.0)
 
     # -------------------------------------------------------------------------------- start and end
 
     async def run(self) -> dict[str, Any]:
-        """Take part until the end, and return the summary.
+        """Join the run, work until it ends, and return this process's summary.
 
         Raises `ConfigError` if the run refuses this process, `NonFiniteError` if training diverged
         here, `OSError` if a disk stays full, `CheckpointError` if files are damaged, `RunFailed` if
-        the coordinator is needed and cannot be reached or if the written result is spoilt,
-        `TooLate` if the run ends before this process could take part, and `CommError` if
+        the coordinator is needed and cannot be reached or if the written result is marked as
+        failed, `TooLate` if the run ends before this process could take part, and `CommError` if
         communication fails for good.
         """
         for thread in (self._thread, self._arithmetic):
@@ -236,7 +238,7 @@ class Process(Participant):
 
     @contextmanager
     def _reporting_outcome(self) -> Iterator[None]:
-        """Tell `gossamer start` of an end that a restart would not mend."""
+        """Tell the supervisor (`gossamer start`) of an exit that a restart would not fix."""
         try:
             yield
         except TooLate as error:
@@ -258,12 +260,13 @@ class Process(Participant):
         report_outcome("finished", RESTARTS if self._client.is_restarting else "")
 
     async def _take_part_in_one_run(self) -> dict[str, Any]:
-        """Return the summary. Raises as `run` does, and `OtherRun` if there is another run to join.
+        """Connect to the coordinator, work in its current run, and return this process's summary.
 
-        That only happens while this process waits: one that trains continues its run.
+        Raises as `run` does, and `OtherRun` if the coordinator now has a different run to join.
+        That happens only while this process waits: one that is training continues its run.
         """
         async with AsyncExitStack() as stack:
-            stack.push_async_callback(self._leave_folder)  # when the others were told of the end
+            stack.push_async_callback(self._leave_folder)  # last, once the peers know of the end
             where, credentials = self._link.coordinator, self._link.credentials
             self._client = Client(
                 where,
@@ -296,21 +299,21 @@ class Process(Participant):
             return summary
 
     def stop(self) -> None:
-        """End after the present training step, and send nothing more."""
+        """Stop this process after the current training step, and send nothing more."""
         self.stopped = True
         self._end_training()
 
     def end_within(self, grace_s: float, stop: Callable[[], None]) -> None:
-        """Handle SIGTERM: save what the grace period allows and end, or else call `stop`."""
+        """Handle SIGTERM: save a checkpoint and exit within `grace_s`, or else call `stop`."""
         if not self.end_after_round():
             stop()
 
     def stop_note(self) -> str:
-        """Return the line that says what a process keeps that `stop` has ended."""
+        """Return the message that tells the user, after `stop`, what is saved and how to resume."""
         return f"stopped; {resuming_command()} continues from the newest checkpoint"
 
     def _note_rollback(self, stop: Interrupted) -> None:
-        """Name the rollback for which the run was stopped, if there is one."""
+        """Add a note to the exception `stop` if the run was stopped for a rollback or a restart."""
         view = self._newest_view()
         generation = self._entered.generation if hasattr(self, "_entered") else math.inf
         if view.rollbacks and view.rollbacks[-1].generation > generation:
@@ -322,7 +325,10 @@ class Process(Participant):
             stop.__notes__ = [RESTARTS]
 
     def hangs(self) -> bool:
-        """Return whether training is still running after a wait of a deadline (none if evicted)."""
+        """Wait for the training thread to go idle, and return True if it does not in time.
+
+        The wait lasts one failure timeout; an evicted process whose method has ended does not wait.
+        """
         timeout_s = (
             0.0 if self._was_evicted and not self._in_method else self.job.settings.deadline_s
         )
@@ -336,6 +342,10 @@ class Process(Participant):
         return await self._in_thread("writing its results", self._finish, state)
 
     async def _run_tasks(self) -> dict[str, Any]:
+        """Run the method beside the background tasks, write the results, and return the summary.
+
+        After an error or a cancellation, the coordinator is told why this process leaves.
+        """
         main = asyncio.create_task(self.take_part(), name="main")
         tasks = [
             main,
@@ -374,7 +384,7 @@ class Process(Participant):
         except OtherRun:  # whose coordinator knows nothing of this process
             raise
         except BaseException as error:  # a drain, divergence, a full disk, the user's own code
-            if not main.done():  # it would learn of its eviction, and join again
+            if not main.done():  # left running, it would see its eviction and rejoin
                 self.stop()
                 main.cancel()
                 if self.role == "syncer":  # it saves first: the run may end once it has left
@@ -389,10 +399,10 @@ class Process(Participant):
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _report_finished(self, failure: str) -> None:
-        """Tell the coordinator that this process has finished; wait a while for one that restarts.
+        """Tell the coordinator that this process has finished, waiting a while if it is restarting.
 
-        Otherwise the coordinator would consider this process lost, and keep all joiners waiting for
-        it.
+        Otherwise the coordinator would consider this process lost, and keep all joining workers
+        waiting for it.
         """
         leave = partial(
             self._client.leave,
@@ -404,7 +414,7 @@ class Process(Participant):
             effort=self.progress.effort(),
         )
         try:
-            if await leave() or self._newest_view().phase == "ended":  # before this process
+            if await leave() or self._newest_view().phase == "ended":  # it ended earlier
                 return
             self._client.check_reach()
             notify(
@@ -425,7 +435,10 @@ class Process(Participant):
             task.uncancel()
 
     async def _open(self, stack: AsyncExitStack) -> None:
-        """Ask the coordinator for the run, and start listening; `stack` takes the clean-up."""
+        """Fetch the run's id and settings from the coordinator, and start listening for peers.
+
+        Clean-up callbacks go on `stack`.
+        """
         status = await self._client.status()
         link = self._link
         self.run_id = status.run_id
@@ -464,7 +477,10 @@ class Process(Participant):
         self._events("lost", dict(Lost(worker=peer_id, machine=peer.machine if peer else "")))
 
     def _tunnel_settings(self) -> TunnelSettings | None:
-        """Return the settings of tunnels; None without certificates, when all are on one host."""
+        """Return the settings for tunnels to peers that cannot be dialled directly.
+
+        None without certificates, as all processes are then on one host.
+        """
         if self._link.credentials is None:
             return None
         return TunnelSettings(
@@ -476,7 +492,10 @@ class Process(Participant):
         )
 
     def _use_folder(self, home: Home, name: str, *, stem: str) -> Path:
-        """Use the folder `name` in a run's home, and return it; see `UrlCopy` for `stem`."""
+        """Make the subfolder `name` of the run's folder this process's output folder; return it.
+
+        If `home` has a URL, uploads to it are set up; `stem` is the prefix of checkpoint names.
+        """
         process_home = home.below(name, run_id=self.run_id)
         self.root = process_home.folder
         self._runs_home = home.folder
@@ -491,7 +510,7 @@ class Process(Participant):
         return process_home.folder
 
     def _keep(self, checkpoints: Checkpoints) -> None:
-        """Keep these checkpoints by the run's rules, and report them."""
+        """Apply the run's retention policy to `checkpoints`, and list them to the coordinator."""
         self._keeper = Keeper(checkpoints, self._copies, self._emit)
         self._client.kept = self._keeper.kept
         self._client.on_verdict = self._keeper.take_verdict
@@ -516,7 +535,7 @@ class Process(Participant):
         return Journal(root, about | more)
 
     def _end_journal(self, kind: str, **fields: str | None) -> None:
-        """Write the journal's last event, with the final totals."""
+        """Write the last event, with the final totals, to this process's event log (journal)."""
         journal, self._journal = self._journal, None
         if journal is not None:
             journal.on_event(kind, self.totals() | fields)
@@ -524,24 +543,26 @@ class Process(Participant):
                 self._copies.push()
 
     def totals(self) -> ProcessTotals:
-        """Return this process's sums for the summary."""
+        """Return this process's cumulative samples, times and bytes, for the summary."""
         return self.progress.totals()
 
     async def _leave_folder(self) -> None:
+        """Wait for pending uploads, and release the checkpoint folder."""
         if self._copies is not None:
             await self._copies.settle()
         if self._checkpoints is not None:
-            self._thread.submit(self._checkpoints.release)  # after what it writes now
+            self._thread.submit(self._checkpoints.release)  # after any write under way
 
     def _limits(self) -> Limits:
-        """Return the limits for what others send: a vector of the model, or small payloads.
+        """Return the transport's limits on incoming message size, buffered bytes and connections.
 
-        In an average, enough chunks of each peer may wait here to keep the links busy. Letters wait
+        The size limit follows from the model's size. In an all-reduce, enough chunks from each peer
+        may be buffered to keep the links busy. With syncers there is no buffer limit: messages wait
         until they are read.
         """
         size = self._replica.parameters.nbytes
         buffers = max(self._replica.buffers.nbytes, self._replica.counters.nbytes)
-        ema = sum(map(math.prod, self._replica.ema_shapes.values()))  # syncers lend it whole
+        ema = sum(map(math.prod, self._replica.ema_shapes.values()))  # syncers send it whole
         ema *= self._replica.layout.dtype.itemsize
         workers = self.job.training.workers
         chunk = size / num_segments(self._replica.layout.numel, workers) / workers
@@ -566,7 +587,10 @@ class Process(Participant):
                 self._keeper.record(self._newest_view())
 
     def _settle_job(self, offer: Offer) -> None:
-        """Keep the former defaults of the checkpoints, which a coordinator may have lost."""
+        """Adopt from the newest checkpoint the defaults of the release that began the run.
+
+        The coordinator may have lost them.
+        """
         if self._checkpoints is None:
             return
         if offer.numbers:
@@ -632,10 +656,12 @@ class Process(Participant):
         return entry
 
     def _taped(self, ctx: WorkerContext, **about: object) -> AbstractContextManager[None]:
-        """Record the method's events in this context on a tape, if this process has a folder.
+        """Return a context manager that records the method's events on a tape, for a later replay.
+
+        Nothing is recorded if this process has no folder, or the job wants no tape.
 
         Args:
-            about: more about the state that the method starts from, for a replay.
+            about: more about the state that the method starts from, which a replay needs.
         """
         if self.root is None or not self.job.tape:
             return nullcontext()
@@ -666,6 +692,8 @@ class Process(Participant):
             await self._client.leave("out_of_sync", str(error), timeout_s=math.inf)
 
     async def _watch(self) -> None:
+        """Apply the coordinator's membership updates, and handle evictions, until cancelled."""
+
         def position() -> tuple[int, int]:
             return self.progress.round_started, self.progress.rounds_completed
 
@@ -678,7 +706,7 @@ class Process(Participant):
                 await self._on_evicted(error, incarnation)
 
     async def _send(self, report: ProgressReport) -> None:
-        """Report to the coordinator."""
+        """Send a progress report to the coordinator, and handle an eviction in its reply."""
         incarnation = self.incarnation
         try:
             await self._client.report(report)
@@ -686,7 +714,7 @@ class Process(Participant):
             await self._on_evicted(error, incarnation)
 
     def _record(self, listener: Events, kind: str, fields: dict[str, Any]) -> None:
-        """Add an event to the journal, queue it for the coordinator, and pass it on."""
+        """Write an event to the event log, queue it for the coordinator, and call `listener`."""
         if self._journal is not None and kind != "stopped":  # see `_end_journal`
             self._journal.on_event(kind, fields)
         if hasattr(self, "_entered"):  # before that it has no part in the run
@@ -694,15 +722,21 @@ class Process(Participant):
         listener(kind, fields)
 
     def _pass_on(self, notice: NoticeRecord) -> None:
-        """Add a notice to the journal, and queue it for the coordinator; in any thread."""
+        """Write a notice for the user to the event log, and queue it for the coordinator.
+
+        May be called from any thread.
+        """
         if (journal := self._journal) is not None:
             journal.on_event(*notice.event())
-        if notice.code != "advice":  # which the coordinator has given
+        if notice.code != "advice":  # advice came from the coordinator
             generation = self._entered.generation if hasattr(self, "_entered") else 0
             self._client.outbox.put(*notice.shortened().event(), generation)
 
     async def _send_events(self) -> None:
-        """Send events for the run's history, apart from the reports, on which others may wait."""
+        """Periodically send queued events to the coordinator, for the run's history.
+
+        They travel separately from the progress reports, which other workers may be waiting for.
+        """
         while True:
             await asyncio.sleep(EVENTS_EVERY_S)
             if self._client.connected:  # else the counts would crowd the outbox
@@ -716,9 +750,9 @@ class Process(Participant):
         await asyncio.sleep(self._report_every_s)
 
     async def _watch_waits(self) -> None:
-        """Log what this process waits for, and end it if it waits in vain.
+        """Periodically log what this process waits for, and end the process if the wait is futile.
 
-        Raises `RunFailed` if the coordinator is needed, or all others, and they stay away for long.
+        Raises `RunFailed` if it needs the coordinator, or its peers, and they stay away for long.
         """
         loop = asyncio.get_running_loop()
         notes = Notes(self.job.settings.deadline_s)
@@ -747,7 +781,10 @@ class Process(Participant):
                 notify("waits_for_peer", line, severity="info")
 
     async def _watch_own_work(self) -> None:
-        """Warn of each stall in Gossamer's own work, as the coordinator may be away or wait on."""
+        """Warn, with stack traces, whenever Gossamer's own work (saving, copying, ...) stalls.
+
+        The process checks this itself, as the coordinator may be unreachable or may keep waiting.
+        """
         deadline_s = self.job.settings.deadline_s
         reported = None
         while True:
@@ -764,34 +801,37 @@ class Process(Participant):
                 )
 
     async def _log_rates(self) -> None:
-        """Emit the rates from this process's peers now and then, while it takes part."""
+        """Periodically emit an event with the bandwidth from each peer, while the method runs."""
         while True:
             await asyncio.sleep(self._report_every_s)
             if self._in_method:
                 self._rates.emit_if_due(asyncio.get_running_loop().time())
 
     async def _warn_of_expiry(self) -> None:
-        """Warn before this process's certificate or the authority's expires, and after a peer's."""
+        """Warn before this process's or the CA's certificate expires, and after a peer's has."""
         notes = ExpiryNotes()
         credentials = self._link.credentials
-        said = {""}
+        warned = {""}
         while True:
             due = notes.due({} if credentials is None else credentials.ends)
             for message in (*due, self._client.answer.expiry):
-                if message not in said:
-                    said.add(message)
+                if message not in warned:
+                    warned.add(message)
                     notify("certificate_expires", message)
             await asyncio.sleep(self._report_every_s)
 
     async def _in_thread(self, what: str, work: Callable[..., R], *args: Any) -> R:
-        """Run work of unknown length in the thread; peers wait for as long as it advances."""
+        """Run `work(*args)` in the training thread, with no time limit, and return its result.
+
+        Peers wait for as long as the work makes progress. `what` names the work in messages.
+        """
         counted = partial(self.progress.run, what, work, *args)
         return await asyncio.get_running_loop().run_in_executor(self._thread, counted)
 
     async def _compute_in_thread(self, work: Callable[[], R]) -> R:
-        """Do arithmetic in a thread; see `gossamer.comm.context.Context.compute`.
+        """Run tensor arithmetic in a separate thread; see `gossamer.comm.context.Context.compute`.
 
-        It has ended when this returns or raises, so that it does not write to reused memory.
+        The work has ended when this returns or raises, so it cannot write to reused memory.
         """
 
         def counted() -> R:
@@ -805,9 +845,10 @@ class Process(Participant):
         return await uninterrupted(done)
 
     async def _idle(self) -> None:
-        """Wait until the training step under way has ended, before this process joins again.
+        """Wait for the current training step to end, before this evicted process rejoins the run.
 
-        It would write to the new parameters. If it hangs, the others must not wait for a joiner.
+        The step would otherwise write to the new parameters. And if it hangs, the other workers
+        must not be left waiting for this one to join.
         """
         free = asyncio.get_running_loop().run_in_executor(self._thread, lambda: None)
         done, _ = await asyncio.wait([free], timeout=self.job.settings.deadline_s)
@@ -828,15 +869,19 @@ class Process(Participant):
         return self._newest_view().running_syncers()
 
     def _listeners(self) -> tuple[int, ...]:
+        """Return the workers that get a syncer's updates without taking part in its merges."""
         return self._newest_view().joining_workers()
 
     def _learners(self) -> Callable[[], tuple[int, ...]]:
-        """Return the function that tells a method which workers take part."""
+        """Return a function that lists the workers currently taking part in the run."""
         return lambda: self._newest_view().running_workers()
 
     @property
     def data_weights(self) -> tuple[float, ...] | None:
-        """Return the shares of the sites' own data, which are known once the run has begun."""
+        """Return each site's weight in averages, if sites have their own datasets; otherwise None.
+
+        The weights are known once the run has begun.
+        """
         return None if self._view is None else self._view.data_weights
 
     def _new_context(self) -> WorkerContext:

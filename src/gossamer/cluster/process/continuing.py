@@ -1,4 +1,8 @@
-"""Compares a process's job with the settings with which its checkpoints were written."""
+"""A resumed run may have other settings, or a release with other defaults, than its checkpoints.
+
+These functions read the settings stored in a checkpoint, keep the run's original defaults, and find
+or refuse changes.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +22,19 @@ from gossamer.training.layout import ParameterLayout
 
 
 def with_defaults_of(job: Work, stored: Mapping[str, Any]) -> Work:
-    """Return `job` with the former defaults in a stored method's settings."""
+    """Return `job` with the older release's defaults that the `stored` method settings have.
+
+    A resumed run thus keeps its behaviour after an upgrade. Settings that `job` gives are kept.
+    """
     method = with_former_defaults(job.method, stored)
     return job if method is job.method else replace(job, method=method)  # type: ignore[type-var]
 
 
 def task_in(checkpoint: Mapping[str, Any], folder: Path, job: Work) -> Mapping[str, Any]:
-    """Return the task's settings in a checkpoint's document; up to 0.3.0 only a tape has them."""
+    """Return the task settings stored in a checkpoint's metadata.
+
+    Checkpoints up to 0.3.0 have none, so they are read from the replay log (tape) in `folder`.
+    """
     if "settings" not in checkpoint:
         taped = settings_on_tape(folder)
         return task_as_released(taped.configuration["task"]) if taped else {}
@@ -32,14 +42,17 @@ def task_in(checkpoint: Mapping[str, Any], folder: Path, job: Work) -> Mapping[s
 
 
 def method_in(checkpoint: Mapping[str, Any], job: Work) -> Mapping[str, Any]:
-    """Return the method's settings in a checkpoint's document; those up to 0.3.0 have none."""
+    """Return the method settings stored in a checkpoint's metadata.
+
+    Checkpoints up to 0.3.0 have none, so `job`'s are returned as those releases had them.
+    """
     if "settings" not in checkpoint:
         return as_released(job.method.identity())
     return dict(checkpoint["settings"].get("method", {}))
 
 
 def changes_since(checkpoint: Mapping[str, Any], folder: Path, job: Work) -> Changes:
-    """Return the settings that have changed since a checkpoint in a process's folder."""
+    """Return the settings of `job` that differ from a checkpoint's, each as (old, new)."""
     if "settings" in checkpoint:
         return changes_between(checkpoint["settings"] or job.configuration, job.configuration)
     recorded = settings_in(folder, reads_whole_tape=True)
@@ -49,7 +62,11 @@ def changes_since(checkpoint: Mapping[str, Any], folder: Path, job: Work) -> Cha
 
 
 def check_fragments(job: Work, changes: Changes, layout: ParameterLayout) -> None:
-    """Raise `ConfigError` if the changes would cut the model into other fragments."""
+    """Raise `ConfigError` if changed settings would alter the number of the model's fragments.
+
+    Fragments are the parts of the model that Decoupled DiLoCo merges independently. A run cannot
+    resume from checkpoints that have another number of them.
+    """
     method = job.method
     names = [name for name in ("inner_steps", "fragments") if f"method.{name}" in changes]
     if not names or not isinstance(method, DecoupledDiLoCo):

@@ -1,4 +1,9 @@
-"""Sends a site's claims on the data order to the coordinator, in the network thread."""
+"""A site needs data from the coordinator, but must keep training when that is slow or unreachable.
+
+`DataClaims` sends the site's *claims* (reports of which data positions it holds and has trained,
+with requests for more) from the network thread. If no grant comes in time, the site picks its next
+positions locally; see `gossamer.order`.
+"""
 
 from __future__ import annotations
 
@@ -21,20 +26,22 @@ from gossamer.order.stream_places import StreamGrant, StreamRequest
 T = TypeVar("T")
 
 REPEAT_S = 1.0  # between claims, from which a restarted coordinator rebuilds its ledger
-PATIENCE_S = 5.0  # for the other sites' claims, where training can go on without them
+PATIENCE_S = 5.0  # the wait for the other sites' claims, where training can go on without them
 _POLL_S = 0.05
-_PAUSE_S = 0.1  # at least, between a learner's claims; a grant should last for two
-_SILENCE_S = 1.0  # beyond the round trips, after which a learner takes its places alone
+_PAUSE_S = 0.1  # the least time between a learner's claims; a grant should last twice as long
+_SILENCE_S = 1.0  # after this wait, beyond the round trips, a learner picks its data locally
 _ROUND_TRIPS = 3  # that an answer may take
 
 
 class DataClaims:
-    """The exchange between an account and the coordinator's ledger, one claim at a time.
+    """A site's client for reporting its data progress to the coordinator and requesting more data.
+
+    It sends one report (`Claim`) at a time, and updates `account` from each reply.
 
     Args:
-        view: returns the newest.
+        view: returns the coordinator's latest snapshot of the membership.
         members: returns the workers that a round is planned with.
-        on_wait: called while it waits for other sites, which is no hang of this one.
+        on_wait: called while waiting for other sites, so that this site does not seem to hang.
     """
 
     def __init__(
@@ -49,35 +56,44 @@ class DataClaims:
         self.members = members
         self._loop = asyncio.get_running_loop()
         self.has_news = asyncio.Event()
-        self.is_closed = False  # the worker has left, and its next entry has another account
+        self.is_closed = False  # the worker has left; when it rejoins it gets a new account
         self._client = client
         self._view = view
         self._on_wait = on_wait
         self._turn = asyncio.Lock()
         self._answered_s = self._asked_s = -math.inf
-        self._round_trip_s = 0.0  # the longest of late
+        self._round_trip_s = 0.0  # a decaying maximum
         self._repeat_s = REPEAT_S
-        self._steps = 0  # of the newest wish
-        self._is_alone = False  # a wish was not granted in time, and none could have been since
+        self._steps = 0  # asked for in the latest request
+        self._is_alone = False  # a request timed out, and the coordinator cannot grant again yet
 
     def is_calm(self, sharers: Sequence[int]) -> bool:
-        """Return whether each site trains its shard or share, so asking would only cost time."""
+        """Return whether all expected sites are running and no data is overdue.
+
+        There is then no leftover data, so asking the coordinator for some would only cost time.
+        """
         planned = sharers or range(len(self.account.claim.batching.sizes))
         return not self.account.answer.overdue and {*planned} <= {*self._view().running_workers()}
 
     async def count_skipped(self, sharers: Sequence[int]) -> int:
-        """Return the places that are due and that nobody has; a lower bound without an answer."""
+        """Return the number of examples that should have been trained by now, but that no site has.
+
+        If the coordinator does not answer, the result is a local lower bound.
+        """
         if (answer := await self.send(until=lambda answer: answer.has_all)) is not None:
             return answer.overdue
         if sharers:  # they have trained the absent sites' shards too
             return self.account.answer.overdue
-        there = {
+        present = {
             peer.worker for peer in self._view().peers if peer.phase in ("running", "finished")
         }
-        return self.account.missed({*range(len(self.account.claim.batching.sizes))} - there)
+        return self.account.missed({*range(len(self.account.claim.batching.sizes))} - present)
 
     async def enter(self) -> None:
-        """Learn the run's division. Only one that changes needs the coordinator."""
+        """On joining, fetch the run's division of the data among the sites from the coordinator.
+
+        This keeps waiting for the coordinator only if the saved division has to change.
+        """
         claim = self.account.claim
         old = claim.division
         changes = (old.batching, old.skipped_steps) != (claim.batching, claim.skipped_steps)
@@ -86,7 +102,10 @@ class DataClaims:
             await asyncio.sleep(_POLL_S)
 
     async def repeat(self) -> None:
-        """Send the account whenever it has news, and regularly; until cancelled."""
+        """Report the site's data progress to the coordinator on each change and periodically.
+
+        Runs until cancelled.
+        """
         while True:
             timer = self._loop.call_later(self._repeat_s, self.has_news.set)
             await self.has_news.wait()
@@ -97,15 +116,22 @@ class DataClaims:
             await self.send()
 
     def ask_soon(self, request: DataRequest) -> Future[Grant]:
-        """Begin to ask for places, from the user's thread."""
+        """Request more data from the coordinator without blocking the user's training thread."""
         return self._begin(self._ask(request))
 
     def result_of(self, asked: Future[Grant]) -> Grant:
-        """Wait for a grant; it is empty if the network thread ends, which the step reports."""
+        """Block until a request for data is answered, and return the granted positions.
+
+        If the network thread ends first, the grant is empty; the training step reports that error.
+        """
         return self._wait(asked) or Grant()
 
     def ask_for_stream(self, request: StreamRequest, beyond_ends: Ranges) -> StreamGrant:
-        """Tell where shards have ended, and wait for places of a stream; in the user's thread."""
+        """Request more examples of a sharded stream, and block the training thread until granted.
+
+        `beyond_ends` are the positions past the ends of shards, as found by the site's readers.
+        They are marked as done first.
+        """
         if grant := self._wait(self._begin(self._ask_for_stream(request, beyond_ends))):
             return grant
         self.account.end_shards(beyond_ends)  # the loop needs a batch to get to its step
@@ -137,10 +163,10 @@ class DataClaims:
         return self.account.grant_stream_alone(request)
 
     async def _ask(self, request: DataRequest) -> Grant:
-        """Return places from the coordinator, or what the site may train without it."""
+        """Request data positions from the coordinator; pick them locally if it does not answer."""
         account = self.account
         if account.claim.is_asynchronous and account.num_steps:
-            request = self._lasting(request)
+            request = self._enlarged(request)
             with suppress(TimeoutError):  # the next claim frees a grant that comes too late
                 async with asyncio.timeout(_SILENCE_S + _ROUND_TRIPS * self._round_trip_s):
                     if not self._is_alone:
@@ -154,8 +180,8 @@ class DataClaims:
         answer = await self.send(request, until=lambda answer: answer.has_all)
         return self.account.grant_alone(request) if answer is None else answer.grant
 
-    def _lasting(self, request: DataRequest) -> DataRequest:
-        """Return a wish for so many steps that the next grant comes before they are trained."""
+    def _enlarged(self, request: DataRequest) -> DataRequest:
+        """Return `request`, enlarged so that its data lasts until the next grant arrives."""
         lasted_s, self._asked_s = self._loop.time() - self._asked_s, self._loop.time()
         wanted_s = 2 * _PAUSE_S + _ROUND_TRIPS * self._round_trip_s
         steps = round(self._steps * wanted_s / max(lasted_s, wanted_s / 2))
@@ -163,7 +189,10 @@ class DataClaims:
         return replace(request, steps=self._steps)
 
     def _take(self, answer: Answer, sent_s: float) -> None:
-        """Enter an answer. A site that has misjudged the run's step asks again sooner."""
+        """Apply the coordinator's reply to the account, and update the round-trip estimate.
+
+        An asynchronous site that has misjudged the global step sends its next report sooner.
+        """
         now_s, expected = self._loop.time(), self.account.run_step()
         self.account.take(answer)
         if self.account.claim.is_asynchronous:
@@ -180,7 +209,10 @@ class DataClaims:
         *,
         until: Callable[[Answer], bool] = lambda _: True,
     ) -> Answer | None:
-        """Send the account until an answer suffices; return None if none does in time."""
+        """Send the site's data report to the coordinator until a reply satisfies `until`.
+
+        Returns that reply, or None if the coordinator is unreachable or none comes in time.
+        """
         until_s = self._loop.time() + PATIENCE_S
         while self._client.connected and not self.is_closed:
             async with self._turn:

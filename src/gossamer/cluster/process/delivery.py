@@ -1,4 +1,8 @@
-"""A worker's stream on which the coordinator reads its model; see `coordinator.collector`."""
+"""The coordinator has to fetch model files from workers, though it may be unable to dial them.
+
+So the worker opens a gRPC stream to the coordinator, and answers its file requests on that stream;
+see `coordinator.collector`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,10 @@ _QUIET_S = 5.0
 
 
 class ModelDelivery:
-    """Serves the models in a worker's folder in the background, until `aclose`."""
+    """Serves the model files in a worker's folder to the coordinator, in the background.
+
+    It runs until `aclose`.
+    """
 
     def __init__(self, root: Path, link: ProcessLink, hello: SiteHello) -> None:
         self._root = root
@@ -39,7 +46,11 @@ class ModelDelivery:
         self._serving = asyncio.create_task(self._serve())
 
     async def finish(self, *, is_copied: bool) -> str:
-        """Wait until the coordinator has the model or does not want it; return any failure."""
+        """Wait until the coordinator has fetched the model, or does not want it.
+
+        Returns why the delivery failed, or "" if it did not. With `is_copied` the model is already
+        at the run's URL, so no failure is returned.
+        """
         if not self.is_wanted:
             return ""
         url = self._hello.url if is_copied else ""
@@ -54,7 +65,7 @@ class ModelDelivery:
         return "" if url else failure
 
     async def aclose(self) -> None:
-        """Close the stream and the files."""
+        """Close the gRPC stream to the coordinator, and the open model files."""
         self._serving.cancel()
         await asyncio.wait([self._serving])
         await self._channel.close()
@@ -68,7 +79,10 @@ class ModelDelivery:
                 await self._call.write(frame)  # the next read tells why it has failed
 
     async def _serve(self) -> str:
-        """Answer until released, and return why the model was not delivered, if so."""
+        """Answer the coordinator's file requests, reconnecting as needed, until it is done.
+
+        Returns why the model was not delivered, or "" if there was no failure.
+        """
         loop, heard_s = asyncio.get_running_loop(), time.monotonic()
         while not self._hello.is_ending or time.monotonic() < heard_s + collector.RECONNECT_S:
             self._call = self._channel.stream_stream(f"/{collector.MODELS}/Serve")()

@@ -1,6 +1,8 @@
-"""A program's ways to end before the run's last round: its loop ends, or it asks for the end.
+"""A user's training loop may exit, or ask to stop the run, before the planned last round.
 
-The coordinator decides on the round; see `gossamer.membership.early_end`.
+All workers then have to end after the same round. This module is the worker's side: it sends the
+request, and pauses between rounds until the coordinator has chosen the last round; see
+`gossamer.membership.early_end`.
 """
 
 from __future__ import annotations
@@ -19,29 +21,30 @@ _POLL_S = 0.05
 
 
 class EarlyEnding:
-    """One worker's part in an early end.
+    """One worker's side of the protocol that stops a run before its planned last round.
 
     Attributes:
-        loop: the state of the program's loop; "ended alone" once the others are seen to train on.
-        ends_all: the end of this loop ends the run, even if the others train on.
-        next_boundary: the first at which the worker can still hold.
+        loop: the state of the user's training loop; "ended alone" once the other workers are known
+            to keep training.
+        ends_all: the end of this loop ends the run, even if the other workers would keep training.
+        next_boundary: the earliest number of completed rounds at which the worker can still pause.
     """
 
     def __init__(self, progress: ProcessProgress, view: Callable[[], View]) -> None:
         self._progress = progress
         self._view = view
-        self._reason: str | None = None  # until the coordinator has it
+        self._reason: str | None = None  # of a request that the coordinator has yet to confirm
         self.loop: Literal["trains", "ended", "ended alone"] = "trains"
         self.ends_all = False
         self.next_boundary = 0
 
     @property
     def is_possible(self) -> bool:
-        """Return whether the coming boundary may be the last."""
+        """Return whether the run may stop early at the end of the current round."""
         return bool(self.loop != "trains" or self._reason or self._view().early_end)
 
     def for_report(self) -> dict[str, Any]:
-        """Return its fields of a `ProgressReport`."""
+        """Return the fields about an early stop for this worker's `ProgressReport`."""
         return {
             "loop_has_ended": self.loop != "trains",
             "asks_to_end": self._reason,
@@ -49,23 +52,30 @@ class EarlyEnding:
         }
 
     def ask(self, reason: str) -> None:
-        """Ask the coordinator to end the run for all."""
+        """Ask the coordinator to stop the run early for all workers."""
         if self._view().early_end is None:
             self._reason = reason
             self._progress.report_now.set()
 
     def on_view(self, view: View) -> None:
-        """Tell the coordinator where this worker can hold, if an end was asked for."""
+        """Send a progress report at once if the coordinator's `view` announces an early stop.
+
+        The report names the round at which this worker can pause.
+        """
         if view.early_end is not None:
             self._reason = None
             self._progress.report_now.set()
 
     async def await_loops(self, client: Client, worker: int, rounds: int, timeout_s: float) -> None:
-        """Ask for the end if the others' loops end too, before any has done so many rounds."""
+        """After this worker's training loop has exited, wait to see whether the other loops do too.
+
+        If they do, or with `ends_all`, ask the coordinator to stop the run. If one completes
+        `rounds` rounds first, or the coordinator is unreachable, this worker ends alone.
+        """
         self._progress.report_now.set()
-        done: list[int] = []  # rounds of the loops that go on
+        done: list[int] = []  # rounds completed by each loop that still trains
         while client.connected and self._view().early_end is None:
-            self._progress.count()  # it is not this worker that holds the run up
+            self._progress.count()  # waiting for others must not look like a hang
             with suppress(TimeoutError):  # the coordinator is away
                 async with asyncio.timeout(timeout_s):
                     rows = (await client.status()).workers
@@ -82,7 +92,10 @@ class EarlyEnding:
             self.ask(self._reason or LOOPS_ENDED)
 
     async def hold(self, client: Client, boundary: int) -> None:
-        """Wait at a boundary while an end is being decided."""
+        """Pause between two rounds while the coordinator decides at which round to stop early.
+
+        Returns at once if no early stop was requested.
+        """
         self.next_boundary = boundary
         while (end := self._view().early_end) is None or end.round is None:
             if end is None and (self._reason is None or not client.connected):

@@ -1,4 +1,8 @@
-"""A worker's measurements at a boundary: its held-out loss, and a sketch of its replica."""
+"""A run needs its held-out loss and its replicas' divergence, though no process has all replicas.
+
+So each worker measures between rounds, and sends the coordinator its held-out sums and a *sketch*:
+a small sample of its parameters and predictions. The coordinator combines those of all sites.
+"""
 
 from __future__ import annotations
 
@@ -25,20 +29,23 @@ from gossamer.utils.tensors import is_finite
 
 R = TypeVar("R")
 
-EVALUATION_S = 3600.0  # for which the others wait; a user's function extends it by `Run.busy`
-DELIVERY_S = 1.0  # for which training waits while the coordinator takes an evaluation
-_LAST_POOLED_S = 10.0  # for which a site that has finished waits for the others' evaluations
+EVALUATION_S = 3600.0  # how long peers wait for an evaluation; `Run.busy` can extend it
+DELIVERY_S = 1.0  # how long training waits while an evaluation is sent to the coordinator
+_LAST_POOLED_S = 10.0  # how long a finished site waits for the other sites' evaluations
 
 
 @runtime_checkable
 class EvaluatingEngine(Protocol):
-    """A training whose model is evaluated by the user's own functions."""
+    """A training engine whose model is evaluated by functions that the user supplies."""
 
     def held_out(self) -> Sums | None:
-        """Return the held-out sums and their counts; None without a function."""
+        """Run the user's evaluation, and return (sum, count) by metric; None if there is none."""
 
     def probe(self, positions_max: int) -> Tensor | None:
-        """Return log-probabilities on the probe batch; None without a function."""
+        """Return the model's log-probabilities on a fixed batch, for comparing workers' models.
+
+        None if the user has supplied no function for that.
+        """
 
 
 def report_held_out(
@@ -49,7 +56,13 @@ def report_held_out(
     is_own: bool,
     data_weights: Sequence[float] | None = None,
 ) -> bool:
-    """Emit an evaluation unless its loss is not finite; `is_own`: other sites' models differ."""
+    """Emit a "held_out" event with a round's evaluation metrics, and return whether it was sent.
+
+    Non-finite metrics are left out with a warning. If the loss is not finite, nothing is sent.
+
+    Args:
+        is_own: the evaluated model is this site's own replica, which differs from other sites'.
+    """
     finite = {}
     for name, pair in sums.items():
         if math.isfinite(pair[0]):
@@ -69,7 +82,10 @@ def report_held_out(
 
 
 class Evaluator:
-    """Measures one replica in the training thread, while the other workers wait."""
+    """Evaluates one worker's model between rounds, and sends the results to the coordinator.
+
+    The work runs in the training thread, and the other workers are told to wait for it.
+    """
 
     def __init__(
         self,
@@ -98,17 +114,25 @@ class Evaluator:
     async def evaluate(
         self, round_index: int, *, is_own: bool, shared: Tensor | None = None
     ) -> None:
-        """Emit the held-out loss of `shared` or else the replica, once for each round and model."""
+        """Compute and report the held-out loss, at most once per round and model.
+
+        Args:
+            is_own: other sites evaluate a different model.
+            shared: parameters to evaluate instead of the replica's.
+        """
         if self._evaluated == (round_index, is_own, shared is None):
             return
         self._evaluated = round_index, is_own, shared is None
-        if found := await self._announced(lambda: self._held_out(shared)):
-            await self.report(round_index, found, is_own=is_own)
+        if sums := await self._announced(lambda: self._held_out(shared)):
+            await self.report(round_index, sums, is_own=is_own)
 
     async def report(
         self, round_index: int, sums: Sums, *, is_own: bool, awaits: bool = True
     ) -> None:
-        """Send an evaluation at once, so that the last site to do so has the pooled result."""
+        """Send evaluation results to the coordinator at once, instead of with the next events.
+
+        The last site to send its results thus gets the result pooled over all sites in the reply.
+        """
         is_sent = report_held_out(
             self._emit, round_index, sums, is_own=is_own, data_weights=self.data_weights
         )
@@ -117,7 +141,10 @@ class Evaluator:
         self._awaited = (round_index, is_own) if is_sent and awaits else None
 
     async def await_pooled(self) -> None:
-        """Wait briefly until the last evaluation is pooled, for a program that reads it."""
+        """Wait briefly until the coordinator has combined all sites' latest evaluations.
+
+        The user's program may read the combined result afterwards.
+        """
         client = self._client
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_POOLED_S):
@@ -130,7 +157,11 @@ class Evaluator:
                     await client.send_events(DELIVERY_S, always=True)
 
     async def sketch(self, round_index: int) -> None:
-        """Send a sketch once for each round, in the background, as the coordinator may be away."""
+        """Send the coordinator a small sample of the parameters and predictions, once per round.
+
+        The coordinator compares the workers' samples. Sending happens in the background, as the
+        coordinator may be unreachable.
+        """
         if self._sketched == round_index:
             return
         self._sketched = round_index
@@ -142,7 +173,10 @@ class Evaluator:
             task.add_done_callback(self._sending.discard)
 
     def compare_losses(self, advise: Callable[[Sequence[str]], None]) -> None:
-        """Send the first steps' losses once, in the background; `advise` gets the answer."""
+        """Send the first steps' training losses to the coordinator, to compare with other sites'.
+
+        This happens once, in the background. `advise` is called with the lines of the reply.
+        """
         early = self._replica.early_losses
         if self._has_sent_losses or len(early) < EARLY_STEPS or not self._client.connected:
             return
@@ -158,10 +192,11 @@ class Evaluator:
             task.add_done_callback(self._sending.discard)
 
     async def finish(self) -> None:
-        """Wait for the sketches and losses that are under way."""
+        """Wait until the background sends to the coordinator (model samples, losses) end."""
         await asyncio.gather(*self._sending)
 
     async def _announced(self, work: Callable[[], R]) -> R:
+        """Run `work` in the training thread, and tell the other workers to wait for it."""
         with self._progress.busy("evaluation", EVALUATION_S):
             result = await asyncio.get_running_loop().run_in_executor(self._thread, work)
             self._progress.count()

@@ -1,4 +1,7 @@
-"""The exchanges after a program's last round, which leave all sites with one model."""
+"""After the last round the sites' weights may differ, yet all programs need the same model.
+
+The exchanges here average the weights, restore pruned zeros, and share the best checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ from gossamer.runtime.final_model import agree_on_model
 
 
 class FinalModel:
-    """One worker's part in agreeing on the final model, and in the choice of the best."""
+    """One worker's side of the exchanges after training that give all sites the same final model.
+
+    They average the weights, restore pruned zeros, and choose the best checkpoint.
+    """
 
     def __init__(self, member: Member, ctx: WorkerContext, root: Path | None) -> None:
         self._member = member
@@ -38,9 +44,10 @@ class FinalModel:
     async def average(
         self, state: MethodState, position: Position | None, *, has_drifted: bool
     ) -> None:
-        """Replace this worker's model by the run's, as its user's program continues with it.
+        """Replace this worker's weights with the final model that all workers agree on.
 
-        Raises `TooLate` if the others have finished without this worker.
+        The user's program continues with that model. Raises `TooLate` if the other workers have
+        finished without this one.
         """
         member, ctx = self._member, self._ctx
         if (eviction := member.eviction()) is not None:
@@ -85,7 +92,10 @@ class FinalModel:
         return awaited
 
     async def _announce_end(self) -> None:
-        """Keep telling learners and syncers that this one is done, and ask who else is."""
+        """Keep telling the other workers and the syncers that this worker has done its last round.
+
+        Also ask the coordinator who else has, and warn once if the wait for the rest is long.
+        """
         member, ctx, began_s = self._member, self._ctx, time.monotonic()
         while ctx.syncers:
             self._done.announce([*self._others(), *ctx.present_syncers()], member.incarnation)
@@ -103,12 +113,16 @@ class FinalModel:
                 )
 
     def _check_none_finished(self) -> None:
-        """Raise `TooLate` if another worker has ended with the run's model."""
+        """Raise `TooLate` if another worker has already exited with the run's final model."""
         if finished_workers(self._member.view()):
             raise too_late(self._member.view(), self._member.job, "worker", self._root)
 
     async def keep_zeros(self, masks: Masks | None) -> bool:
-        """Restore the zeros that all sites hold; return False if some site has lost none."""
+        """Set pruned weights back to zero in the final model, where all sites' `masks` prune them.
+
+        Returns whether that was done. It is not if some site finds all of its pruned weights still
+        zero, or does not take part.
+        """
         ctx = self._ctx
         lost = masks and await ctx.compute(lost_zeros, ctx.replica, masks)
         if lost == {} or not await self._meet(HasLostZeros, math.inf if lost else ctx.deadline):
@@ -120,7 +134,14 @@ class FinalModel:
     async def choose_best(
         self, score: float, settle: Callable[[], Awaitable[None]], *, averages: bool
     ) -> Best | None:
-        """Give the replica the sites' best checkpoint; `settle` waits until all has been sent."""
+        """Compare all sites' `score`s, and load the best (lowest) site's weights into this model.
+
+        Returns the choice; None if no site has a score, or a site has finished without taking part.
+
+        Args:
+            settle: waits until all outgoing messages have been sent.
+            averages: take the mean of the models that have a score, instead of the best one.
+        """
         ctx = self._ctx
         if not await self._meet(HasConcluded):
             text = "another site has finished with the last model, so this one keeps no best either"
@@ -138,7 +159,10 @@ class FinalModel:
         return best
 
     async def _meet(self, message: type[Message], timeout_s: float = math.inf) -> bool:
-        """Wait until all other sites send this message too; return False if one goes on without."""
+        """Act as a barrier: send `message` to all other sites, and wait until each has sent it too.
+
+        Returns False at the timeout, or if a site has finished or moved on without sending it.
+        """
         member, until_s = self._member, time.monotonic() + timeout_s
         transport, ready = member.transport, {member.worker}
         while not finished_workers(member.view()) and time.monotonic() < until_s:
@@ -147,10 +171,10 @@ class FinalModel:
                 has_concluded = (worker, HasConcluded.kind, 0) in transport.arrived()
                 if read(transport, message, worker):
                     ready.add(worker)
-                elif has_concluded:  # it waits in a later meeting
+                elif has_concluded:  # that site already waits at a later barrier
                     return False
             if others <= ready:
                 return True
-            member.progress.count()  # it is not this worker that holds the run up
+            member.progress.count()  # waiting for others must not look like a hang
             await asyncio.sleep(REPEAT_S)
         return False

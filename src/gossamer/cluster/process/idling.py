@@ -1,4 +1,7 @@
-"""Warns a fast learner that it is going to wait long for a straggler at the end of the run."""
+"""If all workers do the same number of rounds, a fast one idles at the end until the slowest ends.
+
+This module predicts that wait from the workers' speeds so far, and warns the user once.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +22,17 @@ IDLE_S = 10.0
 def idle_warning(
     rounds_done: int, others: Mapping[int, int], num_rounds: int, round_s: float
 ) -> str | None:
-    """Return a warning if a learner would idle for long, at the speeds so far.
+    """Return a warning if this worker would wait long for the slowest one at the end of the run.
 
     Args:
-        own, others: completed rounds of this learner, and of the running ones by index.
-        round_s: the time of one of its own rounds.
+        rounds_done: the rounds that this worker has completed.
+        others: the rounds that each running worker has completed, by index.
+        round_s: the duration of one of this worker's rounds.
     """
     if not others:
         return None
     slowest = min(others, key=others.__getitem__)
-    speed = (others[slowest] + 1) / rounds_done  # at most: it may be about to end a round
+    speed = (others[slowest] + 1) / rounds_done  # an upper bound: its round may be nearly over
     if speed > 1 - IDLE_SHARE or num_rounds * round_s * (1 / speed - 1) < IDLE_S:
         return None
     return (
@@ -40,11 +44,14 @@ def idle_warning(
 
 
 async def warn_of_idling(client: Client, progress: Progress, first_round: int) -> None:
-    """Compare this learner's rounds with the others' as it goes on, until it has warned once."""
+    """Poll the other workers' progress, and warn if this one would idle long at the run's end.
+
+    Returns after the first warning.
+    """
     began_s = time.monotonic()
     compared = first_round
     round_s = 0.0
-    is_idle = False  # and a straggler may yet be starting
+    is_idle = False  # this worker has finished; keep polling, as a straggler may still be starting
     while True:
         await asyncio.sleep(LOOK_EVERY_S)
         if progress.rounds_completed > compared:

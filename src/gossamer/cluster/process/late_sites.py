@@ -1,7 +1,8 @@
-"""The final model for a program that comes too late to train.
+"""A user's program that joins too late to train still needs the run's final model.
 
-One that waits when the others end fetches it from the first of them.
-A later one reads a finished worker's files, beside its own folder or in the bucket.
+A site that is waiting to join when the others finish fetches the model from the finishing worker
+with the lowest index. A site that comes later reads a finished worker's files, next to its own
+folder or in the bucket.
 """
 
 from __future__ import annotations
@@ -40,9 +41,12 @@ from gossamer.utils.stored_tensors import StoredTensors
 
 
 class LateArrival:
-    """The ways of one worker to the final model, should it come too late."""
+    """Obtains the run's final model for a worker that has joined too late to train.
 
-    _handed: tuple[Remainder, list[Weights]] | None = None  # while it waited
+    The model comes from a finishing worker over the network, or else from that worker's files.
+    """
+
+    _handed: tuple[Remainder, list[Weights]] | None = None  # the model received while waiting
 
     async def receive_during(
         self,
@@ -50,7 +54,11 @@ class LateArrival:
         member: Member,
         context: Callable[[], WorkerContext | None],
     ) -> MethodState | None:
-        """Return the result of `entering`, and keep a model that is handed out meanwhile."""
+        """Await `entering` (joining the run), and meanwhile accept a final model from a peer.
+
+        Returns the result of `entering`. A received model is kept for `load`, unless this worker
+        has rounds left to train.
+        """
         receiving = asyncio.create_task(_receive(member, context))
         try:
             state = await entering
@@ -63,7 +71,7 @@ class LateArrival:
     def load(
         self, member: Member, replica: Replica, home: Home | None, *, is_averaged: bool
     ) -> bool:
-        """Give the replica the others' result, and return whether that was to be had."""
+        """Load the other workers' final model into `replica`; return whether one was available."""
         if self._handed is not None:
             (remainder, fetched), schedule = self._handed, replica.schedule
             with_remainder(remainder.payload, replica, MethodState())
@@ -81,16 +89,17 @@ class LateArrival:
 
 
 def waiting_in(view: View) -> set[int]:
-    """Return the workers that have joined, and have no state."""
+    """Return the workers that have registered with the run, but have no training state yet."""
     return {
         p.worker for p in view.peers if p.role == "worker" and p.phase in ("waiting", "joining")
     }
 
 
 async def hand_out(member: Member, ctx: WorkerContext) -> None:
-    """Let the sites that wait fetch the model, if this is the first worker that has it.
+    """Serve the final model to the sites that are still waiting to join the run.
 
-    Returns when they have it, or when the transfers have stood still for a deadline.
+    Only the running or finished worker with the lowest index does so. Returns when those sites have
+    the model, or when the transfers have stalled for one failure timeout.
     """
     view, transport, replica = member.view(), member.transport, ctx.replica
     ending = [*view.running_workers(), *(peer.worker for peer in finished_workers(view))]
@@ -103,7 +112,7 @@ async def hand_out(member: Member, ctx: WorkerContext) -> None:
     seen, sent, moved_s = 0, 0, time.monotonic()
     with in_background(serve(ctx.outside_method(), lambda: replica.parameters, pieces)):
         while lacking and time.monotonic() < moved_s + ctx.deadline:
-            member.progress.count()  # it is not this worker that holds the run up
+            member.progress.count()  # waiting for others must not look like a hang
             seen = await transport.mail(seen, REPEAT_S)
             lacking -= {receipt.sender for receipt in read_all(transport, HasFinalModel)}
             lacking &= waiting_in(member.view())
@@ -114,7 +123,10 @@ async def hand_out(member: Member, ctx: WorkerContext) -> None:
 async def _receive(
     member: Member, context: Callable[[], WorkerContext | None]
 ) -> tuple[Remainder, list[Weights]]:
-    """Wait for the remainder with which a worker begins to `hand_out`, and fetch its weights."""
+    """Wait until a finishing worker offers the final model (`hand_out`), and fetch its weights.
+
+    Returns the offer, which holds the rest of the state (buffers, counters), and the weights.
+    """
     transport, seen = member.transport, 0
     while True:
         seen = await transport.mail(seen)
@@ -138,22 +150,27 @@ def load_saved(
     *,
     is_averaged: bool,
 ) -> bool:
-    """Load the model of one of these finished workers; return whether any has it.
+    """Load the final model into `replica` from the files of one of these finished `workers`.
+
+    Returns whether any of them had it.
 
     Args:
-        rounds: the fewest that its result must have, as an earlier end may have left one.
-        is_averaged: the model is not that of the worker's last checkpoint.
+        rounds: the fewest rounds that the result must have; the files may be from before the run
+            was extended.
+        is_averaged: the final model is a separate file, and not the worker's last checkpoint.
     """
     load = partial(_load_from, replica, run_id=run_id, rounds=rounds, is_averaged=is_averaged)
     for worker in workers:
-        theirs = home.below(worker_name(worker), run_id=run_id)
+        worker_home = home.below(worker_name(worker), run_id=run_id)
         try:
-            if theirs.url is None:
-                is_loaded = load(theirs.folder, lambda _: None)
+            if worker_home.url is None:
+                is_loaded = load(worker_home.folder, lambda _: None)
             else:
-                theirs.folder.parent.mkdir(parents=True, exist_ok=True)
-                with tempfile.TemporaryDirectory(prefix=".late-", dir=theirs.folder.parent) as name:
-                    is_loaded = load(Path(name), BucketMirror(Path(name), theirs.url).get)
+                worker_home.folder.parent.mkdir(parents=True, exist_ok=True)
+                with tempfile.TemporaryDirectory(
+                    prefix=".late-", dir=worker_home.folder.parent
+                ) as name:
+                    is_loaded = load(Path(name), BucketMirror(Path(name), worker_home.url).get)
         except (CheckpointError, OSError) as error:
             notify("model_not_fetched", f"the final model of worker {worker} is left out: {error}")
             continue

@@ -1,4 +1,8 @@
-"""The values that a method (`ctx.record`) and a program (`run.log`) log within a round."""
+"""Methods (`ctx.record`) and programs (`run.log`) log values often, but reports go out per round.
+
+So the values are averaged by name over each round. A value on a GPU is read only at the round's
+end, so logging never waits for the device.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +24,25 @@ _NAME_RULE = f"printable text of 1 to {NAME_BYTES_MAX} bytes"
 
 
 class LoggedValues:
-    """The mean of each name's finite values since the last boundary; any thread may add to it."""
+    """A thread-safe accumulator of the mean of each logged metric over the current round.
+
+    Non-finite values are left out.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._sums: dict[str, tuple[float, int]] = {}  # with the count
+        self._sums: dict[str, tuple[float, int]] = {}  # by name: (sum, count)
         self._names = set[str]()  # of all rounds
         self._not_finite = set[str]()
         self._has_dropped = False
         self._unread: dict[torch.device, list[tuple[str, Tensor]]] = {}
 
     def add(self, name: str, value: Tensor | float) -> None:
-        """Add a value. One that cannot be kept causes a notice, as it is no reason to end a run."""
+        """Add a value to the metric `name`.
+
+        A non-finite value, an invalid name or too many names cause a warning instead of an error,
+        as they are no reason to end a run.
+        """
         with self._lock:
             if isinstance(value, Tensor):  # reading it now would wait for its device
                 self._unread.setdefault(value.device, []).append((name, value))
@@ -56,7 +67,7 @@ class LoggedValues:
             )
 
     def take(self) -> dict[str, float | None]:
-        """Return the round's means, None without a finite value, and begin the next round."""
+        """Return each metric's mean over the round (None without a finite value), and reset."""
         with self._lock:
             unread, self._unread = self._unread, {}
         for pairs in unread.values():  # the round's steps have ended on the device
@@ -69,7 +80,10 @@ class LoggedValues:
 
 
 def checked_values(values: object) -> dict[str, Tensor | float]:
-    """Return the argument of `run.log` as numbers, or copies on a device. Raises `ConfigError`."""
+    """Validate the argument of `run.log`, and return its values as floats or scalar tensors.
+
+    Tensors on a GPU are copied there and not read. Raises `ConfigError` for an invalid argument.
+    """
     if not isinstance(values, Mapping):
         raise ConfigError(
             f'run.log: got {reprlib.repr(values)}; pass numbers by name, as in {{"grad_norm": 1.5}}'

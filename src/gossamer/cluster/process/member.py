@@ -1,4 +1,7 @@
-"""A worker's membership in a run, as its parts see it."""
+"""A worker's helper classes need its identity and connections, but must not depend on the worker.
+
+They get this read-only record instead.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +19,10 @@ from gossamer.membership.protocol import View
 
 @dataclass(frozen=True)
 class Member:
-    """A worker's identity and connections, from one join to the next.
+    """A worker's identity and connections in a run, valid until the worker next rejoins.
 
     Args:
-        view: returns the coordinator's newest view.
+        view: returns the coordinator's latest snapshot of the membership.
         eviction: returns the error with which the worker was evicted, if it was.
     """
 
@@ -37,6 +40,6 @@ class Member:
 
     @property
     def last_round(self) -> int:
-        """Return the rounds that the run ends with."""
+        """Return the run's total number of rounds: as planned, or as agreed for an early stop."""
         end = self.view().early_end
         return self.job.training.rounds if end is None or end.round is None else end.round

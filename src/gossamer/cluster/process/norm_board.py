@@ -1,4 +1,8 @@
-"""The update norms of a cluster's workers: they go with the reports, and come with the status."""
+"""To tell whether its update is an outlier, a worker needs the other workers' update norms.
+
+Each worker sends its norms in its progress reports, and reads the others' from the coordinator's
+status.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,9 @@ _PAUSE_S = 0.1  # between two requests
 
 
 class StatusNormBoard:
-    """Implements `gossamer.runtime.guard.peers.NormBoard` for one worker.
+    """Publishes a worker's update norms and reads the other workers', through the coordinator.
+
+    Implements `gossamer.runtime.guard.peers.NormBoard`.
 
     Args:
         timeout_s: the timeout of a request to the coordinator.

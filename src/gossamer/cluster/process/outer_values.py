@@ -1,4 +1,7 @@
-"""The outer values of a process with `outer = "auto"`: those that its coordinator has resolved."""
+"""With `outer = "auto"`, all processes must use the same outer learning rate and momentum.
+
+The coordinator chooses these values, and each process copies them into its job.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,10 @@ from gossamer.outer.rule import OuterValues, outer_values_in
 
 
 def with_outer_of_run(job: Work, status: Status) -> Work:
-    """Return `job` with the run's values in place of "auto", and say which they are."""
+    """Return `job` with `outer = "auto"` replaced by the coordinator's outer optimizer settings.
+
+    The user is told which learning rate and momentum these are.
+    """
     size = job.training.workers, job.training.rounds
     if not is_auto(job.method):
         # The author of a loop may never see what the coordinator prints.
@@ -28,14 +34,19 @@ def with_outer_of_run(job: Work, status: Status) -> Work:
     method = with_former_defaults(resolve_outer(job.method, *size, values), status.former_defaults)
     if not method.merges_often(size[0]):
         rule = with_former_defaults(job.method, status.former_defaults).outer_for(*size)
-        other = "" if values == rule else f"; a new coordinator with outer=auto would choose {rule}"
-        text = f'outer = "auto" takes the coordinator\'s {values}{other}'
+        difference = (
+            "" if values == rule else f"; a new coordinator with outer=auto would choose {rule}"
+        )
+        text = f'outer = "auto" takes the coordinator\'s {values}{difference}'
         notify("auto_outer", text, severity="info")
     return replace(job, method=method)  # type: ignore[type-var]  # each job is a dataclass
 
 
 def changed_outer_warning(job: Work, folder: Path) -> str | None:
-    """Return a warning if a folder's run had other values, as after the loss of the store."""
+    """Return a warning if the outer learning rate or momentum differs from that saved in `folder`.
+
+    That can happen when a coordinator has lost its database, and chosen the values again.
+    """
     recorded = settings_in(folder)
     before = recorded and outer_values_in(recorded.configuration["method"])
     now = outer_values_in(job.configuration["method"])

@@ -1,4 +1,10 @@
-"""A program's position in its run: its step and its data, from each entry into the run on."""
+"""A user's training loop must continue at the right step and data whenever its worker (re)joins.
+
+`Position` links the two threads involved. The network thread of rank 0 keeps the site's account of
+the data and talks to the coordinator. The loop's thread, on every rank, keeps the queue of next
+steps; see `gossamer.order`. A *turn* is a series of steps for which the method hands the model to
+the loop.
+"""
 
 from __future__ import annotations
 
@@ -30,19 +36,21 @@ ENDLESS = 1 << 40  # more steps or examples than any run has
 
 @dataclass(frozen=True, kw_only=True)
 class DataPlan:
-    """A program's data and length, as the sites have agreed on them.
+    """The dataset layout, batch sizes and training length that all sites' programs have agreed on.
 
     Args:
         batching, size, prefetched, keeps_steps: see `QueueSettings`.
-        steps: the run's step at its end; None: as many as `rounds` have.
-        is_by_epochs: `steps` are a number of epochs, and so depend on the sites' batches.
-        shares_data: places stand for examples that any site can train; otherwise only for steps.
-        cursor: of a loader whose examples only this site reads.
-        former_cursor: takes its place in a run that has begun with cursors, as up to 0.5.0.
-        shards: of a stream that the run hands out.
-        former_shards_max: the most groups of shards with which a run of 0.6.0 can go on.
-        counts_batches: a place is a batch of unknown size.
-        examples_per_place: more than 1 if a place is a batch, or an item of each rank's part.
+        steps: the global step at the run's end; None: as many steps as `rounds` have.
+        is_by_epochs: `steps` comes from a number of epochs, and so depends on the batch sizes.
+        shares_data: data positions stand for examples that any site can train on; otherwise they
+            only count steps.
+        cursor: the key of the read count, for a loader whose examples only this site reads.
+        former_cursor: replaces `cursor` in a run that began with fixed parts of a stream for each
+            site, as up to 0.5.0.
+        shards: the number of shards, if the coordinator distributes a stream.
+        former_shards_max: the most groups of shards with which a run of 0.6.0 can continue.
+        counts_batches: a position is a batch of unknown size.
+        examples_per_place: more than 1 if a position is a batch, or one item of each rank's part.
         has_ranks: the site has several processes.
     """
 
@@ -65,8 +73,8 @@ class DataPlan:
     has_ranks: bool = False
 
     def by_shards(self, count: int) -> DataPlan:
-        """Return the plan of a run that has begun with so many groups of shards."""
-        unit = self.examples_per_place  # a place in a shard is always one example
+        """Return this plan, adapted to a run that reads its stream as `count` groups of shards."""
+        unit = self.examples_per_place  # a position in a shard is always one example
         batching = replace(
             self.batching,
             examples=min(ENDLESS, unit * self.batching.examples),
@@ -78,7 +86,10 @@ class DataPlan:
         return replace(self, batching=batching, size=size, shards=count, examples_per_place=1)
 
     def by_cursor(self) -> DataPlan:
-        """Return the plan of a run that has begun with cursors."""
+        """Return this plan, adapted to a run in which each site reads a fixed part of the data.
+
+        Runs up to 0.5.0 read streams in that way.
+        """
         if self.former_cursor is None:
             return self
         batching = replace(self.batching, is_interleaved=False, readers=())
@@ -87,8 +98,8 @@ class DataPlan:
         )
 
 
-def _as_begun(plan: DataPlan, saved: Mapping[str, Any]) -> DataPlan:
-    """Return the plan with the division of a stream that an earlier release has stored."""
+def _as_saved(plan: DataPlan, saved: Mapping[str, Any]) -> DataPlan:
+    """Return `plan`, adapted to how the release that wrote the `saved` state split the stream."""
     done = Ranges.of(saved["done"])
     if has_cursors(done):
         return plan.by_cursor()
@@ -104,22 +115,25 @@ def _as_begun(plan: DataPlan, saved: Mapping[str, Any]) -> DataPlan:
 
 
 def reads_by_cursor(label: Mapping[str, Any]) -> bool:
-    """Return whether a worker's checkpoint is of a run whose sites read fixed parts."""
+    """Return whether a checkpoint's metadata shows that each site read a fixed part of the data."""
     saved = (label.get("schedule") or {}).get(ORDER)
     return bool(saved and has_cursors(Ranges.of(saved["done"])))
 
 
 def has_former_division(label: Mapping[str, Any]) -> bool:
-    """Return whether a worker's checkpoint has a division of the data from before 0.7.0."""
+    """Return whether a checkpoint's metadata has a data order from a release before 0.7.0."""
     saved = (label.get("schedule") or {}).get(ORDER)
     return bool(saved and not saved["division"].get("version"))
 
 
 class Position:
-    """The position on one rank of a site. Rank 0 also has the account, in its network thread.
+    """Tracks the global step and the next data of a user's training loop, on one rank of a site.
+
+    Rank 0 also keeps the site's record of assigned and trained data, in its network thread.
 
     Attributes:
-        queue: since the newest entry, at which it is replaced; None before the first.
+        queue: the site's next steps. It is replaced whenever the worker joins the run, and is None
+            before the first time.
     """
 
     claims: DataClaims
@@ -131,14 +145,14 @@ class Position:
         self.data_plan = plan
         self.queue: StepQueue | None = None
         self._broadcast, self._gather = broadcast, gather
-        self._entered: DataClaims | None = None  # those of `queue`, on rank 0
-        self._entry: dict[str, Any] | None = None  # that the ranks have yet to be told
+        self._entered: DataClaims | None = None  # the claims that feed `queue`, on rank 0
+        self._entry: dict[str, Any] | None = None  # settings of a new queue, not yet sent to ranks
         self._next_grant: Future[Grant] | None = None
         self._account: Account | None = None  # of `queue`, on rank 0 of an asynchronous site
         self._turn_end = 0
         self._has_skipped = False
         self._origin = 0, 0  # the round and the step from which an asynchronous site counts rounds
-        self._round: int | None = None  # whose members the queue knows
+        self._round: int | None = None  # the round whose members the queue knows
         self._num_members = 0  # of that round; 0 unless synchronous sites share the data
 
     # --------------------------------------------------------------------------- the network thread
@@ -146,13 +160,17 @@ class Position:
     async def enter(
         self, replica: Replica, round_index: int, connect: Callable[[Account], DataClaims]
     ) -> None:
-        """Continue from the state that the replica has. Raises `ConfigError` for other data."""
+        """On joining the run, restore the global step and data position from the replica.
+
+        They are then reconciled with the coordinator. Raises `ConfigError` if this site's dataset
+        has another size than the run's.
+        """
         saved = replica.schedule.get(ORDER)
-        plan = self.data_plan = _as_begun(self.data_plan, saved) if saved else self.data_plan
+        plan = self.data_plan = _as_saved(self.data_plan, saved) if saved else self.data_plan
         old = division_from_json(saved["division"]).batching if saved else plan.batching
         is_same = saved and old.examples == plan.batching.examples
         if plan.is_by_epochs and not is_same and old.examples < ENDLESS:
-            # As many epochs are done as with the old data.
+            # Keep the number of completed epochs, though the dataset's size has changed.
             replica.steps_completed *= plan.batching.epoch_steps
             replica.steps_completed //= old.epoch_steps
         division, done = stored_order(saved, plan.batching, replica.steps_completed)
@@ -216,7 +234,7 @@ class Position:
         replica.rounds_passed = self._rounds_passed(replica.steps_completed, last_step)
 
     def _check_stream(self, old: Batching, done: Ranges) -> None:
-        """Warn if the places that are done stand for other examples of a stream from now on."""
+        """Warn if a resumed stream is split differently, which repeats or skips examples."""
         plan, first = self.data_plan, first_place(self.data_plan.shards)
         is_regrouped = cursors_in(done) and not done & Ranges.between(first, first + STREAM)
         is_reordered = old.is_interleaved != plan.batching.is_interleaved
@@ -230,6 +248,7 @@ class Position:
             )
 
     def _check_size(self, worker: int, batching: Batching) -> None:
+        """Warn if a synchronous site's batch size does not fit the run's division of the data."""
         plan, is_newcomer = self.data_plan, worker >= len(batching.sizes)
         if plan.is_asynchronous:
             return
@@ -253,7 +272,7 @@ class Position:
             )
 
     def _read_at_entry(self, skipped_steps: int, skipped_before: int) -> int:
-        """Return `QueueSettings.read`."""
+        """Return how many examples the loader must skip on joining (`QueueSettings.read`)."""
         if self.data_plan.shards:
             return (skipped_steps - skipped_before) * self.data_plan.size
         if (cursor := self.data_plan.cursor) is None:
@@ -269,7 +288,11 @@ class Position:
     def _settle(
         self, replica: Replica, num_steps: int, are_lost: bool, versions: Sequence[int] = ()
     ) -> None:
-        """See `Replica.on_settled`. A site that has ended asks again if examples may be left."""
+        """Record that this site's first `num_steps` steps were merged, or discarded (`are_lost`).
+
+        This is the callback `Replica.on_settled`. If examples may be left to train, a site that had
+        finished goes back one step, so that it requests data again.
+        """
         account, shares_data = self.claims.account, self.data_plan.shares_data
         are_lost &= shares_data  # a cursor cannot go back
         account.claim = replace(account.claim, versions=tuple(versions) if shares_data else ())
@@ -282,7 +305,7 @@ class Position:
             replica.rounds_passed = self._rounds_passed(last_step - 1, last_step)
 
     def _take_places(self, queue: StepQueue) -> tuple[Ranges, Ranges]:
-        """Return the places that the site has trained and skipped since the last call."""
+        """Return the data positions that the site has trained and skipped since the last call."""
         plan, (trained, skipped) = self.data_plan, queue.end_round()
         if not (plan.shares_data or plan.is_asynchronous):  # nobody makes up for others' steps
             trained |= queue.settings.division.due_by(queue.step)
@@ -300,13 +323,15 @@ class Position:
         reaches_all: Callable[[int], bool],
         all_leave: bool = False,
     ) -> None:
-        """Enter a completed round, and leave the account in the replica, for its checkpoint.
+        """Record a completed round's data as trained, and store the data position in the replica.
 
-        The user's thread waits for its next turn meanwhile.
+        The replica's checkpoint then includes it. The training loop's thread is paused meanwhile.
 
         Args:
-            unmerged: see `Method.unmerged_steps`.
-            reaches_all: see `Method.reaches_all`.
+            unmerged: how many of the latest steps no syncer has merged; see
+                `Method.unmerged_steps`.
+            reaches_all: returns whether, with that many members, every member gets each one's
+                update within a round; see `Method.reaches_all`.
             all_leave: the whole run stops.
         """
         claims, queue = self.claims, self.queue
@@ -329,11 +354,14 @@ class Position:
         replica.schedule[ORDER] = claims.account.state()
 
     def lose_unmerged(self) -> None:
-        """Count the site's unmerged steps as not trained, as the final model is without them."""
+        """Mark the data of this site's unmerged steps as untrained: the final model lacks them."""
         self.claims.account.settle(self.claims.account.num_steps, are_lost=True)
 
     async def check_coverage(self) -> str | None:
-        """Tell of examples that were not trained on; return a failure if they exceed a round."""
+        """At the run's end, warn about examples that no site has trained on.
+
+        Returns a failure message if they amount to more than one round's data, and otherwise None.
+        """
         queue, plan = self.queue, self.data_plan
         if queue is None or not queue.is_over:
             return None
@@ -359,7 +387,11 @@ class Position:
     # ---------------------------------------------------------------------------- the user's thread
 
     def take_entry(self) -> dict[str, Any] | None:
-        """Return the news for `follow`: an entry, once, and the run's step; on rank 0."""
+        """Return the update that rank 0 sends to all ranks for `follow`; None if there is none.
+
+        It has the settings of a new step queue, once after each join, and for an asynchronous site
+        the current global step.
+        """
         entry, self._entry = self._entry, None
         if entry is not None:
             self._entered = self.claims
@@ -370,7 +402,12 @@ class Position:
         return (entry or {}) | {"run_step": self._account.run_step()}
 
     def follow(self, entry: dict[str, Any] | None, step: int) -> None:
-        """Take over what the network thread has done since the last turn."""
+        """Update this rank's step queue from the network thread's state, before training continues.
+
+        Args:
+            entry: the result of `take_entry`. After a join it replaces the queue.
+            step: the global step that the method has reached.
+        """
         plan, entry = self.data_plan, dict(entry or {})
         run_step = entry.pop("run_step", None)
         if entry:
@@ -390,7 +427,8 @@ class Position:
                 self.data_plan = plan.by_cursor()
             elif shards := settings.shards:
                 sites = settings.division.stride
-                # A calm synchronous run is repeatable. Sites of unequal speed keep the order.
+                # One starting shard per site makes a synchronous run without failures repeatable.
+                # Asynchronous sites share all starting shards, so unequal speeds keep the order.
                 lanes = range(sites) if plan.is_asynchronous else [settings.site % sites]
                 homes = tuple(-(-lane * shards // sites) for lane in lanes)
                 request = StreamRequest(shards=shards, ranks=(), homes=homes)
@@ -405,30 +443,34 @@ class Position:
             self.queue.run_step = run_step
 
     def begin_turn(self, num_steps: int, round_index: int) -> bool:
-        """Begin the steps that the method has asked for; return whether any is left.
+        """Prepare the data for the next `num_steps` steps; return False if the run has none left.
 
-        The last round takes all that are left.
+        In the last round the series is extended to all remaining steps.
         """
         queue, plan = self.queue, self.data_plan
         assert queue is not None
         if plan.shares_data and not plan.is_asynchronous and round_index != self._round:
             self._round = round_index
-            told = self._broadcast(
+            received = self._broadcast(
                 lambda: {"members": self.claims.members(round_index), "done": self._done()}
             )
-            queue.done = Ranges.of(told["done"])
-            queue.begin_round(told["members"])
-            self._num_members = len(told["members"])
+            queue.done = Ranges.of(received["done"])
+            queue.begin_round(received["members"])
+            self._num_members = len(received["members"])
         self._turn_end = queue.step + num_steps
         ends_round = (self._turn_end - queue.settings.step) % plan.inner_steps == 0
-        is_last = round_index + 1 == plan.rounds and plan.steps != ENDLESS  # tokens end that
+        # An endless run ends by its token budget instead.
+        is_last = round_index + 1 == plan.rounds and plan.steps != ENDLESS
         if is_last and (ends_round or self._has_skipped):
             self._turn_end = queue.settings.last_step
         queue.prepare()
         return not queue.is_over
 
     def advance(self) -> bool:
-        """Count a step of the loop; return whether the turn goes on."""
+        """Count one step of the training loop; return whether the method's requested steps go on.
+
+        For an asynchronous site the result is always False.
+        """
         queue = self.queue
         assert queue is not None
         if isinstance(queue, AsynchronousQueue):
@@ -444,7 +486,7 @@ class Position:
 
     def _advance_learner(self, queue: AsynchronousQueue) -> None:
         account = self._account
-        if account is not None and not self.data_plan.has_ranks:  # they hear it in turns and grants
+        if account is not None and not self.data_plan.has_ranks:  # ranks get it by broadcast
             queue.run_step = account.run_step()
         queue.advance()
         if account is None:
@@ -453,7 +495,7 @@ class Position:
             account.add_step(self._take_places(queue)[0])
 
     def show_in(self, replica: Replica) -> None:
-        """Give the method the run's step."""
+        """Copy the global step and round count into `replica`, where the method reads them."""
         assert self.queue is not None
         replica.steps_completed = self.queue.step
         replica.rounds_passed = self._rounds_passed(self.queue.step, self.queue.settings.last_step)
@@ -467,22 +509,24 @@ class Position:
         return plan.rounds if step >= last_step else passed
 
     def _ask(self, request: DataRequest) -> Grant:
+        """Request more data on rank 0, and broadcast the grant to all ranks of the site."""
         if not (self.data_plan.shares_data or self.data_plan.is_asynchronous):
             return Grant()
-        told = self._broadcast(
+        received = self._broadcast(
             lambda: (
                 vars(self._granted(request))
                 | {"run_step": self.claims.account.run_step(), "done": self._done()}
             )
         )
         if isinstance(self.queue, AsynchronousQueue):
-            self.queue.run_step, self.queue.done = told["run_step"], Ranges.of(told["done"])
-        return Grant(told["places"], told["due"])
+            self.queue.run_step, self.queue.done = received["run_step"], Ranges.of(received["done"])
+        return Grant(received["places"], received["due"])
 
     def _done(self) -> Spans:
         return self.claims.account.claim.done if self.data_plan.batching.is_interleaved else ()
 
     def _granted(self, request: DataRequest) -> Grant:
+        """Return the coordinator's grant for a data request, on rank 0; skip needless requests."""
         assert self.queue is not None
         is_asynchronous = self.data_plan.is_asynchronous
         is_at_end = request.until == self.queue.settings.last_step

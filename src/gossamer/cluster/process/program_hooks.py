@@ -1,4 +1,7 @@
-"""The parts of a user's program that its worker reads and calls."""
+"""A worker needs values and callbacks from the user's training loop, but cannot import `join`.
+
+`gossamer.join` passes them to the worker in one record.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +16,13 @@ from gossamer.notices import Channel
 
 
 class ProgramHooks(NamedTuple):
-    """A program's inputs to its worker; the defaults are those of a recipe."""
+    """The values and callbacks that a user's training loop gives its worker process.
+
+    The defaults are for a worker that trains from a recipe, without such a loop.
+    """
 
     notices: Channel | None = None
-    position: Position | None = None  # if it has given its length or its loader
+    position: Position | None = None  # if the program has given its length or its loader
     loader_length: int | None = None  # of a loader in `state=`
     used_rates: Callable[[], tuple[UsedRate, ...]] = tuple
     on_step_offset: Callable[[int], None] = lambda _: None

@@ -1,4 +1,8 @@
-"""The rates at which a process receives from its peers: for its reports, and as events."""
+"""To find slow links, a run needs the bandwidth between its processes, without flooding its log.
+
+Each process reports the bandwidth at which it receives from each peer: in its progress reports, and
+in events that become rarer as the run goes on.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,9 @@ _PAUSE_SHARE = 0.25  # of the time so far: all pairs of a run in each round woul
 
 
 class RateLog:
-    """Makes the "rates" events of a process, which have its sums since it began.
+    """Reports the bandwidth at which this process receives from each peer.
+
+    Its "rates" events have the bytes and seconds from each peer since the process began.
 
     Args:
         name: the name of this process, such as "worker 0".
@@ -37,11 +43,11 @@ class RateLog:
         self.newest: dict[str, Any] | None = None
 
     def _routes(self) -> list[Route]:
-        """Return the routes of which there is something to say."""
+        """Return the routes to peers that have a bandwidth measurement, or are not direct."""
         return [r for r in self._transport.routes if r.achieved.seconds or r.path != "direct"]
 
     def for_report(self) -> dict[str, Any]:
-        """Return the fields of a `ProgressReport` about pairs."""
+        """Return the `ProgressReport` fields with the bandwidth from the most notable peers."""
         worker = self._transport.worker
         pairs = [
             PairRate(
@@ -56,14 +62,17 @@ class RateLog:
         return {"pairs": shown, "pairs_left_out": len(pairs) - len(shown)}
 
     def emit_if_due(self, now_s: float) -> None:
-        """Emit an event if there is news, less often the longer the process has run."""
+        """Emit a bandwidth event if one is due and has new figures; the intervals grow."""
         if now_s >= self._due_s and self.emit():
             self._began_s = now_s if self._began_s is None else self._began_s
             pause_s = _PAUSE_SHARE * (now_s - self._began_s)
             self._due_s = now_s + min(max(pause_s, _PAUSE_LEAST_S), _PAUSE_MAX_S)
 
     def emit(self, *, always: bool = False) -> bool:
-        """Emit an event if there is news, or `always` if there is a pair; return whether it did."""
+        """Emit an event with the bandwidth from each peer, and return whether one was emitted.
+
+        Nothing is emitted without measurements, nor, unless `always`, if they have not changed.
+        """
         sources = {
             route.label: {
                 "bytes": route.achieved.num_bytes,

@@ -1,4 +1,9 @@
-"""Keeps a process's checkpoints as its coordinator says, and follows the run's rollbacks."""
+"""Checkpoints fill the disk, but a resume, a rollback or the best model may need older ones.
+
+`Keeper` applies the coordinator's retention policy to one process's checkpoints, keeps candidates
+for the best round until the coordinator's *verdict* on them, and moves aside the checkpoints that a
+rollback has abandoned.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +29,13 @@ from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import newest_whole
 from gossamer.utils.units import format_bytes
 
-# Checkpoints that wait for a verdict, as a learner is ahead or the coordinator away.
+# Limits on the evaluated checkpoints that wait for the coordinator's verdict on the best round.
+# They pile up while this learner is ahead of the others, or the coordinator is unreachable.
 WAITING_MIN, WAITING_MAX, WAITING_BYTES = 2, 32, 2**30  # the bytes are those of their parameters
 
 
 class Keeper:
-    """The checkpoints by rounds of a worker or syncer, on its disk and at its URL."""
+    """Decides which checkpoints a worker or syncer retains, on its disk and in remote storage."""
 
     def __init__(
         self,
@@ -40,21 +46,24 @@ class Keeper:
         self._checkpoints = checkpoints
         self._copies = copies
         self._emit = emit
-        self._told_older = -1  # the number of older checkpoints when the need was last told
+        self._told_older = -1  # the number of older checkpoints at the last estimate of disk space
         self._recorded: Sequence[Rollback] = ()
 
     def kept(self) -> tuple[Series, ...]:
-        """Return the checkpoints for a report, without reading the disk."""
+        """Return the rounds that have a local or remote checkpoint, without reading the disk."""
         remote = {} if self._copies is None else self._copies.labels
         return series_of(remote | self._checkpoints.labels())
 
     def known_rollbacks(self, run_id: str) -> tuple[Rollback, ...]:
-        """Return the rollbacks that this folder records, or that of its launched run."""
+        """Return the run's rollbacks, as recorded in this process's folder or its parent."""
         root = self._checkpoints.root
         return read_rollbacks([root, root.parent], run_id)
 
     def follow(self, view: View) -> None:
-        """Take the run's retention. While it stops for a rollback, nothing is removed."""
+        """Adopt the checkpoint retention policy and the best round from the coordinator's `view`.
+
+        While the run is stopping for a rollback, no checkpoint is removed.
+        """
         is_pending = self._checkpoints.generation < last_generation(view.rollbacks)
         newest = None if is_pending else view.keep_checkpoints
         self._retain(Retention(newest, view.milestone_every, view.checkpoints.kept))
@@ -62,19 +71,28 @@ class Keeper:
 
     @cached_property
     def best(self) -> BestRecord:
-        """Return the record of the best round; the first use follows the fetch from the URL."""
-        checkpoints = self._checkpoints  # a coordinator with a new store has yet to take their id
+        """Return the stored record of which round has the best held-out loss, and of candidates.
+
+        The file is read at the first use, which comes after the download from remote storage.
+        """
+        checkpoints = self._checkpoints  # a new coordinator may not have adopted their run id yet
         ids = (label.get("run_id") for label in checkpoints.labels().values())
         return BestRecord.read(checkpoints.root, next(ids, checkpoints.run_id))
 
     def hold(self, number: int, loss: float, model_bytes: int) -> None:
-        """Keep an evaluated checkpoint until a verdict; of too many, those of the lowest losses."""
+        """Protect round `number`'s checkpoint from removal until the coordinator picks the best.
+
+        If too many checkpoints are waiting, only those with the lowest held-out losses are kept.
+        """
         most = min(max(WAITING_BYTES // max(1, model_bytes), WAITING_MIN), WAITING_MAX)
         waiting = sorted((self.best.waiting | {number: loss}).items(), key=itemgetter(1))
         self._note_best(self.best.verdict, dict(waiting[:most]))
 
     def take_verdict(self, verdict: BestVerdict | None) -> None:
-        """Keep a worker's best round, and release the others that a new verdict covers."""
+        """Apply the coordinator's choice of the best round to a worker's checkpoints.
+
+        The best round's checkpoint is kept. The other rounds that were judged may now be removed.
+        """
         verdict = BestVerdict.newest([verdict, self.best.verdict])
         is_worker = isinstance(self._checkpoints, WorkerCheckpoints)
         if is_worker and verdict is not None and verdict != self.best.verdict:
@@ -95,13 +113,16 @@ class Keeper:
             self._copies.retention = retention
 
     def record(self, view: View) -> None:
-        """Write the run's rollbacks to the folder, if they are new. Raises `OSError`."""
+        """Write the run's list of rollbacks to the folder, if it has grown. Raises `OSError`."""
         if last_generation(view.rollbacks) > last_generation(self._recorded):
             write_rollbacks(self._checkpoints.root, view.run_id, view.rollbacks)
             self._recorded = view.rollbacks
 
     def enter(self, view: View, generation: int) -> None:
-        """Begin a generation, and move aside what its rollbacks have abandoned."""
+        """On joining the run, move aside the checkpoints and results that rollbacks have abandoned.
+
+        New checkpoints are labelled with `generation`, which rises at each restart of the run.
+        """
         self._checkpoints.generation = generation
         if rollbacks := view.rollbacks_until(generation):
             self.record(view)
@@ -111,7 +132,11 @@ class Keeper:
                 self._copies.abandon(rollbacks)
 
     def skipped_to(self, rollbacks: Sequence[Rollback]) -> Path | None:
-        """Return the newest abandoned checkpoint, if a program is still to skip its data."""
+        """Return the checkpoint whose data position to resume from after a `--skip-data` rollback.
+
+        That is the newest checkpoint that the rollback abandoned. None if there is none, if no data
+        is to be skipped, or if this process has saved since the rollback.
+        """
         checkpoints = self._checkpoints
         has_saved_since = checkpoints.offer().generation >= last_generation(rollbacks)
         if has_saved_since or not rollbacks[-1].skip_data:
@@ -132,16 +157,19 @@ class Keeper:
         return newest
 
     def tell_need(self, num_rounds: int, every: int = 1, *, beside: int = 0) -> None:
-        """Say what disk the checkpoints need, if more than usual or more than is free.
+        """Estimate the disk space that the run's checkpoints will need, and warn if it is not free.
+
+        The estimate is also reported if more checkpoints are kept than by default.
 
         Args:
             every: rounds between checkpoints.
-            beside: the number of others of that size, such as a syncer's newest merges.
+            beside: the number of further checkpoints of that size, such as a syncer's latest
+                merges.
         """
         checkpoints = self._checkpoints
         newest, milestone_every, older, best = checkpoints.retention
-        is_told = self._told_older >= min(len(older), OLDER_KEPT)
-        if is_told or newest is None or not (labels := checkpoints.labels()):
+        is_reported = self._told_older >= min(len(older), OLDER_KEPT)
+        if is_reported or newest is None or not (labels := checkpoints.labels()):
             return
         last = max(labels)
         milestones = sum(bool(label.get("milestone")) for label in labels.values())

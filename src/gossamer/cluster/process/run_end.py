@@ -1,4 +1,8 @@
-"""A run's end as one process sees it: who has finished, and the results in its folder."""
+"""When a run ends, the user must get the final model, or learn where it is.
+
+This module finds the workers that have finished, builds the errors for processes that missed the
+end, and delivers a worker's result files to the coordinator.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +25,14 @@ from gossamer.utils.run_files import FINAL, worker_name
 
 
 def finished_workers(view: View) -> list[Peer]:
-    """Return the workers that have ended with the run's model."""
+    """Return the workers that have finished with the final model, without those that came late."""
     late = {entry.worker for entry in view.entries if entry.start == "over"}
     done = [peer for peer in view.peers if peer.phase == "finished" and peer.worker not in late]
     return [peer for peer in done if peer.role == "worker"]
 
 
 def too_late(view: View, job: Work, role: Role, root: Path | None) -> TooLate:
-    """Return the error of a process that comes after the end, which says where the model is."""
+    """Return the error for a process that joins after the run's end, with the model's path."""
     workers = finished_workers(view)
     paths = (f"{worker_name(p.worker)}/{job.result} (at {p.address})" for p in workers[:8])
     where = f"the run's folder, as {' or '.join(paths) or f'worker-NNN/{job.result}'}"
@@ -42,9 +46,9 @@ def too_late(view: View, job: Work, role: Role, root: Path | None) -> TooLate:
 
 
 def left_alone(job: Work, role: Role) -> RunFailed:
-    """Return the error of an evicted process whose peers have all ended.
+    """Return the error for an evicted process that cannot rejoin, as all its peers have exited.
 
-    The others may have finished, which a coordinator without its store does not know.
+    The peers may have finished the run, which a coordinator that has lost its database cannot know.
     """
     return RunFailed(
         f"the others evicted this {role}, and have all ended since; nobody has come for "
@@ -55,7 +59,7 @@ def left_alone(job: Work, role: Role) -> RunFailed:
 
 
 class Results:
-    """The results in a worker's folder, if it has one, and their way to the coordinator."""
+    """Reads the final results in a worker's folder, and delivers its model to the coordinator."""
 
     def __init__(self, root: Path | None = None, copies: UrlCopy | None = None) -> None:
         self._root = root
@@ -63,7 +67,7 @@ class Results:
         self._delivery: ModelDelivery | None = None
 
     def serve(self, link: ProcessLink, need_bytes: int) -> None:
-        """Let the coordinator read the folder's models, until `deliver`."""
+        """Start serving the folder's model files to the coordinator, until `deliver` ends that."""
         if self._delivery is None and self._root:
             url = (
                 "" if self._copies is None else self._copies.url.replace(f"/{self._root.name}", "")
@@ -72,9 +76,11 @@ class Results:
             self._delivery = ModelDelivery(self._root, link, hello)
 
     async def deliver(self, summary: dict[str, Any] | None, *, is_drained: bool) -> None:
-        """Let the coordinator fetch the model after the run's end or stop, but not at a signal.
+        """Wait for the coordinator to fetch this worker's model, and then stop serving its files.
 
-        Raises `RunFailed` if the final model is not where the user expects it.
+        It waits if the run has finished (`summary`) or the coordinator has stopped the worker
+        (`is_drained`), but not after a signal. Raises `RunFailed` if the final model has not
+        reached the coordinator or the URL where the user expects it.
         """
         delivery, self._delivery = self._delivery, None
         is_copied, failure = bool(self._copies and self._copies.is_complete), ""
@@ -92,14 +98,14 @@ class Results:
             )
 
     def earlier_failure(self, member: Member, entry: Entry) -> str | None:
-        """Return what spoilt its result, if it had finished before and did no round since."""
+        """Return the failure in this worker's saved summary, if it restarts after finishing."""
         if self._root is None or entry.round < member.last_round:
             return None
         summary = read_summary(self._root)
         return summary.get("failure") if summary.get("run_id") == member.run_id else None
 
     def saved_average(self, member: Member, state: MethodState) -> Path | None:
-        """Return the file with the final average, if this worker has finished this run before."""
+        """Return the file with the final averaged model, if this worker has finished before."""
         if self._root is None or state.rounds_completed < member.last_round:
             return None
         summary, path = read_summary(self._root), self._root / FINAL

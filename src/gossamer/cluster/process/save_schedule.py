@@ -1,4 +1,9 @@
-"""A worker's side of `membership.checkpoint_plan`: the rounds that it saves, and its times."""
+"""Workers can resume together only from a round that all of them have saved.
+
+So the coordinator plans the rounds to save (`membership.checkpoint_plan`), from the round and save
+times that workers report. This module is the worker's side: it follows the plan, and reports those
+times.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +17,16 @@ from gossamer.membership.protocol import CheckpointPlan, Saving, View
 from gossamer.membership.settings import Interval
 from gossamer.notices import notify_once
 
-_LABEL = "saving"  # in a checkpoint's document
+_LABEL = "saving"  # the key in a checkpoint's metadata
 _ROUNDS_TIMED = 15
 
 
 class SaveSchedule:
-    """The run's plan, unless the worker's own program or recipe has `given` a number of rounds."""
+    """Decides after which rounds a worker saves a checkpoint.
+
+    It follows the coordinator's plan, unless the worker's own `checkpoint_every` (`given`) is a
+    number of rounds.
+    """
 
     def __init__(self, given: Interval | None, model_bytes: int) -> None:
         self.own_rounds = given if isinstance(given, int) else None
@@ -25,11 +34,11 @@ class SaveSchedule:
         self._rounds_s: deque[float] = deque(maxlen=_ROUNDS_TIMED)
 
     def every(self, plan: CheckpointPlan) -> int:
-        """Return the present rounds between checkpoints; 0: none."""
+        """Return the current number of rounds between checkpoints; 0 means no checkpoints."""
         return plan.every if self.own_rounds is None else self.own_rounds
 
     def is_due(self, view: View, completed: int, *, is_end: bool) -> bool:
-        """Return whether the state after so many rounds is saved."""
+        """Return whether a checkpoint is due after `completed` rounds."""
         plan = view.checkpoints
         if self.every(plan) and (is_end or completed in plan.kept):
             return True
@@ -38,7 +47,10 @@ class SaveSchedule:
         return is_planned or any(every and completed % every == 0 for every in periods)
 
     def is_evaluated(self, view: View, completed: int, every: int) -> bool:
-        """Return whether a round is a multiple of `every`, or the first saved one since that."""
+        """Return whether the model is to be evaluated after `completed` rounds.
+
+        It is at each multiple of `every`, and at the first checkpointed round from there on.
+        """
         if not every or completed < every:
             return False
         since = range(completed - completed % every, completed + 1)
@@ -46,7 +58,7 @@ class SaveSchedule:
         return completed in (since[0], next(saved, None))
 
     def warn_of_conflict(self, plan: CheckpointPlan) -> None:
-        """Say which interval applies, if the worker and the run were given different ones."""
+        """Warn if the worker's and the run's `checkpoint_every` differ, and say which applies."""
         given = self._fixed.given
         if None not in (given, plan.given) and given != plan.given:
             used = plan.given if self.own_rounds is None else given
@@ -57,23 +69,32 @@ class SaveSchedule:
             )
 
     def label(self, plan: CheckpointPlan) -> dict[str, Any]:
-        """Return the part of the plan that a checkpoint keeps, as a coordinator may lose it."""
+        """Return the checkpoint plan's interval and retained rounds, as checkpoint metadata.
+
+        They are stored because a coordinator may lose them.
+        """
         return {_LABEL: {"interval": plan.given, "kept": list(plan.kept)}}
 
     def resume(self, document: Mapping[str, Any]) -> None:
-        """Take the `label` in the newest checkpoint. Up to 0.4.0 the default was each round."""
+        """Restore the checkpoint interval and the retained rounds from a checkpoint's metadata.
+
+        Checkpoints up to 0.4.0 have neither; the default then was to save each round.
+        """
         stored = document.get(_LABEL, {"interval": 1, "kept": ()})
         interval = stored["interval"] if self._fixed.given is None else None
         update = {"stored_interval": interval, "stored_kept": tuple(stored["kept"])}
         self._fixed = self._fixed.model_copy(update=update)
 
     def time_round(self, seconds: float) -> None:
-        """Note the length of a round; 0: unknown."""
+        """Record the duration of a round; 0 means unknown, and is ignored."""
         if seconds:
             self._rounds_s.append(seconds)
 
     def report(self, plan: CheckpointPlan, save_s: float, upload_s: float | None) -> Saving:
-        """Return the coordinator's input for the plan; `upload_s` is None without a URL."""
+        """Return this worker's settings and timings, from which the coordinator plans checkpoints.
+
+        `upload_s` is None if the worker has no remote storage.
+        """
         times = {"round_s": median_low(self._rounds_s or [0.0]), "save_s": save_s}
         url = {"has_url": upload_s is not None, "upload_s": upload_s or 0.0}
         return self._fixed.model_copy(update={"every": self.every(plan), **times, **url})

@@ -1,10 +1,13 @@
-"""Saves a worker's checkpoints: at once, or from a copy of its state while it trains.
+"""Writing a checkpoint of a large model takes long, and should not hold up training.
 
-One checkpoint is written at a time. If the next one is due before that has ended, the worker waits,
-and none is skipped: all workers save the same rounds, and so can resume from a common one. The
-copy's memory is kept from one checkpoint to the next, as filling new pages takes longer than the
-copy itself. Where a round outlasts the grace period, that memory also holds a recent boundary
-between two checkpoints, which SIGTERM has written.
+So a worker can copy its state to host memory and write the copy in the background, instead of
+writing directly. One checkpoint is written at a time. If the next is due before that has ended, the
+worker waits, and none is skipped: all workers save the same rounds, and so can resume from a common
+one.
+
+The copy's memory is reused from one checkpoint to the next, as filling new pages takes longer than
+the copy itself. If a round takes longer than the grace period after SIGTERM, that memory also holds
+the state of a recent round between checkpoints, which is written if SIGTERM comes.
 """
 
 from __future__ import annotations
@@ -34,14 +37,14 @@ _SAVING = "saving a checkpoint"
 
 
 class InThread(Protocol):
-    """Runs work in the thread that may read the replica; see `Process._in_thread`."""
+    """A function that runs blocking work in the training thread; see `Process._in_thread`."""
 
     def __call__(self, what: str, work: Callable[..., R], *args: Any) -> Awaitable[R]:
-        """Return the result of `work(*args)`."""
+        """Run `work(*args)` in the training thread and return its result; `what` names it."""
 
 
 class Saver:
-    """Writes the checkpoints of one worker.
+    """Writes one worker's checkpoints, either directly or in the background from a copy.
 
     Args:
         on_saved: called after each checkpoint that was written.
@@ -62,12 +65,12 @@ class Saver:
         self._copies = HostCopies()
         self._writing: asyncio.Task[None] | None = None
         self._afterwards: list[Callable[[], None]] = []
-        self._unsaved_since_s = math.inf  # the first of the consecutive failed checkpoints
+        self._unsaved_since_s = math.inf  # when the current series of failed checkpoints began
         self._waited_s = 0.0  # for the disk, when the next checkpoint was due
         self._has_warned_of_memory = False
         self._costs_s: deque[float] = deque(maxlen=3)
-        self._began_s = 0.0  # the newest checkpoint
-        self._held: Snapshot | None = None  # a copy that is not written
+        self._began_s = 0.0  # when saving the latest checkpoint began
+        self._held: Snapshot | None = None  # a copy in memory, written only at SIGTERM
         self._next_hold_s = 0.0
         self.saved_round = 0
         """The round of the checkpoint that the worker has last written or loaded."""
@@ -80,7 +83,7 @@ class Saver:
         return median_low(self._costs_s or [0.0])
 
     async def save(self, take: Callable[[], Snapshot], *, is_last: bool = False) -> None:
-        """Write a checkpoint straight from the state, and return when it is on disk.
+        """Write a checkpoint directly from the training state, and return when it is on disk.
 
         Args:
             take: returns the state, uncopied.
@@ -93,7 +96,9 @@ class Saver:
         await self._written(writing, snapshot.number, is_last=is_last)
 
     async def save_in_background(self, take: Callable[[], Snapshot], workers_here: int) -> None:
-        """Copy the state, and start writing the copy; without room for one, do as `save` does.
+        """Copy the training state to host memory, and write it as a checkpoint in the background.
+
+        Without enough memory for the copy, this blocks and writes directly, as `save` does.
 
         Args:
             workers_here: workers on this machine, each of which makes such a copy.
@@ -107,7 +112,11 @@ class Saver:
             self._start_writing(copy)
 
     async def hold(self, take: Callable[[], Snapshot], workers_here: int) -> None:
-        """Copy the state for `write_held`, if there is room and time for that."""
+        """Keep a copy of the training state in memory, which `write_held` can save at SIGTERM.
+
+        No copy is made if memory is short, a checkpoint is being written, or copying would take
+        more than `HOLDING_SHARE` of the time.
+        """
         began_s = time.monotonic()
         if self.writing_round is None and began_s >= self._next_hold_s:
             self._held = None
@@ -115,7 +124,7 @@ class Saver:
             self._next_hold_s = began_s + (time.monotonic() - began_s) / HOLDING_SHARE
 
     def write_held(self) -> None:
-        """Start writing the copy that `hold` has made since the last checkpoint, if any."""
+        """Start writing the in-memory copy of the state (see `hold`) as a checkpoint, if any."""
         if self._held is not None:
             self._start_writing(self._held)
             self._began_s, self._held = time.monotonic(), None
@@ -141,7 +150,7 @@ class Saver:
         return None
 
     async def _wait_for_disk(self) -> None:
-        """Wait for the previous checkpoint, and warn once if that holds training up."""
+        """Wait until the previous checkpoint is written, and warn once if that delays training."""
         earlier = self.writing_round
         if earlier is not None and self._waited_s < NOTICEABLE_S:
             assert self._writing is not None
@@ -169,27 +178,30 @@ class Saver:
             call()
 
     def when_written(self, call: Callable[[], None]) -> None:
-        """Call a function after the checkpoint that is being written; now, if there is none."""
+        """Call `call` once the checkpoint being written is done; at once if there is none."""
         if self.writing_round is None:
             call()
         else:
             self._afterwards.append(call)
 
     def check(self) -> None:
-        """Raise the error with which writing in the background has ended, if it has."""
+        """Raise the error of a background checkpoint write, if one has failed; never blocks."""
         if self._writing is not None and self._writing.done():
             done = self._writing
             self._writing = None
             done.result()
 
     async def finish(self) -> None:
-        """Wait for the checkpoint that is being written, if there is one. Raises its error."""
+        """Wait for the background checkpoint write, if any, and raise its error if it fails."""
         if self._writing is not None:
             await asyncio.wait([self._writing])  # the write survives a cancellation
             self.check()
 
     async def close(self) -> None:
-        """Do as `finish` does, and free the copy's memory. Saving may continue afterwards."""
+        """Wait for the background checkpoint write, and free the memory used for state copies.
+
+        Saving may continue afterwards.
+        """
         self._held = None
         await self.finish()
         self._copies.release()
@@ -197,10 +209,10 @@ class Saver:
     async def _written(
         self, writing: Awaitable[Path], number: int, *, is_last: bool = False
     ) -> None:
-        """Wait until a checkpoint is written.
+        """Await a checkpoint write, and record its success or handle its failure.
 
-        If one fails that is not the last, training continues for a while: the disk may have room
-        again by the next one, or the file server be back.
+        Unless `is_last`, a failure is only reported and training continues for a while: by the next
+        checkpoint the disk may have room again, or the file server be back.
         """
         try:
             await writing

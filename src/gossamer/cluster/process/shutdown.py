@@ -1,8 +1,8 @@
-"""A worker's end at a signal.
+"""A worker that gets SIGTERM or Ctrl-C should lose as little training as its grace period allows.
 
-It ends when its newest checkpoint is written. If it has rounds that no checkpoint has, it completes
-its round and saves it, which needs no coordinator, unless that takes longer than SIGTERM allows:
-then it writes the copy that it holds of a recent boundary.
+It exits once its latest checkpoint is written. If it has completed rounds that are in no
+checkpoint, it finishes the current round and saves it, which needs no coordinator. If that would
+outlast the grace period, it writes its in-memory copy of a recent round instead.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ _POLL_S = 0.05
 
 
 class Leaving(Enum):
-    """The way in which a process leaves before the run's end."""
+    """The way in which a worker is exiting before the run's end, if it is."""
 
     NO = auto()
-    DRAINED = auto()  # by the coordinator; the others follow a signal
-    AFTER_ROUND = auto()  # which it completes and saves
-    AFTER_SAVING = auto()  # its newest round is being written
+    DRAINED = auto()  # the coordinator asked it to leave; the values below follow a signal
+    AFTER_ROUND = auto()  # it completes and saves the current round first
+    AFTER_SAVING = auto()  # it waits for the checkpoint that is being written
     CUT_SHORT = auto()  # its round does not fit into the grace period
 
 
 class Shutdown:
-    """Decides when a worker ends after a signal, and what it saves before.
+    """Decides when a worker exits after a signal, and what it saves first.
 
     Args:
-        syncers: returns the present link; called only once the worker has trained.
-        second_signal_note: says what another signal would do.
+        member: returns the worker's current connections; called only once it has trained.
+        second_signal_note: text that tells the user what another signal would do.
     """
 
     def __init__(
@@ -59,26 +59,29 @@ class Shutdown:
         self._is_training = is_training
         self._member = member
         self._second_signal_note = second_signal_note
-        self._grace_s = math.inf  # since SIGTERM
-        self._merges_until_s = math.inf  # then it has to save, with or without its last merge
-        self._boundary_s = math.inf  # when it came to its last boundary
-        self.round_s = 0.0  # from the one before; 0: unknown
+        self._grace_s = math.inf  # the grace period, once SIGTERM has come
+        self._merges_until_s = math.inf  # then the worker must save, even without its last merge
+        self._boundary_s = math.inf  # when the last round ended
+        self.round_s = 0.0  # the duration of the last round; 0: unknown
         self.leaving = Leaving.NO
         self.saver: Saver | None = None  # once the run, and so the folder, is known
 
     @property
     def saves_and_ends(self) -> bool:
-        """Return whether a signal has come, and the worker saves before it ends."""
+        """Return whether a signal has come, and the worker will save a checkpoint and exit."""
         return self.leaving in (Leaving.AFTER_ROUND, Leaving.AFTER_SAVING)
 
     @property
     def awaits_merges(self) -> bool:
-        """Return whether there is still time for a syncer's answer."""
+        """Return whether the shutdown grace period, if any, leaves time to wait for a merge."""
         return time.monotonic() < self._merges_until_s
 
     @property
     def needs_copies(self) -> bool:
-        """Return whether SIGTERM would leave time to write a checkpoint, but not to end a round."""
+        """Return whether the worker should keep an in-memory copy of its state in case of SIGTERM.
+
+        It should if the grace period is long enough to write a checkpoint, but not to end a round.
+        """
         if self.saver is None:
             return False
         grace_s = grace_period_s()
@@ -86,7 +89,7 @@ class Shutdown:
 
     @property
     def is_unsaved(self) -> bool:
-        """Return whether ending now would lose completed rounds that it can save."""
+        """Return whether exiting now would lose completed rounds that the worker can save."""
         if self.saver is None:
             return False
         is_new = self._progress.rounds_completed not in (0, self.saver.saved_round)
@@ -94,7 +97,7 @@ class Shutdown:
 
     @property
     def is_saving(self) -> bool:
-        """Return whether it is at a boundary, or writes a checkpoint in the background."""
+        """Return whether the worker may be saving: it is between rounds, or writes a checkpoint."""
         progress = self._progress
         is_writing = self.saver is not None and self.saver.writing_round is not None
         return is_writing or (
@@ -102,7 +105,11 @@ class Shutdown:
         )
 
     def end_after_round(self) -> bool:
-        """See `Participant.end_after_round`."""
+        """Arrange for the worker to save and then exit, if exiting now would lose completed rounds.
+
+        It exits after the current round, or after a checkpoint write that is under way. Returns
+        False if nothing needs saving.
+        """
         if self.saver is not None and self.is_unsaved and not self.saves_and_ends:
             completed = self._progress.rounds_completed
             is_writing = self.saver.writing_round == completed
@@ -124,13 +131,18 @@ class Shutdown:
         return self.saves_and_ends
 
     def _tell_syncers(self, *, needs_merge: bool) -> None:
+        """Tell the syncers that this worker is stopping, and whether it needs a last merge."""
         member, step = self._member(), time.monotonic_ns()
         message = Stopping(step=step, incarnation=member.incarnation if needs_merge else None)
         for syncer in member.view().running_syncers():
             send(member.transport, syncer, message)
 
     def end_within(self, grace_s: float, stop: Callable[[], None], *, is_learner: bool) -> None:
-        """See `Process.end_within`."""
+        """Handle SIGTERM: save what can be saved within `grace_s` seconds, and end the worker.
+
+        The worker finishes and saves its round if there is time. Otherwise it writes its in-memory
+        copy of an earlier round, if any, and `stop` is called.
+        """
 
         def cut_short() -> None:
             if self.is_saving:
@@ -147,7 +159,7 @@ class Shutdown:
         if math.isfinite(self._grace_s):  # a repeated signal
             return
         loop = asyncio.get_running_loop()
-        if is_learner and math.isinf(grace_s):  # it may wait for an ended syncer
+        if is_learner and math.isinf(grace_s):  # else it could wait forever for an ended syncer
             grace_s = LEARNER_GRACE_S + 2 * self.round_s
         self._grace_s = grace_s
         allowed_s = GRACE_SHARE * grace_s
@@ -162,11 +174,14 @@ class Shutdown:
             loop.call_later(allowed_s, cut_short)
 
     def start_training(self) -> None:
-        """Forget the last boundary, as the time since then is no round."""
+        """Reset the round timer when training starts, so that earlier time counts for no round."""
         self._boundary_s = math.inf
 
     def pass_boundary(self) -> None:
-        """Time the round, and release the syncers if it is the last after a signal."""
+        """Record the duration of the round that has just ended.
+
+        If the worker is exiting after a signal, tell the syncers that it needs no further merge.
+        """
         now_s = time.monotonic()
         self.round_s, self._boundary_s = max(0.0, now_s - self._boundary_s), now_s
         if self.saves_and_ends:
@@ -174,7 +189,7 @@ class Shutdown:
             self._tell_syncers(needs_merge=False)
 
     def stop_note(self, note: str, root: Path | None) -> str:
-        """Return `note`, completed with what is saved in `root` and what is lost."""
+        """Return the exit message `note`, extended with which round is saved and what is lost."""
         completed = self._progress.rounds_completed
         saved = 0 if self.saver is None else self.saver.saved_round
         if saved:
@@ -190,7 +205,10 @@ class Shutdown:
         return note
 
     def note_interruption(self) -> bool:
-        """Take an end without a signal for a drain; return whether it comes within a round."""
+        """Record that the worker was interrupted, and return whether it is exiting in mid-round.
+
+        An interruption without a signal counts as a drain: the coordinator asked it to leave.
+        """
         if self.leaving is Leaving.NO:
             self.leaving = Leaving.DRAINED
         return self.leaving is Leaving.AFTER_SAVING

@@ -1,4 +1,9 @@
-"""The sources of a worker's state: its checkpoint, another's in the bucket, syncers or a donor."""
+"""A worker that joins or resumes a run needs a training state to start from.
+
+The coordinator names the source: the worker's own checkpoint, another worker's checkpoint in the
+bucket, the syncers, or a running worker (the *donor*). This module loads that state, and adds what
+the site has kept itself, such as its optimizer state and its loader's position.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +41,7 @@ _LOADING, _READING = "loading a checkpoint", "reading its own checkpoints"
 
 
 class SavedStates(NamedTuple):
-    """A worker's checkpoints in the run's `home`, and their copies at a URL."""
+    """The storage of a worker's checkpoints: its local folder, and any copies at a remote URL."""
 
     home: Home
     checkpoints: WorkerCheckpoints
@@ -45,7 +50,10 @@ class SavedStates(NamedTuple):
 
 
 class StateFetcher:
-    """Gets the state that one entry names, and remembers its origin."""
+    """Loads a joining worker's training state from the source that the coordinator has named.
+
+    It also remembers where the state came from, for messages and replays.
+    """
 
     def __init__(
         self, member: Member, entry: Entry, saved: SavedStates | None, engine: StepEngine
@@ -56,10 +64,10 @@ class StateFetcher:
         self._program = engine if isinstance(engine, StatefulEngine) else None
         self.rollbacks = member.view().rollbacks_until(entry.generation)
         self.loan: Loan | None = None
-        self.moments_of: int | None = None  # round of its optimizer state's checkpoint
+        self.moments_of: int | None = None  # the round of the checkpoint with its optimizer state
 
     def describe(self, syncers: Sequence[int]) -> str:
-        """Return the origin, for a message."""
+        """Return a phrase that tells the user where the worker's training state came from."""
         if self._entry.donor is None:
             return f"its checkpoint in {self._saved and self._saved.checkpoints.root}"
         if self._entry.donor not in syncers:
@@ -71,7 +79,10 @@ class StateFetcher:
         return "the syncers' state"
 
     async def load_checkpoint(self, replica: Replica) -> tuple[MethodState, Changes]:
-        """Return the state in this worker's checkpoint, and the settings changed since."""
+        """Load this worker's own checkpoint into `replica`.
+
+        Returns the method's state, and the settings that have changed since the checkpoint.
+        """
         if self._saved is None:
             raise ConfigError("the run resumes from checkpoints, and this worker has none")
         checkpoints, copies = self._saved.checkpoints, self._saved.copies
@@ -80,20 +91,24 @@ class StateFetcher:
         def load() -> tuple[MethodState, Changes]:
             if copies is not None and not checkpoints.verify(round_index):
                 copies.fetch(round_name(round_index))
-                checkpoints.damaged()  # it may have replaced one
+                checkpoints.damaged()  # the download may have replaced a damaged checkpoint
             if not checkpoints.verify(round_index):  # the coordinator's store may be old
                 raise OutOfSync(f"it has no checkpoint of round {round_index} any more")
             state = checkpoints.load(round_index, replica, job.method.init(replica))
             changes = changes_since(checkpoints.about(round_index), checkpoints.root, job)
             settle(state, replica)  # here, so that the event loop finds nothing left to copy
             if self._program is not None:
-                self._program.load_user_state(self._data_of(round_index))
+                self._program.load_user_state(self._user_state_folder(round_index))
             return state, changes
 
         return await self._member.in_thread(_LOADING, load)
 
     async def borrow(self, ctx: WorkerContext, syncers: SyncerLink, lender: int) -> MethodState:
-        """Return the saved state of the syncers, or that of another worker in the bucket."""
+        """Load the state to resume from another process, `lender`, and return the method's state.
+
+        A syncer sends its saved state; another worker's checkpoint is read from the bucket. This
+        worker's own checkpoints of later rounds are moved aside.
+        """
         member, saved, round_index = self._member, self._saved, self._entry.round
         if lender in ctx.syncers:
             state = await self._fetch_saved(ctx, syncers, lender)
@@ -125,7 +140,11 @@ class StateFetcher:
             raise member.eviction() or OutOfSync(str(error)) from None
 
     async def complete_donation(self, replica: Replica, round_index: int) -> None:
-        """Add what this site has kept to another's state, and set later checkpoints aside."""
+        """After receiving a peer's state, restore the parts that this site has saved itself.
+
+        These are the user's `state=` objects and, if the settings say so, the optimizer state.
+        Checkpoints later than `round_index` are moved aside.
+        """
         await self._restore_user_state(round_index)
         if self._saved is None:
             return
@@ -144,19 +163,22 @@ class StateFetcher:
             )
 
     async def _restore_user_state(self, round_index: int) -> None:
-        """Load a program's `state=` from its checkpoint, or from the coordinator's newer copy."""
+        """Load the user's `state=` objects from a checkpoint or the coordinator's newer copy."""
         # A process that has trained is further in its data than its checkpoints are.
         if self._program is not None and not self._program.steps_here:
             member, folder = self._member, None
             if self._saved is not None:
-                folder = await member.in_thread(_READING, self._data_of, None)
+                folder = await member.in_thread(_READING, self._user_state_folder, None)
             saved_round = -1 if folder is None else int(folder.name.rpartition("-")[2])
             copy = await member.client.copy_state(round_index, after=saved_round)
             load = partial(self._program.load_user_state, folder, copy, has_donor=True)
             await member.in_thread(_READING, load)
 
-    def _data_of(self, round_index: int | None) -> Path | None:
-        """Return the checkpoint whose position in the data it takes: a round's, or the newest."""
+    def _user_state_folder(self, round_index: int | None) -> Path | None:
+        """Return the checkpoint folder from which to restore the user's `state=` and data position.
+
+        That is the one of `round_index` (None: the latest), unless a rollback is to skip data.
+        """
         saved = self._saved
         assert saved is not None
         return saved.keeper.skipped_to(self.rollbacks) or saved.checkpoints.folder_of(round_index)
@@ -165,7 +187,11 @@ class StateFetcher:
 def load_from_bucket(
     theirs: Home, round_index: int, replica: Replica, blank: MethodState
 ) -> MethodState:
-    """Load another worker's checkpoint, by way of a temporary folder. Raises `OutOfSync`."""
+    """Download another worker's checkpoint from the bucket, and load it into `replica`.
+
+    Returns the method's state. The download's folder is removed afterwards. Raises `OutOfSync` if
+    the bucket has no complete checkpoint of that round.
+    """
     copy, checkpoints = (
         UrlCopy(theirs, stem=WorkerCheckpoints.stem),
         WorkerCheckpoints(theirs.folder),
@@ -182,7 +208,11 @@ def load_from_bucket(
 
 
 def pack_for_joiner(job: Work, replica: Replica, state: MethodState, root: Path | None) -> Donation:
-    """Copy the state to disk if there is room, as it is large and takes long to send."""
+    """Snapshot this worker's training state, to be sent to a worker that joins the run.
+
+    The snapshot goes to disk if there is room, and otherwise to memory, as it is large and takes
+    long to send.
+    """
     folder = Path(tempfile.gettempdir()) if root is None else root
 
     def pack_by(keep: Keep) -> Donation:
@@ -191,5 +221,5 @@ def pack_for_joiner(job: Work, replica: Replica, state: MethodState, root: Path 
 
     try:
         return pack_by(lambda parts: TemporaryTensors(folder, parts).reads())
-    except OSError:  # full, which the next checkpoint reports; the joiner gets it all the same
+    except OSError:  # the disk is full, which the next checkpoint reports
         return pack_by(in_memory)

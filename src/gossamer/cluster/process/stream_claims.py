@@ -1,4 +1,7 @@
-"""The exchange by which all ranks of a site get places of a stream, through rank 0."""
+"""Every rank of a site reads from a sharded stream, but only rank 0 talks to the coordinator.
+
+So rank 0 gathers the ranks' requests for examples, asks the coordinator, and broadcasts the grants.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ Gather = Callable[[Any], list[Any]]
 
 
 class StreamClaims:
-    """The `StreamSupply` of one entry into the run. Only rank 0 has `claims`."""
+    """Gets stream positions for all ranks of a site from the coordinator, through rank 0.
+
+    Implements `StreamSupply`, until the worker next rejoins. `claims` is None on the other ranks.
+    """
 
     def __init__(
         self,
@@ -39,20 +45,25 @@ class StreamClaims:
             request,
         )
         self._drawn = NONE
-        self._longest = 0  # examples of a shard
+        self._longest = 0  # examples in the longest shard found so far
 
     def exchange(self, report: RankReport, examples_left: int) -> tuple[list[Ranges], bool]:
-        """See `StreamSupply.exchange`."""
-        told = self._broadcast(partial(self._answer, self._gather(report), examples_left))
-        granted = told["ranks"][report.rank] if told["ranks"] else ()
-        return [Ranges.of(spans) for spans in granted], told["all_have_batches"]
+        """Gather all ranks' reports on rank 0, and broadcast more stream positions to read.
+
+        Returns the new positions for each of this rank's readers, and whether all ranks have a
+        batch.
+        """
+        reply = self._broadcast(partial(self._answer, self._gather(report), examples_left))
+        granted = reply["ranks"][report.rank] if reply["ranks"] else ()
+        return [Ranges.of(spans) for spans in granted], reply["all_have_batches"]
 
     def take_drawn(self) -> Ranges:
-        """See `StreamSupply.take_drawn`."""
+        """Return the stream positions in all ranks' batches since the last call; on rank 0 only."""
         drawn, self._drawn = self._drawn, NONE
         return drawn
 
     def _answer(self, gathered: list[Any], examples_left: int) -> dict[str, Any]:
+        """Build rank 0's reply to the ranks' reports, asking the coordinator for more if needed."""
         assert self._claims is not None
         # Tensor-parallel ranks read the same batches, and so give the same report.
         by_rank = {fields[0]: RankReport(*fields) for fields in gathered}
@@ -60,13 +71,13 @@ class StreamClaims:
         self._drawn |= Ranges.of(span for report in reports for span in report.batch)
         ends = [end for report in reports for end in report.ends]
         self._longest = max([self._longest, *(end % SLOT for end in ends)])
-        told = {"ranks": (), "all_have_batches": all(report.batch for report in reports)}
+        reply = {"ranks": (), "all_have_batches": all(report.batch for report in reports)}
         if not ends and not any(report.is_short for report in reports):
-            return told
+            return reply
         request = replace(
             self._request,
             ranks=tuple(tuple(starmap(ReaderRequest, report.wishes)) for report in reports),
             shards_left=self._longest and examples_left // self._longest,
         )
         beyond_ends = Ranges.union(map(rest_of_slot, ends))
-        return told | {"ranks": self._claims.ask_for_stream(request, beyond_ends).ranks}
+        return reply | {"ranks": self._claims.ask_for_stream(request, beyond_ends).ranks}

@@ -1,13 +1,14 @@
-"""A syncer process: it merges the workers' results until the workers have ended.
+"""Asynchronous methods need a server that holds the global weights and merges workers' updates.
 
-It is not a member of rounds and passes no boundaries. It saves for the rounds that its learners
-save, and when it ends; started again, it continues from there (`syncer_saving`). A syncer that
-has lost its files starts again from a learner's values (`MethodState.note_lost`). One that was
-killed before it had saved anything starts from the seed.
+That server is the *syncer*, and its workers are *learners*. Its process runs until they have ended.
+It is not a member of rounds. It saves a checkpoint for each round that its learners save, and when
+it exits; after a restart it continues from there (`syncer_saving`). A syncer that has lost its
+files restores its weights from a learner (`MethodState.note_lost`). One that was killed before it
+had saved anything starts from the seed.
 
-It holds only its share of the model (`Method.syncer_share`). A recipe's syncer builds the whole
-model for its first values, and frees it before it merges. Unless all processes have built the same
-bits, it takes a learner's values instead.
+A syncer holds only its share of the model (`Method.syncer_share`). With a recipe it builds the
+whole model to get its initial weights, and frees the model before it merges. Unless all processes
+have built bit-identical models, it takes a learner's weights instead.
 """
 
 from __future__ import annotations
@@ -67,20 +68,21 @@ from gossamer.utils.run_files import syncer_folder
 from gossamer.utils.signals import grace_period_s
 
 EVENT_EVERY_S = 1.0  # the shortest time between two events with its totals
-_NOTICE_S = 1.5  # in which learners that have got the same signal say so
+_NOTICE_S = 1.5  # the time for learners that got the same signal to say so
 _POLL_S = 0.01
 
 
 class SyncerProcess(Process):
-    """One syncer process, from joining to the end.
+    """The process of a syncer: a server that merges the workers' updates into the global weights.
 
     Args:
-        job: what is run; must equal the coordinator's.
-        folder: or URL, for checkpoints; "{run}" in it stands for the beginning of the run's id.
+        job: the training job; must equal the coordinator's.
+        folder: a path or URL for checkpoints; "{run}" in it stands for the start of the run's id.
         index: which of the syncers, from 0.
         events: called with each event, as (kind, fields).
 
-    Raises `ConfigError` if the method has no such syncer, or if its share does not fit in memory.
+    Raises `ConfigError` if the method has no such syncer, or if its share of the model does not fit
+    in memory.
     """
 
     role = "syncer"
@@ -93,11 +95,11 @@ class SyncerProcess(Process):
     _merges = 0  # the number of its last merge
     _is_unsaved = False  # its last merge was sent without being saved
     _is_ending = False  # its method is to end after the merge under way
-    _share: SyncerShare | None = None  # what its state holds of the model; None: it has a replica
-    _model: nn.Module | None = None  # a recipe's, until its first values are taken
+    _share: SyncerShare | None = None  # its part of the model; None: it holds a whole replica
+    _model: nn.Module | None = None  # a recipe's model, until its initial weights are copied
 
     _run_position: ProgressPoint | None = None
-    _outliving: asyncio.Task[None] | None = None  # its learners, after a signal
+    _outliving: asyncio.Task[None] | None = None  # waits for its learners after a signal
 
     def __init__(
         self,
@@ -134,9 +136,10 @@ class SyncerProcess(Process):
         return super()._build()
 
     def _take_share(self, layout: ParameterLayout, free: int | None) -> Replica | None:
-        """Set the share and return a blank replica of it, if the method has shares.
+        """Determine this syncer's share of the model, and return a placeholder replica of its size.
 
-        Raises `ConfigError` if it does not fit into `free` bytes.
+        Returns None if the method does not divide the model among syncers. Raises `ConfigError` if
+        the share does not fit into `free` bytes.
         """
         check_room(self.job.method, layout, self.index, self.job.training.workers, free)
         self._share = self.job.method.syncer_share(layout, self.index)
@@ -148,7 +151,7 @@ class SyncerProcess(Process):
             self._replica = self._take_share(self._replica.layout, None) or self._replica
 
     def stop(self) -> None:
-        """End soon, after an event with the totals so far, which a resumed run adds up."""
+        """Stop the syncer soon, and emit an event with its totals, which a resumed run adds to."""
         is_first = not self.stopped
         super().stop()
         if is_first and self._in_method:
@@ -161,7 +164,10 @@ class SyncerProcess(Process):
             self._outliving = asyncio.create_task(self._outlive_learners(grace_s, stop))
 
     async def _outlive_learners(self, grace_s: float, stop: Callable[[], None]) -> None:
-        """Call `stop` when the learners that end at the same signal have had their last merge."""
+        """After a signal, keep merging until workers that are also stopping have had a last merge.
+
+        Then, or when most of the grace period has passed, call `stop`.
+        """
         began_s, stopping = time.monotonic(), dict[int, int | None]()
         while (waited_s := time.monotonic() - began_s) < MERGE_SHARE * grace_s:
             learners = [
@@ -169,9 +175,9 @@ class SyncerProcess(Process):
             ]
             stopping |= {m.sender: m.incarnation for m in read_all(self._transport, Stopping)}
             is_needed = any(stopping.get(p.worker) == p.incarnation for p in learners)
-            may_be = waited_s < _NOTICE_S and any(p.worker not in stopping for p in learners)
+            may_be_needed = waited_s < _NOTICE_S and any(p.worker not in stopping for p in learners)
             is_blind = not self._client.connected and waited_s > grace_period_s()
-            if is_blind or not (is_needed or may_be):
+            if is_blind or not (is_needed or may_be_needed):
                 break
             await asyncio.sleep(_POLL_S)
         stop()
@@ -201,12 +207,17 @@ class SyncerProcess(Process):
         return self._checkpoints.offer()
 
     def _load_remainder(self) -> None:
+        """Load the saved non-weight state of a worker, and tell the coordinator its round."""
         self._checkpoints.load_remainder()
         remainder = self._checkpoints.remainder
         self._client.saving = Saving(learner_round=0 if remainder is None else remainder.round)
 
     def _note_remainder(self) -> None:
-        """Put a newer remainder into the next checkpoint, and tell the coordinator its round."""
+        """Stage the latest non-weight state from a worker for this syncer's next checkpoint.
+
+        That *remainder* has the buffers, counters, schedule and data position. The coordinator is
+        told its round.
+        """
         if (newest := self._remainder()) is not None and newest.origin:
             file = f"{REMAINDER_STEM}{newest.step}.safetensors"
             if self._checkpoints.remainder is None or self._checkpoints.remainder.file != file:
@@ -228,12 +239,15 @@ class SyncerProcess(Process):
         await super()._leave_folder()
 
     def _works_without_coordinator(self) -> bool:
-        """Return whether letters still arrive. If none do, the workers may have ended."""
+        """Return whether the syncer can go on without the coordinator: while messages arrive.
+
+        If none do, the workers may have ended.
+        """
         quiet_s = time.monotonic() - self._transport.letter_inbox.arrived_at_s
         return super()._works_without_coordinator() and quiet_s < client.AWAY_PATIENCE_S
 
     async def _report(self) -> None:
-        """Report to the coordinator; waiting for letters counts as progress."""
+        """Report periodically to the coordinator; waiting for workers counts as progress."""
         progress = self.progress
         while True:
             await asyncio.sleep(self._report_every_s)
@@ -261,11 +275,11 @@ class SyncerProcess(Process):
                         self._run_position = position_of(await self._client.status())
 
     def _position(self) -> ProgressPoint | None:
-        """Return the run's position, as a syncer has no steps and no loss of its own."""
+        """Return the whole run's progress for the console; a syncer has no steps or loss."""
         return self._run_position if self.summary is None else None
 
     async def _idle(self) -> None:
-        # Before it joins again: letters that come after that are for its next run of the method.
+        # Done before rejoining, as messages that come later are for the method's next run.
         self._transport.begin_letters()
         await super()._idle()
 
@@ -274,10 +288,12 @@ class SyncerProcess(Process):
         return await self._in_thread("making its first state", init)
 
     async def _first_state(self, *, needs_values: bool) -> MethodState:
-        """Return the state before the first merge. Raises `TooLate` if the run ends first.
+        """Return the syncer's initial state, before any merge.
+
+        Raises `TooLate` if the run ends first.
 
         Args:
-            needs_values: False if a checkpoint is going to overwrite them.
+            needs_values: fill in the initial weights; False if a checkpoint will overwrite them.
         """
         if not self._newest_view().has_one_start and self._entered.start == "seed":
             return await self._state_of_learners()
@@ -289,11 +305,14 @@ class SyncerProcess(Process):
         return state
 
     async def _state_of_learners(self) -> MethodState:
-        """Return a first state with a learner's values. Raises `ConfigError` for another model."""
+        """Return an initial syncer state with weights fetched from a worker.
+
+        Raises `ConfigError` if that worker's model differs from the one built here.
+        """
         await self._in_thread("freeing the model", self._free_model)
         layout, learner = await self._from_learners().fetch_layout()
-        theirs, mine = map(describe_layout, (layout, self._replica.layout))
-        check_model(theirs, mine, f"worker {learner}")
+        learner_model, local_model = map(describe_layout, (layout, self._replica.layout))
+        check_model(learner_model, local_model, f"worker {learner}")
         return await self._fetched_state()
 
     async def _fetched_state(self) -> MethodState:
@@ -319,6 +338,7 @@ class SyncerProcess(Process):
         self._transport.notify()  # a wait for learners has to see the eviction
 
     def _take_first_values(self, state: MethodState) -> None:
+        """Copy this syncer's share of the initial model weights into `state`; free the model."""
         assert self._share is not None
         if self._model is None:  # it was evicted, and starts over
             evaluator = self._build_evaluator()
@@ -334,7 +354,7 @@ class SyncerProcess(Process):
             gc.collect()  # modules with hooks refer to themselves
 
     async def _enter(self) -> MethodState | None:
-        """Return the state to continue from; None if the run is over."""
+        """Wait for admission, and load or build the syncer's state; None if the run is over."""
         entry = await self._entry()
         if entry.start == "over":
             return None
@@ -359,8 +379,8 @@ class SyncerProcess(Process):
                 )
             self._checkpoints.forget()
             self._checkpoints.remainder = None
-            await self._saver.save(state, 0)  # so that there is one to come back with
-        await self._in_thread("loading a merge", self._load_remainder)  # it may have gone back
+            await self._saver.save(state, 0)  # so that a restart finds a checkpoint
+        await self._in_thread("loading a merge", self._load_remainder)  # after a rollback
         kept = self._checkpoints.remainder
         saved = Metadata(step=0, payload=kept.content, version=kept.round) if kept else None
         self._remainder = NewestRemainder(self._transport, saved, is_lost=entry.start == "learners")
@@ -375,7 +395,7 @@ class SyncerProcess(Process):
         return state
 
     async def _run_method(self, state: MethodState) -> None:
-        """Merge until the workers have ended. Raises `OutOfSync` if this syncer was evicted."""
+        """Merge the workers' updates until all have ended. Raises `OutOfSync` after an eviction."""
         settle(state, self._replica)
         ctx = self._new_context()
         ctx.encoding = self.job.method.encoding(state)
@@ -389,6 +409,7 @@ class SyncerProcess(Process):
             await self._follow(asyncio.create_task(work, name="method"), state)
 
     async def _follow(self, method: asyncio.Task[None], state: MethodState) -> None:
+        """Wait for the run's end, an eviction or an error of the task `method`; then cancel it."""
         try:
             while not method.done():
                 self._changed.clear()
@@ -403,9 +424,9 @@ class SyncerProcess(Process):
             await uninterrupted(asyncio.create_task(self._end(method, state), name="ending"))
 
     async def _end(self, method: asyncio.Task[None], state: MethodState) -> None:
-        """End the method, and save its state unless it has failed or is saved."""
+        """Cancel the merging task `method`, and save any unsaved state unless the task failed."""
         self._is_ending = True
-        # The state is whole where the method waits for letters, and at `_boundary`.
+        # The state is consistent only while the method waits for messages, and at `_boundary`.
         while self._is_unsaved and not (method.done() or self.progress.is_waiting):
             await asyncio.wait([method], timeout=_POLL_S)
         method.cancel()
@@ -422,7 +443,10 @@ class SyncerProcess(Process):
         self.progress.mark("checkpoint")
 
     def _saves_each_merge(self, state: MethodState) -> bool:
-        """Return whether a merge is saved before it is sent, and not only for a round."""
+        """Return whether every merge is checkpointed before its result is sent to the workers.
+
+        Otherwise the syncer saves only for the rounds that the workers save.
+        """
         intervals = (self.job.checkpoint_every, *self._intervals.values())
         is_asked = 1 in (self._newest_view().checkpoints.given, *intervals)
         return not state.recovers_merges or (is_asked and not self._merges_often)
@@ -432,13 +456,13 @@ class SyncerProcess(Process):
         return self.job.method.merges_often(self.job.training.workers)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
-        """Count a merge before its result is sent, and save it if that is due."""
+        """Count a completed merge, and checkpoint it if due, before workers get its result."""
         if self._is_ending:
             raise asyncio.CancelledError
         self._note_rounds()
         self._merges = number = self._merges + 1
         if self._saves_each_merge(state):
-            if not self._is_unsaved:  # the previous merge has less of the next round
+            if not self._is_unsaved:  # keep the previous merge: it has less of the next round
                 await self._saver.keep(self._rounds.take_due())
             await self._saver.save(state, number)
             self._is_unsaved = False
@@ -448,21 +472,21 @@ class SyncerProcess(Process):
         self.progress.mark("exchange", number)
         self.progress.counter += 1
         # Frequent merges get one event in a round, counted in the global steps of the state.
-        mark = getattr(state, "step", 0) // self.job.method.inner_steps
-        is_due = mark > self._last_event_round or not self._merges_often
+        round_index = getattr(state, "step", 0) // self.job.method.inner_steps
+        is_due = round_index > self._last_event_round or not self._merges_often
         if is_due and time.monotonic() - self._last_event_s >= EVENT_EVERY_S:
-            self._last_event_s, self._last_event_round = time.monotonic(), mark
+            self._last_event_s, self._last_event_round = time.monotonic(), round_index
             self._events("merged", dict(Merged(merge=number, **self.totals())))
 
     def _note_rounds(self) -> None:
-        """Note the rounds that learners have completed since the last call."""
+        """Read which rounds the workers have completed, to know which need a syncer checkpoint."""
         self._note_remainder()
         view, last = self._newest_view(), self.job.training.rounds
-        told = (read(self._transport, RoundPassed, m) for m in view.running_workers())
-        passed = {m.sender: (m.step, m.checkpoint_every) for m in told if m and m.step <= last}
+        messages = (read(self._transport, RoundPassed, m) for m in view.running_workers())
+        passed = {m.sender: (m.step, m.checkpoint_every) for m in messages if m and m.step <= last}
         self._intervals |= {learner: every for learner, (_, every) in passed.items()}
         if passed or self._is_ending:
-            # The last letter of a learner that has finished is not read above.
+            # The last message of a learner that has finished is not read above.
             done = (p.worker for p in view.peers if (p.role, p.phase) == ("worker", "finished"))
             passed |= dict.fromkeys(done, (last, 0))
             self._rounds.note(passed, lambda n: n == last or view.checkpoints.is_due(n))
@@ -475,7 +499,7 @@ class SyncerProcess(Process):
             self._keeper.tell_need(self.job.training.rounds, beside=self._checkpoints.kept)
 
     def totals(self) -> ProcessTotals:
-        """Return the sums for the summary. Times are 0, as a syncer does not train."""
+        """Return the cumulative figures for the summary; times are 0: a syncer does not train."""
         return {
             **self.progress.totals(),
             "time_s": 0.0,

@@ -1,4 +1,8 @@
-"""The model in a syncer's process, which holds only the share of it that the syncer merges."""
+"""A syncer merges only its share of the parameters, and should not need memory for a whole model.
+
+This module has the placeholders for the model that a syncer lacks, copies the share out of a model,
+and checks that the share fits in memory.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,10 @@ _UNKNOWN = ParameterLayout((Slot("unknown", (1,), 0, torch.float32, decay=False)
 
 
 class NoModel:
-    """The `StepEngine` of a process that has no model."""
+    """A placeholder training engine for a syncer without a model; it cannot train or predict."""
 
     def new_replicas(self, count: int, /) -> tuple[None, list[Replica]]:
-        """Return placeholders."""
+        """Return `count` placeholder replicas that hold no real parameters."""
         return None, [blank_replica(_UNKNOWN, 1) for _ in range(count)]
 
     def _refuse(self, *args: object, **kwargs: object) -> NoReturn:
@@ -38,7 +42,7 @@ class NoModel:
 
 
 def replica_of(layout: ParameterLayout, values: Tensor) -> Replica:
-    """Return a replica of parameters alone."""
+    """Wrap the flat parameter vector `values` in a `Replica` without buffers or optimizer."""
     counters = values.new_empty(0, dtype=torch.int64)
     return Replica(0, layout, values, values.new_empty(0), counters, optimizer=None)
 
@@ -49,7 +53,7 @@ def blank_replica(layout: ParameterLayout, numel: int) -> Replica:
 
 
 def copy_share(model: nn.Module, layout: ParameterLayout, share: SyncerShare, to: Tensor) -> None:
-    """Write a model's parameters that are in a share to the syncer's vector `to`."""
+    """Copy the model's parameters that belong to a syncer's `share` into the flat vector `to`."""
     parameters = dict(model.named_parameters())
     offset = 0
     for slot, elements in layout.ranges_in(share.slices):
@@ -80,7 +84,7 @@ def check_room(
         encoded=codec.num_bytes(largest) / fragment if codec and fragment else 1.0,
         num_workers=num_workers,
     )
-    if need > (room := free + PROCESS_BYTES):  # which it has already
+    if need > (room := free + PROCESS_BYTES):  # the process's base memory is already allocated
         raise ConfigError(
             f"syncer {index} needs at least {format_bytes(need)} for {format_count(share.numel)} "
             f"of the model's {format_count(layout.numel)} parameters, and its host has "

@@ -1,4 +1,8 @@
-"""Saves a syncer's state: after each merge, or beside its merges for the rounds that are saved."""
+"""A syncer needs checkpoints that match its workers' rounds, without holding up its merges.
+
+It either saves each merge directly, or writes a copy of its state in the background for each round
+that the workers save.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +21,11 @@ Rounds = Mapping[int, list[int]]  # see `SyncerRounds.take_due`
 
 
 class MergeSaver:
-    """Writes the checkpoints of one syncer, one at a time.
+    """Writes the checkpoints of one syncer (the server that merges updates), one at a time.
 
     Args:
-        write: writes a state as the merge of a number.
-        on_kept: called when a round is ready to be copied to a URL.
+        write: writes a state as the checkpoint of the merge with the given number.
+        on_kept: called when a round's checkpoint is ready to be uploaded.
     """
 
     def __init__(
@@ -40,19 +44,26 @@ class MergeSaver:
         self._writing: asyncio.Task[None] | None = None
 
     async def save(self, state: MethodState, number: int) -> None:
-        """Write the state itself, and return when it is on disk. Raises `OSError`."""
+        """Write the syncer's state, uncopied, as the checkpoint of merge `number`, and wait.
+
+        Raises `OSError`.
+        """
         await self.finish()
         await self._in_thread("saving a merge", self._write, state, number)
 
     async def keep(self, due: Rounds) -> None:
-        """Keep the newest saved merge for these rounds."""
+        """Retain the syncer's latest saved merge as its checkpoint for the rounds in `due`."""
         if not due:
             return
         if await self._in_thread("keeping a merge", self._rounds.keep, due):
             self._on_kept()
 
     async def save_if_due(self, state: MethodState, number: int, running: Collection[int]) -> None:
-        """Start writing a copy of the state, if the `running` learners have completed a round."""
+        """Start a background checkpoint if the `running` workers have ended a round to be saved.
+
+        It is skipped if the previous one is still being written, unless the round is a milestone.
+        Without memory for a copy, the state is written directly.
+        """
         if not (due := self._rounds.take_due(running)):
             return
         is_milestone = any(map(self._rounds.retention.is_milestone, due))
@@ -77,7 +88,10 @@ class MergeSaver:
         self._writing = asyncio.create_task(self.try_to_save(copy, number, due), name="saving")
 
     async def try_to_save(self, state: MethodState, number: int, due: Rounds) -> None:
-        """Write a state, and keep it for these rounds; a failure of the disk is only reported."""
+        """Write the syncer's state, and retain it as the checkpoint of the rounds in `due`.
+
+        A disk error is reported to the user, and not raised.
+        """
         try:
             await self._in_thread("saving a merge", self._write, state, number)
             await self.keep(due)
@@ -86,7 +100,7 @@ class MergeSaver:
             notify("checkpoint_failed", text, severity="error")
 
     async def finish(self, timeout_s: float | None = None) -> bool:
-        """Wait for the checkpoint that is being written; return whether none is left."""
+        """Wait up to `timeout_s` for any background checkpoint; return False if still writing."""
         if self._writing is not None:
             done, _ = await asyncio.wait([self._writing], timeout=timeout_s)
             if done:

@@ -1,9 +1,12 @@
-"""Training in a thread, so that communication overlaps with it, and a process's progress.
+"""Training must not block the network's event loop, and slow work must not be taken for a hang.
+
+`ThreadTrainer` runs training in a thread, so communication overlaps with it. `ProcessProgress`
+tracks the process's progress for the coordinator.
 
 Gossamer's own copying, arithmetic, saving and loading have no time limit. Each PyTorch call and
 each block of a file in such work is a heartbeat (`gossamer.utils.heartbeat`) and counts as
-progress, so large tensors are handled in pieces. A process warns of work that has stood still for a
-deadline; the coordinator evicts it after 600 s without a heartbeat.
+progress, so large tensors are handled in pieces. A process warns of work that has stalled for one
+failure timeout (`network.deadline`); the coordinator evicts it after 600 s without a heartbeat.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ LARGE_MODEL_BYTES = 64 * 2**20
 
 
 def print_stacks() -> None:
-    """Print the calls that each thread is in, as a step that hangs shows no other sign."""
+    """Print every thread's stack trace to stderr, as a step that hangs shows no other sign."""
     # There may be no stderr, or one that is no file.
     with suppress(AttributeError, OSError, RuntimeError, TypeError, ValueError):
         faulthandler.dump_traceback(sys.stderr)
@@ -72,7 +75,7 @@ class _BeatAfterCalls(TorchFunctionMode):
 
 @dataclass(eq=False)
 class _Working:
-    """Gossamer's own work that is under way; see `ProcessProgress.working`."""
+    """A running task of Gossamer's own, such as saving, and the time of its last heartbeat."""
 
     busy: Busy
     is_awaited: bool
@@ -82,23 +85,26 @@ class _Working:
 
 @dataclass
 class ProcessProgress(Progress):
-    """The work of a process since it began; read by reports and by the summary."""
+    """A process's progress counters, timers and running work, for its reports and its summary."""
 
-    began_s: float | None = None  # when it had a state for the first time
+    began_s: float | None = None  # when the process first had a training state
     report_now: asyncio.Event = field(default_factory=asyncio.Event)  # cleared by its reader
     ledger: Ledger = field(default_factory=lambda: Ledger(by_round=False))
     process: str = field(default_factory=lambda: uuid.uuid4().hex)
-    taken_from_loop_s: float = 0.0  # by turns' writes and copies, and by arithmetic on its cores
+    taken_from_loop_s: float = 0.0  # time that Gossamer's copies and arithmetic cost the training
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
-    _aside_since_s: float | None = None  # when the user's work within it began
-    _numbers: Iterator[int] = field(default_factory=itertools.count)  # of works
+    _aside_since_s: float | None = None  # when the user's non-training work within it began
+    _numbers: Iterator[int] = field(default_factory=itertools.count)  # ids for `Busy`
     busy_works: dict[Busy, float] = field(default_factory=dict)  # under way, with time limits
     _workings: list[_Working] = field(default_factory=list)  # the oldest first
-    _marks: dict[str, tuple[float, int]] = field(default_factory=dict)  # time and count
+    _marks: dict[str, tuple[float, int]] = field(default_factory=dict)  # last time, and count
 
     def expect(self, name: str) -> None:
-        """Start one of `metrics.AGES`, so that it also shows what never happens."""
+        """Start tracking the time since the recurring event `name` (of `metrics.AGES`) last came.
+
+        The timer starts now, so that reports also show an event that never happens.
+        """
         self._marks.setdefault(name, (time.monotonic(), 0))
 
     def mark(self, name: str, count: int | None = None) -> None:
@@ -106,13 +112,16 @@ class ProcessProgress(Progress):
             self._marks[name] = time.monotonic(), count or self._marks[name][1] + 1
 
     def ages(self) -> dict[str, Age]:
-        """Return the time since each expected work was last done."""
+        """Return, for each tracked event (exchange, checkpoint, upload), its age and its count."""
         marks = self._marks.items()
         return {name: Age(seconds=time.monotonic() - at_s, count=n) for name, (at_s, n) in marks}
 
     @contextmanager
     def busy(self, reason: str, at_most_s: float, *, is_step: bool = False) -> Iterator[None]:
-        """Do the user's work between steps, or a long step: the others are told to wait for it."""
+        """Mark a block as slow work, for which peers wait up to `at_most_s` instead of timing out.
+
+        It is the user's work between steps, such as evaluation, or with `is_step` a long step.
+        """
         work = Busy(number=next(self._numbers), reason=reason, at_most_s=at_most_s)
         began_s = time.monotonic()
         counts_as_training = self.trainings > 0 and not (self.busy_works or is_step)
@@ -133,20 +142,20 @@ class ProcessProgress(Progress):
         return round(self.taken_from_loop_s + time.thread_time(), 6)
 
     def useful_s(self) -> float:
-        """Return the useful time, without the user's other work that is under way."""
+        """Return the training seconds that count for goodput, less ongoing non-training work."""
         since_s = self._aside_since_s
         return super().useful_s() - (0.0 if since_s is None else time.monotonic() - since_s)
 
     @contextmanager
     def working(self, reason: str, *, is_awaited: bool = False) -> Iterator[None]:
-        """Do Gossamer's own work in this thread; its heartbeats count as progress.
+        """Mark a block as Gossamer's own work, whose heartbeats show that the process is not hung.
 
-        They count only for the oldest work under way, and not during training: otherwise work in
-        the background, which may come again and again, would hide a hang.
+        Each PyTorch call in this thread is a heartbeat. Heartbeats count only for the oldest work
+        under way, and not during training: otherwise recurring background work would hide a hang.
 
         Args:
-            reason: what it is, such as "saving a checkpoint".
-            is_awaited: training or older work waits for this, so its heartbeats always count.
+            reason: names the work, such as "saving a checkpoint".
+            is_awaited: training or older work waits for this work, so its heartbeats always count.
         """
         now_s = time.monotonic()
         work = _Working(Busy(number=next(self._numbers), reason=reason), is_awaited, now_s, now_s)
@@ -168,7 +177,7 @@ class ProcessProgress(Progress):
             self._workings.remove(work)
 
     def run(self, reason: str, work: Callable[..., R], *args: Any) -> R:
-        """Return `work(*args)`, which is Gossamer's own work; see `working`."""
+        """Return `work(*args)`, and count its heartbeats as process progress; see `working`."""
         with self.working(reason):
             return work(*args)
 
@@ -176,7 +185,7 @@ class ProcessProgress(Progress):
         return next(iter(self._workings), None)
 
     def busy_with(self) -> Busy | None:
-        """Return the work that the others may have to wait for; None where there is none."""
+        """Return the slow work under way here that peers may have to wait for, or None."""
         if works := dict(self.busy_works):  # another thread may end one now
             return max(works, key=works.__getitem__)
         work = self._oldest()
@@ -185,7 +194,7 @@ class ProcessProgress(Progress):
         return work.busy if work.is_awaited or not self.trainings else None
 
     def stalled(self, patience_s: float) -> Busy | None:
-        """Return own work that has not advanced for `patience_s`; None where there is none."""
+        """Return Gossamer's oldest running work if it has had no heartbeat for `patience_s`."""
         work = self._oldest()
         is_stalled = work is not None and time.monotonic() - work.advanced_s > patience_s
         return work.busy if work is not None and is_stalled else None
@@ -196,7 +205,7 @@ class ProcessProgress(Progress):
         return super().is_waiting and self.busy_with() is None
 
     def start_clock(self) -> None:
-        """Start the clock; the time before the worker had a state is not counted."""
+        """Start the elapsed-time clock, once; time without a training state is not counted."""
         if self.began_s is None:
             self.began_s = time.monotonic()
 
@@ -204,12 +213,12 @@ class ProcessProgress(Progress):
         return 0.0 if self.began_s is None else time.monotonic() - self.began_s
 
     def train_s(self) -> float:
-        """Return the time in which it has trained, with the training that is under way."""
+        """Return the seconds that this process has spent training, including the current steps."""
         since_ns = self.trains_since_ns
         return (self.train_ns + (0 if since_ns is None else time.monotonic_ns() - since_ns)) / 1e9
 
     def blocked_s(self) -> float:
-        """Return the time in which it did not train."""
+        """Return the elapsed seconds in which this process was not training."""
         return max(0.0, self.elapsed_s() - self.train_s())
 
     def utilization(self) -> float:
@@ -217,7 +226,10 @@ class ProcessProgress(Progress):
         return min(1.0, self.train_s() / max(self.elapsed_s(), 1e-9))
 
     def effort(self) -> Effort | None:
-        """Return the times from which the coordinator sums goodput; None if there are none yet."""
+        """Return this process's elapsed and useful training time; None before it has any.
+
+        The coordinator computes goodput from them: the share of time whose work reaches the model.
+        """
         if self.began_s is None and not self.discarded_s():
             return None
         return Effort(
@@ -230,7 +242,7 @@ class ProcessProgress(Progress):
         )
 
     def totals(self) -> ProcessTotals:
-        """Return the figures that add up since the process began."""
+        """Return the cumulative samples, times, bytes sent and metric means of this process."""
         return {
             "samples": self.samples,
             "time_s": self.elapsed_s(),
@@ -244,10 +256,12 @@ class ProcessProgress(Progress):
 
 
 class ThreadTrainer:
-    """Implements `Trainer` and `PartsTrainer` of `gossamer.runtime.interfaces` for one process.
+    """Runs a worker's training steps in a separate thread, so that communication overlaps.
+
+    Implements `Trainer` and `PartsTrainer` of `gossamer.runtime.interfaces`.
 
     Args:
-        thread: where the numerics run.
+        thread: the executor in which the steps and other tensor work run.
         step_time_s: the least time that an inner step takes, to emulate a larger model.
     """
 
@@ -272,8 +286,8 @@ class ThreadTrainer:
         self._parts = engine if isinstance(engine, PartsEngine) else None
         self._turns = engine if isinstance(engine, TurnTaker) else None
         self.takes_turns = self._turns is not None
-        self._on_losses: Callable[[float, int], None] | None = None  # from the first turn on
-        self._is_in_parts = False  # the last training was
+        self._on_losses: Callable[[float, int], None] | None = None  # set by the first `take_turn`
+        self._is_in_parts = False  # the last steps ran by `train_in_parts` or `take_turn`
         if self._parts is not None:
             self._parts.begin_method()
 
@@ -288,7 +302,10 @@ class ThreadTrainer:
 
     @property
     def _own_steps(self) -> Engine:
-        """Return the engine for a method that makes its own steps; raise `ConfigError` for none."""
+        """Return the engine for a method that replaces `optimizer.step()`.
+
+        Raises `ConfigError` in a user's own training loop, which calls its optimizer itself.
+        """
         if not isinstance(self._engine, Engine):
             raise ConfigError(
                 "the gradients stay in your own training loop, and it sets the learning rate; this "
@@ -298,7 +315,10 @@ class ThreadTrainer:
 
     @property
     def _gradients(self) -> GradientEngine:
-        """Return the engine for gradients at a method's points; raise `ConfigError` for none."""
+        """Return the engine that computes gradients at weights chosen by the method.
+
+        Raises `ConfigError` if this process's engine cannot.
+        """
         return self._engine if isinstance(self._engine, GradientEngine) else self._own_steps
 
     def apply_gradient(self, gradient: Tensor) -> None:
@@ -308,7 +328,7 @@ class ThreadTrainer:
         return self._gradients.learning_rate(self._replica)
 
     async def _in_thread(self, work: Callable[[], R]) -> R:
-        """Run numerics in the training thread."""
+        """Run tensor work in the training thread, and return its result."""
         loop = asyncio.get_running_loop()
         on_side_stream = self._side_stream.work(work)
 
@@ -322,7 +342,7 @@ class ThreadTrainer:
         return await loop.run_in_executor(self._thread, noted)
 
     async def _timed(self, work: Callable[[], R]) -> R:
-        """Run numerics in the training thread, and count their time as training."""
+        """Run tensor work in the training thread, and count its duration as training time."""
         with self._training():
             return await self._in_thread(work)
 
@@ -339,14 +359,18 @@ class ThreadTrainer:
             self._progress.aside_s += max(0.0, taken_ns / 1e9 - self._parts.loop_s)
 
     async def _timed_steps(self, work: Callable[[], TrainReport]) -> TrainReport:
-        """Run inner steps as `_timed` does, and add their useful time to their report."""
+        """Run training steps in the training thread; return their report with `useful_s` set."""
         progress = self._progress
         before_s = progress.train_s() - progress.aside_s
         report = await self._timed(work)
         return replace(report, useful_s=max(0.0, progress.train_s() - progress.aside_s - before_s))
 
     def _pacer(self) -> Callable[[], None]:
-        """Return the callback after each step, which counts progress, paces and stops training."""
+        """Return a callback to run after each training step.
+
+        It counts progress, sleeps until the step has taken `step_time_s`, and raises `Stopped` if
+        training is to stop.
+        """
         due = time.monotonic()
 
         def step() -> None:
@@ -369,7 +393,7 @@ class ThreadTrainer:
             lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
         )
         self._is_in_parts = False
-        if self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:  # vectors of it are needed now
+        if self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:  # the method allocates next
             await self._in_thread(return_unused_memory)
         return report
 
@@ -418,7 +442,7 @@ class ThreadTrainer:
                         await self._take_copies(turn, item, on_losses)
                     else:
                         count(item)
-                    del item  # the copies are the method's
+                    del item  # the method owns the copies, and decides when they are freed
             finally:
                 if not done.done():  # later work on the replica has to wait for the step's end
                     turn.limit = 0

@@ -1,7 +1,8 @@
-"""Programs (`gossamer.join`) stay in the run after their rounds, so they say when they are done.
+"""Under `gossamer.join` a learner stays a member after its last round, so peers would wait for it.
 
-Then no merge waits for them, and all know when to agree on the final model. Two learners that
-cannot reach each other learn it from the coordinator, which then evicts one, as in every average.
+It therefore announces that it is done. Then no merge waits for it, and all learners know when to
+agree on the final model. Two learners that cannot reach each other get the news from the
+coordinator, which then evicts one of them, as in every average.
 """
 
 from __future__ import annotations
@@ -14,25 +15,28 @@ from gossamer.membership.protocol import Status, View
 
 
 class DoneLearners:
-    """The learners that have done their last round, and wait for the final average."""
+    """Tracks which workers have done their last round, and are waiting for the final average."""
 
     def __init__(self, transport: GrpcTransport) -> None:
         self._transport = transport
-        self._incarnations: dict[int, int] = {}  # in which each has announced it
+        self._incarnations: dict[int, int] = {}  # by learner: the incarnation that is done
 
     def announce(self, peers: Iterable[int], incarnation: int) -> None:
-        """Tell other processes that this learner is done."""
+        """Tell the `peers` that this worker has done its last round."""
         for peer in peers:
             send(self._transport, peer, Done(step=incarnation))
 
     def note_status(self, status: Status) -> None:
-        """Learn from the coordinator who is done, as a broken link delivers no announcement."""
+        """Record which workers have done their last round, according to the coordinator's status.
+
+        Their own announcements do not arrive over a broken link.
+        """
         for row in status.workers:
             if row.phase == "running" and row.rounds_completed >= status.num_rounds:
                 self._incarnations[row.worker] = row.incarnation
 
     def still_training(self, view: View, learners: Iterable[int]) -> tuple[int, ...]:
-        """Return those of `learners` whose present process has not announced that it is done."""
+        """Return the `learners` whose current process is not known to have done its last round."""
         training = []
         for learner in learners:
             if (done := read(self._transport, Done, learner)) is not None:

@@ -1,4 +1,7 @@
-"""The syncer of a run without a recipe: it gets the layout and first values from a learner."""
+"""With users' own training loops there is no recipe from which a syncer could build the model.
+
+So this syncer fetches the parameter layout and the initial weights from a worker.
+"""
 
 from __future__ import annotations
 
@@ -32,18 +35,21 @@ ASK_EVERY_S = 0.2
 
 @dataclass(frozen=True)
 class UserSyncerJob:
-    """A run of users' own loops, as its syncers see it; see `gossamer.cluster.job.Job`."""
+    """A syncer's job settings when the workers run users' own training loops, without a recipe.
+
+    See `gossamer.cluster.job.Job`.
+    """
 
     method: Method
     training: Training
     settings: SharedSettings
-    takes_rounds: bool = False  # from the coordinator, in place of those of `training`
+    takes_rounds: bool = False  # use the coordinator's number of rounds, not that of `training`
 
     result = "model"
     recipe = None
     starts_differ = True
     step_time_s = 0.0
-    checkpoint_every = None  # the coordinator and the learners say it
+    checkpoint_every = None  # the coordinator and the learners set the interval
     tape = False  # a replay would have to build the model
 
     @property
@@ -58,24 +64,30 @@ class UserSyncerJob:
         return self
 
     def build_evaluator(self) -> None:
-        """Build nothing: the learners send the layout and the first values."""
+        """Build no model: the workers send the syncer the parameter layout and initial weights."""
 
     def build_engine(self) -> NoModel:
         return NoModel()
 
     def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> UserSyncerJob:
-        """Return this job: a user's loop has no `[task]`."""
+        """Return this job unchanged, as a user's training loop has no `[task]` settings."""
         return self
 
     def write_model(self, root: Path, replica: Replica, anchored: Anchored | None) -> None:
-        """Write nothing: the learners write the model."""
+        """Write nothing: the workers, and not the syncer, write the final model."""
 
 
 class UserSyncerProcess(SyncerProcess):
-    """A syncer whose learners are users' programs; see `SyncerProcess` and `user_learners`."""
+    """A syncer process (the server that merges updates) for workers in users' own training loops.
+
+    It gets the model's layout and initial weights from a worker. See also `user_learners`.
+    """
 
     async def _open(self, stack: AsyncExitStack) -> None:
-        """Wait until the run's rounds are known, on which the outer values depend too."""
+        """Wait until the coordinator knows the run's number of rounds, then listen for peers.
+
+        The outer optimizer's settings depend on that number too.
+        """
         if not (rounds := (await self._client.settings()).rounds):
             text = "this syncer waits until the programs have said how long they train"
             notify("waits_for_length", text, severity="info")
@@ -89,7 +101,10 @@ class UserSyncerProcess(SyncerProcess):
         await super()._open(stack)
 
     def _limits(self) -> Limits:
-        """Return limits by this machine's memory, as the model's size is not known yet."""
+        """Return transport limits that cap a message at the free host memory.
+
+        The model's size, which sets that cap otherwise, is not known yet.
+        """
         return replace(super()._limits(), payload_max=free_host_bytes() or Limits.payload_max)
 
     def _learners(self) -> Callable[[], tuple[int, ...]]:
@@ -98,7 +113,10 @@ class UserSyncerProcess(SyncerProcess):
         return lambda: self._done.still_training(self._newest_view(), running())
 
     def _listeners(self) -> tuple[int, ...]:
-        """Include the learners that are done, if they end with this syncer's weights."""
+        """Return the workers that get this syncer's updates without taking part in its merges.
+
+        Those that have done their last round are included if they end with the syncer's weights.
+        """
         ends_here = self.job.method.starts_from_syncers(self.job.training.workers)
         return super()._listeners() + (self._newest_view().running_workers() if ends_here else ())
 

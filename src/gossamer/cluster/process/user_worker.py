@@ -1,8 +1,9 @@
-"""The worker of a user's own loop: it ends with the final average.
+"""Programs under `gossamer.join` have no launcher to average their models when training ends.
 
-Programs with `gossamer.join` have no launcher to average their models, so unless
-`Method.workers_agree` they end by agreeing on one (`gossamer.runtime.final_model`). A worker that
-comes too late for that gets the model as `late_sites` says, and writes no files.
+So unless `Method.workers_agree`, their workers end by agreeing on one model
+(`gossamer.runtime.final_model`). A worker that comes too late for that gets the model as
+`late_sites` describes, and writes no files. The worker here also tracks the program's data position
+and `state=` objects, and handles an early stop.
 """
 
 from __future__ import annotations
@@ -35,16 +36,20 @@ from gossamer.runtime.context import WorkerContext
 
 
 class UserWorkerProcess(WorkerProcess):
-    """A worker in a user's program; see `WorkerProcess` and `user_learners`."""
+    """The worker that runs inside a user's own training program, under `gossamer.join`.
+
+    It adds to `WorkerProcess` the program's data position, early stopping, and the final averaging
+    of the sites' models.
+    """
 
     _second_signal_note = ""
-    _has_template = False  # in its folder
+    _has_template = False  # the template for exports of checkpoints is in the folder
     best_metric: tuple[str, int] | None = None
-    """A Trainer's name for its score, and -1 if higher is better; None: it keeps no best model."""
+    """The name and sign (-1: higher is better) of a Trainer's best-model metric; None without."""
 
     @property
     def position(self) -> Position | None:
-        """Return the program's position in the data; see `ProgramHooks`."""
+        """Return the tracker of the program's step and data; None without a length or a loader."""
         return self._program.position
 
     @cached_property
@@ -57,7 +62,11 @@ class UserWorkerProcess(WorkerProcess):
 
     @property
     def is_given_up(self) -> bool:
-        """Return whether it is evicted, or overdue with a checkpoint, and not in announced work."""
+        """Return whether the run has given up on this worker, so a hung process may be ended.
+
+        That is so if it was evicted, or if it has missed its deadline and has a checkpoint to
+        restart from; but never during slow work that it has announced.
+        """
         if any(until_s > time.monotonic() for until_s in dict(self.progress.busy_works).values()):
             return False
         view, has_saved = self._view, self._saver is not None and self._saver.saved_round > 0
@@ -112,7 +121,7 @@ class UserWorkerProcess(WorkerProcess):
             await self._train_and_average(state)
             await self._evaluator.await_pooled()
             if self.position is not None:
-                failure = await self.position.check_coverage()  # it warns beside another, too
+                failure = await self.position.check_coverage()  # always called, for its warnings
                 self.drift = self.drift or failure
             await self._run_as_member(self._keep_zeros())
             if self._program.await_conclusion is None:
@@ -124,7 +133,11 @@ class UserWorkerProcess(WorkerProcess):
                 ended.result()
 
     async def _write_results(self, state: MethodState) -> dict[str, Any]:
-        """Write the last model; then take a Trainer's last evaluation, and its best model."""
+        """Write the final model and the summary, and return the summary.
+
+        Under a Trainer, then wait for its last evaluation, and agree with the other sites on the
+        best model.
+        """
         earlier = (
             read_summary(self.root)
             if self.root and self._results.saved_average(self._member, state)
@@ -154,7 +167,10 @@ class UserWorkerProcess(WorkerProcess):
         return summary
 
     async def _share_best(self, state: MethodState, score: float, summary: dict[str, Any]) -> None:
-        """Make the best of the models that the sites offer the result, or else their mean."""
+        """Make the best-scoring of the sites' models the run's result, and write it.
+
+        Without a `best_metric`, the result is the mean of the sites' models.
+        """
         averages = self.best_metric is None
         best = await self._final_model().choose_best(score, self._settle, averages=averages)
         if best is None:
@@ -171,7 +187,10 @@ class UserWorkerProcess(WorkerProcess):
             await self._save_changed_model()
 
     async def _save_changed_model(self) -> None:
-        """Save the result where the last checkpoint would else stand for it."""
+        """Write the final weights file after the model has changed since the last checkpoint.
+
+        This is needed only without a final average, when that checkpoint would serve as the result.
+        """
         if self.root is not None and not self._ends_with_average:
             await self._in_thread("writing its results", write_final, self.root, self._replica)
 
@@ -217,8 +236,10 @@ class UserWorkerProcess(WorkerProcess):
     async def _pass_boundary(
         self, position: Position, ctx: WorkerContext, state: MethodState
     ) -> None:
+        """Record a completed round in the program's data position, before the checkpoint."""
         leaves, is_end = self._is_last(state), state.rounds_completed >= ctx.num_rounds
-        # Unmerged steps reach a mean of the replicas. Own data resumes only with this checkpoint.
+        # Unmerged steps count as trained if the replicas are about to be averaged, or if the site
+        # has its own data, which resumes only from this checkpoint.
         is_averaged = is_end and not self._method.starts_from_syncers(ctx.num_workers)
         keeps = is_averaged or ((leaves or is_end) and not position.data_plan.shares_data)
         view = self._newest_view()
@@ -236,7 +257,10 @@ class UserWorkerProcess(WorkerProcess):
         return snapshot.with_user_state(self._state_copies.take(snapshot.number))
 
     async def _pass_unsaved(self, state: MethodState) -> None:
-        """Also send the coordinator `state=`, so that a site that returns repeats no data."""
+        """After a round without a checkpoint, also back up the user's `state=` to the coordinator.
+
+        A site that restarts then repeats no data.
+        """
         await super()._pass_unsaved(state)
         if self._saver is not None and self._state_copies.is_small:
             await self._in_thread(
@@ -260,7 +284,10 @@ class UserWorkerProcess(WorkerProcess):
         self.ending.on_view(view)
 
     async def _ends_early(self, state: MethodState) -> bool:
-        """Hold while an early end is being decided; if it is at this boundary, end the method."""
+        """Return whether the run stops early after this round, and if so make it the method's last.
+
+        If an early stop was requested, this first waits for the coordinator's decision.
+        """
         index = state.rounds_completed
         await self.ending.hold(self._client, index)
         end = self._newest_view().early_end

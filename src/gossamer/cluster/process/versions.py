@@ -1,4 +1,7 @@
-"""The versions and the device of a process, as `gossamer status` shows them."""
+"""To compare sites, users need to see each process's library versions and devices.
+
+These functions make the text that `gossamer status` shows for them.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,13 @@ _LIBRARIES = ("gossamer", "torch", "transformers", "peft", "lightning")
 
 
 def gpus_of(device: torch.device, num_ranks: int) -> str:
-    """Return the GPUs of a site whose ranks each have a device like this one."""
+    """Describe a site's GPUs as "<num_ranks> x <name of `device`>", or "none" on the CPU."""
     kind = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     return "none" if device.type == "cpu" else f"{num_ranks} x {kind}"[:256]
 
 
 def platform_of(device: torch.device) -> str:
-    """Return a line with the libraries that this process has imported, and with its device."""
+    """Return one line with this process's library and Python versions, and its device."""
     found = ((name, getattr(sys.modules.get(name), "__version__", None)) for name in _LIBRARIES)
     versions = ", ".join(f"{name} {version}" for name, version in found if version)
     kind = torch.cuda.get_device_name(device) if device.type == "cuda" else platform.machine()

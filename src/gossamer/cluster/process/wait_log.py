@@ -1,4 +1,7 @@
-"""Decides when a process logs which peer it is waiting for."""
+"""A process that waits for a slow peer looks hung, unless it says whom it is waiting for.
+
+`WaitLog` decides when to log that, so that each reason appears only once.
+"""
 
 from __future__ import annotations
 
@@ -9,25 +12,27 @@ from gossamer.printing import with_machine
 
 
 class WaitLog:
-    """Yields one log line for each work that a peer is busy with, and one for each slow peer.
+    """Produces the log lines that say which peer this process is waiting for, and why.
+
+    There is one line for each piece of slow work that a peer announces, and one per silent peer.
 
     Args:
-        role: the role of this process.
-        deadline_s: the deadline of the run.
+        role: the role of this process, "worker" or "syncer".
+        deadline_s: the run's failure timeout.
     """
 
     def __init__(self, role: str, deadline_s: float) -> None:
         self._role = role
-        self._after_s = deadline_s * 3 / 4  # it is asked at least eight times in a deadline
+        self._after_s = deadline_s * 3 / 4  # `due` is called at least eight times per deadline
         self._logged: set[tuple[int, int, Busy | None]] = set()  # membership tests only
         self._position: Hashable = None
         self._since_s: dict[int, float] = {}  # by awaited peer
 
     def due(self, awaited: Sequence[Peer], position: Hashable, now_s: float) -> list[str]:
-        """Return the lines to log now.
+        """Return new log lines about awaited peers that are busy, or have been silent for long.
 
         Args:
-            awaited: peers of which a message is awaited.
+            awaited: the peers from which this process expects a message.
             position: changes when this process makes progress; None while it trains.
         """
         before = self._since_s if position is not None and position == self._position else {}

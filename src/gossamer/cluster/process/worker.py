@@ -1,7 +1,9 @@
-"""A worker process: it joins a run, gets a state, runs the method, and rejoins if necessary.
+"""A worker has to keep training through restarts, evictions and changes of the membership.
 
-A worker with a large model writes its checkpoints while it trains (`cluster.process.saving`).
-Its parts are in `state_source`, `shutdown` and `run_end`.
+Its process joins the run, gets a training state, runs the method, and rejoins if necessary. At each
+*boundary* (the point between two rounds) it sends its state to joining workers, saves, reports and
+evaluates. With a large model it writes checkpoints while it trains (`cluster.process.saving`). Its
+helpers are in `state_source`, `shutdown` and `run_end`.
 """
 
 from __future__ import annotations
@@ -86,22 +88,22 @@ REPORT_PAUSE_S = 0.05  # the least time between two reports
 
 
 class WorkerProcess(Process, Worker):
-    """One worker process, from joining to the end.
+    """The process of one training worker: it joins a run, trains, checkpoints and writes results.
 
     Args:
-        job: what is run; must equal the coordinator's.
+        job: the training job; must equal the coordinator's.
         folder: the folder for checkpoints and results, or a URL that has copies of them; None: none
             are written. "{run}" in it stands for the beginning of the run's id.
         worker: the index wanted; None: a free one.
-        events: called with each event, such as rounds, joins and losses.
-        digests: add a digest of the state to these events.
+        events: called with each event, such as a round's end, a join or a peer's failure.
+        digests: add a checksum of the state to these events.
         journal: record the events in `folder`.
-        evaluates: measure as often as the coordinator says, as there is no launcher that does.
-        program: the user's program that trains; None: a recipe does.
+        evaluates: evaluate the model as often as the coordinator says, as no launcher does so.
+        program: the hooks of the user's own training loop; None: a recipe is trained.
     """
 
     finished = "did the last round"
-    handles_signals = False  # in a user's program: they call `end_within`
+    handles_signals = False  # True in a user's program, whose signal handlers call `end_within`
     _second_signal_note = " (Ctrl-C again: at once)"
 
     _checkpoints: WorkerCheckpoints | None = None
@@ -112,7 +114,7 @@ class WorkerProcess(Process, Worker):
     _held_out: float | None = None  # the newest loss
     _held_out_round = 0
     _member: Member  # since its last join
-    _source: StateFetcher  # of its newest entry
+    _source: StateFetcher  # loads the state for its latest join
 
     def __init__(
         self,
@@ -151,7 +153,7 @@ class WorkerProcess(Process, Worker):
         self._method = job.method
         self._moments = job.moments
         self._schedule = SaveSchedule(job.checkpoint_every, self._model_bytes)
-        self._changes: Changes = {}  # since the checkpoint that it resumes from; to be announced
+        self._changes: Changes = {}  # settings changed since its checkpoint, not yet announced
         self._step_offset: int | None = None
         self.on_step_offset = program.on_step_offset
         self.used_rates = program.used_rates
@@ -184,7 +186,7 @@ class WorkerProcess(Process, Worker):
 
     @property
     def is_saving(self) -> bool:
-        """See `Shutdown.is_saving`."""
+        """Return whether the worker may be saving: it is between rounds, or writes a checkpoint."""
         return self.shutdown.is_saving
 
     def end_within(self, grace_s: float, stop: Callable[[], None]) -> None:
@@ -258,18 +260,18 @@ class WorkerProcess(Process, Worker):
         self._client.own_data = await loop.run_in_executor(self._thread, self._own_data)
 
     def _own_data(self) -> OwnData:
-        """Return the size of this site's own data, which a recipe's task has to read for that."""
+        """Return the size of the dataset that only this site has; this may read the data."""
         if isinstance(self._engine, Engine) and self.peer_id < self.job.training.workers:
             return OwnData(examples=self._engine.examples_of(self.peer_id))
         return getattr(self._engine, "own_data", OwnData())
 
     def _take_peer_id(self, status: Status) -> None:
-        """Take the requested index, or else the reserved one."""
+        """Set this worker's index (as requested, or else as reserved), and set up its folder."""
         self.peer_id = (
             self._reserved_index if self._requested_index is None else self._requested_index
         )
         self.index = self._replica.worker = self.peer_id
-        self._method = self.job.method  # now with the run's outer values
+        self._method = self.job.method  # now with the run's outer learning rate and momentum
         self._measure_every = status.measure_every
         self._others_train = status.phase == "running"
         if self._home is not None:
@@ -289,7 +291,7 @@ class WorkerProcess(Process, Worker):
         self._donor = Donor(self.peer_id, self._pack_in_thread, self._reassign)
 
     def _upload(self) -> None:
-        """Upload the new checkpoint if the plan says so, or if it may be this worker's last."""
+        """Upload the new checkpoint to remote storage if that is due, or if it may be the last."""
         if self._copies is not None and self._saver is not None:
             is_planned = self.shutdown.leaving is Leaving.NO and self._schedule.own_rounds is None
             every = self._checkpoint_plan.upload_every if is_planned else 1
@@ -316,7 +318,7 @@ class WorkerProcess(Process, Worker):
         self._update_saving()
 
     def _update_saving(self) -> None:
-        """Put the settings and times of checkpoints into the next messages to the coordinator."""
+        """Refresh the checkpoint settings and timings that are reported to the coordinator."""
         if self._saver is not None:
             times = self._saver.cost_s, None if self._copies is None else self._copies.upload_s
             assert self._keeper is not None and self._checkpoints is not None
@@ -329,7 +331,11 @@ class WorkerProcess(Process, Worker):
             self._client.saving = self._client.saving.model_copy(update={"borrows": borrows})
 
     def announce(self, changes: Changes, *, are_shared: bool = False) -> None:
-        """Report settings that apply since this worker's entry; one worker records shared ones."""
+        """Report the settings that changed when this worker resumed, as an event or a warning.
+
+        If the changes apply to all workers (`are_shared`), only the lowest-numbered emits the
+        event.
+        """
         first = min(self._newest_view().running_workers(), default=self.peer_id)
         records = not are_shared or first == self.peer_id
         if records:
@@ -341,7 +347,10 @@ class WorkerProcess(Process, Worker):
             logging.getLogger(__name__).warning("%s", changes_line(self._entered.round, changes))
 
     def _count_steps_from(self, state: MethodState) -> None:
-        """Let schedules end with the run's last step, even if H has changed."""
+        """Set the step offset that makes learning-rate schedules end at the run's last step.
+
+        An offset is needed if `inner_steps` has changed since the run began.
+        """
         done = state.rounds_completed, self._replica.steps_completed
         self._step_offset = step_offset(self.job.configuration, *done)
         self.on_step_offset(self._step_offset)
@@ -356,7 +365,7 @@ class WorkerProcess(Process, Worker):
             saved = SavedStates(self._home, self._checkpoints, self._keeper, self._copies)
         self._source = StateFetcher(self._member, entry, saved, self._engine)
         assert self._ctx is not None
-        # The shares are unknown until all sites have joined.
+        # The data weights are unknown until all sites have joined.
         self._ctx.data_weights = self._evaluator.data_weights = self.data_weights
         rollbacks = self._source.rollbacks
         self._replica.skipped_steps = rollbacks[-1].skipped_steps if rollbacks else 0
@@ -369,7 +378,11 @@ class WorkerProcess(Process, Worker):
     # ---------------------------------------------------------------------------------- coordinator
 
     async def _report(self) -> None:
-        """Report at each boundary, as the members of later rounds depend on it, and in between."""
+        """Send progress reports to the coordinator, periodically and at the end of each round.
+
+        The members of later rounds depend on the latter. This loop also ends a worker that is
+        stopping after a signal, once it has saved or no longer can.
+        """
         progress = self.progress
         while True:
             await asyncio.sleep(REPORT_PAUSE_S)
@@ -398,7 +411,7 @@ class WorkerProcess(Process, Worker):
             self._advise(self._client.answer.advice)
 
     def _advise(self, lines: Sequence[str]) -> None:
-        """Pass on each line of the coordinator's advice once."""
+        """Show each line of the coordinator's advice to the user, once."""
         for line in lines:
             if line not in self._advised:
                 self._advised.add(line)
@@ -454,7 +467,7 @@ class WorkerProcess(Process, Worker):
         await super()._report_finished(failure)
 
     def _share_done(self) -> float:
-        """Return the part of the run that is done: of its tokens, or else of its rounds."""
+        """Return the completed fraction of the run: of its token budget, or else of its rounds."""
         if (of_tokens := self._replica.share_of_run) is not None:
             return of_tokens
         steps = max(0, self._replica.steps_completed - self._boundary_step)
@@ -486,7 +499,7 @@ class WorkerProcess(Process, Worker):
         super()._emit(kind, fields)
 
     def _warn_of_cut_off(self) -> None:
-        """Warn once of each worker that cannot be reached."""
+        """Warn the user, once per peer, about workers that this one cannot reach."""
         alone = (
             ". The coordinator is out of reach too: this worker resumes when they are back; if the "
             "run has ended, stop it"
@@ -508,7 +521,7 @@ class WorkerProcess(Process, Worker):
     # ------------------------------------------------------------------------------------------ run
 
     async def _run_method(self, state: MethodState) -> None:
-        """Train, and meanwhile answer the syncers that ask for the model."""
+        """Run the training method, and meanwhile answer syncers that ask for the weights."""
         assert self._ctx is not None
         with serving_syncers(self._ctx, self._method, state):
             await self._train(state)
@@ -539,7 +552,10 @@ class WorkerProcess(Process, Worker):
         await self._evaluator.finish()
 
     def _note_start(self, state: MethodState) -> None:
-        """Start the ages of the work that is due from now on, and say where training resumes."""
+        """When training starts, start the timers since the last exchange and checkpoint.
+
+        If the worker resumes, also tell the user from which round and source.
+        """
         self._expect_exchanges()
         self._schedule.warn_of_conflict(self._checkpoint_plan)
         if self._saver is not None and self._schedule.every(self._checkpoint_plan):
@@ -555,7 +571,7 @@ class WorkerProcess(Process, Worker):
             self.progress.expect("exchange")
 
     def _remove_stale_result(self, state: MethodState) -> None:
-        """Remove the final weights of a run that had ended, and is extended."""
+        """Delete the final weights file, which is stale if a finished run is being extended."""
         if self.root is not None:
             (self.root / FINAL).unlink(missing_ok=True)
 
@@ -585,7 +601,10 @@ class WorkerProcess(Process, Worker):
         return ctx
 
     def _hands_on(self, state: MethodState) -> bool:
-        """Return whether the state at the coming boundary may be saved, donated or the result."""
+        """Return whether the state at the end of this round may be used outside the method.
+
+        It may be saved as a checkpoint, sent to a joining worker, or be the final result.
+        """
         index, view = state.rounds_completed, self._newest_view()
         may_end = self._is_last(state) or self.ending.is_possible
         is_kept = index >= self._last_round or self._is_due(index) or self._holds_copies
@@ -595,11 +614,14 @@ class WorkerProcess(Process, Worker):
         return StatusNormBoard(self._client, self.peer_id, self.progress, 3 * self._report_every_s)
 
     def _seems_sound(self, peer: int) -> bool:
-        """Return whether a peer is still a member, and nothing has failed to reach it."""
+        """Return whether a peer seems healthy: it is still a member, and is reachable."""
         return not self._log.is_gone(peer) and peer not in self._transport.unreached
 
     def _is_working(self) -> bool:
-        """Return whether this worker is busy or in its first step; the coordinator limits both."""
+        """Return whether peers should keep waiting for this worker past their timeout.
+
+        They should during its first step and announced slow work, as the coordinator limits both.
+        """
         progress = self.progress
         is_first_step = progress.starting and progress.trainings > 0
         return self._client.connected and (is_first_step or progress.busy_with() is not None)
@@ -614,7 +636,7 @@ class WorkerProcess(Process, Worker):
         return await self._ctx.compute(self.job.method.init, self._replica)
 
     def _start_afresh(self) -> None:
-        """Build the replica again as it was before the first round."""
+        """Rebuild the engine and the model replica as they were before the first round."""
         self._engine, self._replica = self._build()
         self._replica.worker = self.worker
         self._ctx = self._new_context()
@@ -637,11 +659,11 @@ class WorkerProcess(Process, Worker):
         self._events("joined", {**about, "digest": await self._event_digest(state)})
 
     def state_digest(self, state: MethodState) -> str | None:
-        """Return a digest of parameters and method state; equal on workers that must agree."""
+        """Return a checksum of the parameters and the method's shared state, to compare workers."""
         return digest([self._replica.parameters, *shared_tensors(state).values()])
 
     async def _event_digest(self, state: MethodState) -> str | None:
-        """Return the digest for an event; None where events have none."""
+        """Return the checksum of the training state for an event; None if checksums are off."""
         return (
             await self._compute_in_thread(lambda: self.state_digest(state))
             if self._digests
@@ -651,12 +673,15 @@ class WorkerProcess(Process, Worker):
     # ----------------------------------------------------------------------------------- boundaries
 
     async def _pack_in_thread(self, state: MethodState) -> Donation:
-        """Copy the state for a joiner, in a thread."""
+        """Snapshot the training state for a joining worker, in the training thread."""
         copy = partial(pack_for_joiner, self.job, self._replica, state, self.root)
         return await self._in_thread("copying its state for a joiner", copy)
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
-        """Send the state to joiners, save it, and report the round."""
+        """Do the work between two rounds: serve joining workers, checkpoint, report and evaluate.
+
+        Raises `Interrupted` if this worker is to leave the run after this round.
+        """
         index = state.rounds_completed
         self.shutdown.pass_boundary()
         self._schedule.time_round(self.shutdown.round_s)
@@ -717,7 +742,7 @@ class WorkerProcess(Process, Worker):
             await self._measure(index)
 
     def _hold(self, index: int, loss: float) -> None:
-        """Keep an evaluated round's checkpoint, if it has one, as it may be the best."""
+        """Protect an evaluated round's checkpoint, if any, from removal, as it may be the best."""
         if self._keeper is not None and index and self._is_due(index):
             self._keeper.hold(index, loss, self._model_bytes)
 
@@ -729,13 +754,14 @@ class WorkerProcess(Process, Worker):
 
     @property
     def has_own_replica(self) -> bool:
-        """Return whether other workers have other weights at a boundary."""
+        """Return whether this worker's weights differ from the other workers' at a round's end."""
         return not self._method.workers_agree and self.has_peers
 
     def shared_model(self, is_at_boundary: bool) -> Tensor | None:
-        """Return the last agreed parameters, if they are to be evaluated in the replica's place.
+        """Return the last synchronised weights, if they should be evaluated instead of the replica.
 
-        With data weights a replica suits its site's data far better than the run's model does.
+        That applies if sites have their own datasets (data weights), as a replica then fits its
+        site's data far better than the run's model does. Otherwise the result is None.
         """
         state, ctx = self._running_state, self._ctx
         if state is None or ctx is None or self.data_weights is None or not self.has_peers:
@@ -746,20 +772,23 @@ class WorkerProcess(Process, Worker):
         return getattr(state, name) if name else ctx.base
 
     def evaluates_own_model(self, is_at_boundary: bool) -> bool:
-        """Return whether other sites evaluate another model than this one does now."""
+        """Return whether an evaluation now would use weights that differ from the other sites'."""
         if self.shared_model(is_at_boundary) is None:
             return self.has_own_replica or (self.has_peers and not is_at_boundary)
         return self.has_own_replica and not self._method.num_syncers
 
     async def _measure(self, index: int, *, is_end: bool = False) -> None:
-        """Measure the replica, if this process has trained it."""
+        """Evaluate the model after round `index`, and send the results to the coordinator.
+
+        Nothing is evaluated if a launcher does that, or if this process has not trained yet.
+        """
         if not self._evaluates and self._newest_view().evaluated_every:
             self._hold(index, 0.0)  # for the launcher, which evaluates the oldest first
         if not self._evaluates or index == self._entered.round:
             return
         if self.has_own_replica:
             await self._evaluator.sketch(index)
-        if not (is_end and self._ends_with_average):  # which is evaluated in its place
+        if not (is_end and self._ends_with_average):  # the final average is evaluated instead
             is_own = self.evaluates_own_model(is_at_boundary=True)
             shared = self.shared_model(is_at_boundary=True)
             await self._evaluator.evaluate(index, is_own=is_own, shared=shared)
@@ -773,7 +802,7 @@ class WorkerProcess(Process, Worker):
         return self._member.last_round
 
     def _is_due(self, index: int) -> bool:
-        """Return whether a round is saved: by the schedule, or as that of a rollback."""
+        """Return whether round `index` gets a checkpoint: by schedule, or as a rollback target."""
         assert self._ctx is not None
         is_end = index >= self._ctx.num_rounds
         is_first = any(index == last.to_round for last in self._source.rollbacks[-1:])
@@ -784,7 +813,7 @@ class WorkerProcess(Process, Worker):
         return bool(self._schedule.every(self._checkpoint_plan)) and self.shutdown.needs_copies
 
     async def _pass_unsaved(self, state: MethodState) -> None:
-        """Hold a copy of a boundary that is not saved, if SIGTERM would need it."""
+        """After a round without a checkpoint, copy the state to memory if SIGTERM would need it."""
         if self._saver is not None and self._holds_copies:
             take = partial(self._snapshot, state, self.left_out)
             await self._saver.hold(take, self._workers_here())
@@ -799,12 +828,18 @@ class WorkerProcess(Process, Worker):
         return DatasetSize(examples, examples / (site_data.batch * site_data.accumulate))
 
     def _goodput(self) -> float | None:
-        """Return this site's goodput so far, with its earlier processes and the time between."""
+        """Return this site's goodput: the share of its time whose training reached the model.
+
+        The site's earlier processes, and the downtime between them, are included.
+        """
         site_time = SiteTime(useful_s=self.progress.useful_s(), time_s=self.progress.elapsed_s())
         return (self._client.answer.earlier + site_time).goodput
 
     def _report_boundary(self, fields: dict[str, Any]) -> None:
-        """Report a round when the checkpoints up to it are written: listeners read them."""
+        """Emit the event for a round's end, once any pending checkpoint is on disk.
+
+        Listeners read the checkpoints when they get the event.
+        """
         if self._saver is not None:
             self._saver.check()
         if self._saver is None or self._saver.writing_round is None:
@@ -816,7 +851,7 @@ class WorkerProcess(Process, Worker):
         )
 
     async def _save(self, state: MethodState, *, may_overlap: bool, is_last: bool = False) -> None:
-        """Write a checkpoint, if this worker has a folder; during training if it `may_overlap`."""
+        """Write a checkpoint, if this worker has a folder; in the background if `may_overlap`."""
         if self._saver is None:
             return
         take = partial(self._snapshot, state, self.left_out)
@@ -845,7 +880,7 @@ class WorkerProcess(Process, Worker):
         return snapshot
 
     def _workers_here(self) -> int:
-        """Return the number of workers that take part and listen at this one's host."""
+        """Return the number of running or joining workers on this worker's host, at least 1."""
         view = self._newest_view()
         workers = {*view.running_workers(), *view.joining_workers()}
         hosts = {peer.worker: peer.address.rpartition(":")[0] for peer in view.peers}
@@ -854,7 +889,8 @@ class WorkerProcess(Process, Worker):
     def _warn_of_equal_work(self) -> None:
         """Warn once if two workers have trained on the same batches in two rounds in a row.
 
-        In one round that means little: a joiner may send its donor's values before its first step.
+        One round proves little: before its first step, a joining worker may send the very values
+        that it has copied from another.
         """
         before, last = self._equal_works
         count, _ = self.progress.records.get(EQUAL_WORK, (0, 0.0))
@@ -869,7 +905,10 @@ class WorkerProcess(Process, Worker):
             )
 
     def _lost_data(self) -> str:
-        """Return the verdict on sites that are away, unless they can still return."""
+        """Return the failure message about absent sites whose own data the final model lacks.
+
+        It is empty if there are none, or if they can still return.
+        """
         view = self._newest_view()
         ends_apart = self._method.num_syncers and not self._ends_with_average
         return "" if ends_apart and len(view.running_workers()) > 1 else view.lost_data
