@@ -39,6 +39,9 @@ SECTION = re.compile(
 )
 LANGUAGES = {".sbatch": "bash", ".service": "ini", ".yaml": "yaml"}  # of files that pages include
 LINK_ALONE = re.compile(r"^\[(examples/\S+)\]\(\S+\)$", flags=re.MULTILINE)
+STYLES_FILE = "styles.css"
+# The theme's column has room for about 80 characters of code, and hides the rest of a line.
+STYLES = ".md-typeset pre > code { white-space: pre-wrap; overflow-wrap: anywhere; }\n"
 NAVIGATION = {
     "Tutorial": ("docs/tutorial/*.md",),
     "How to": ("docs/how-to/*.md",),
@@ -66,6 +69,7 @@ def build() -> None:
     for name, text in reference().items():
         (pages / name).parent.mkdir(parents=True, exist_ok=True)
         (pages / name).write_text(text, encoding="utf-8")
+    (pages / STYLES_FILE).write_text(STYLES, encoding="utf-8")
     settings = tomli_w.dumps(configuration(pages))
     (folder / "zensical.toml").write_text(settings, encoding="utf-8")
     subprocess.run([sys.executable, "-m", "zensical", "build", "--strict"], cwd=folder, check=True)
@@ -109,6 +113,7 @@ def configuration(pages: Path) -> dict[str, Any]:
         "site_description": gm.__doc__.partition("\n")[0] if gm.__doc__ else "",
         "docs_dir": "pages",
         "site_dir": "site",
+        "extra_css": [STYLES_FILE],
         "nav": [{"Home": "README.md"}, *({title: names} for title, names in found.items())],
         "theme": {
             "font": False,  # the reader's own: no request to a server of fonts
