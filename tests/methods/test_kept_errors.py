@@ -132,5 +132,11 @@ def test_the_trend_falls_with_the_learning_rate(last_rate, least, most, monkeypa
         return RATE * (1 if step < 10 else last_rate)
 
     monkeypatch.setattr("gossamer.training.engine.learning_rate_at", rate_at)
-    found = moved(Slope(), {"workers": 2, "rounds": 5}, {})
+    found = moved(Slope(), {"workers": 3, "rounds": 5}, {})
     assert least < float(found[10:].mean()) / (10 + 140 * last_rate) < most
+
+
+def test_the_trend_of_two_sites_fades_even_at_a_constant_rate() -> None:
+    found = moved(Slope(), {"workers": 2, "rounds": 5}, {})
+    # The integral of 1 + 2 x min(1, (1 - x) / 0.4) from 0 to 1 is 1.65; the trend builds up first.
+    assert 1.5 < float(found[10:].mean()) / 150 < 1.7
