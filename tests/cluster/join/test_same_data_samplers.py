@@ -221,6 +221,8 @@ def steps_alone(make, program):
 class Site:
     """The prepared loaders of a site's processes, of which `degree` are tensor-parallel."""
 
+    counts_rows = True  # a step's count of examples is that of the batch's rows
+
     def __init__(self, make, program, index=0, sites=1, *, degree=1, others=None, **view):
         self.index, self.queue = index, None
 
@@ -246,7 +248,7 @@ class Site:
         self.queue = StepQueue(settings, lambda _: Grant())
         for batch in itertools.islice(loader, last_step):
             batches.append(rows_in(batch))
-            assert loader.count_step() == len(batches[-1])
+            assert loader.count_step() == len(batches[-1]) or not self.counts_rows
             self.queue.advance()
         return batches
 
@@ -408,6 +410,36 @@ def test_all_parts_of_data_without_a_length_are_trained(kind):
     assert trained(UNSIZED[kind], Program(ranks=2), last_step=len(alone) // 2) == sorted(
         flat(alone)
     )
+
+
+@pytest.mark.parametrize("kind", ["table", "shuffled", "stream", "shards"])
+def test_rows_that_a_collate_function_keeps_for_its_rank_are_all_trained(kind):
+    def make(p):
+        def collate(rows):
+            return torch.tensor([row.pop("row") for row in rows[p.rank :: p.ranks]])
+
+        rows = table().to_iterable_dataset(48) if kind == "shards" else table()
+        rows = Streamed(rows) if kind == "stream" else rows
+        generator = torch.Generator().manual_seed(1)
+        return DataLoader(rows, 8, kind == "shuffled", collate_fn=collate, generator=generator)
+
+    read = []
+    for index in range(2):
+        site = Site(make, Program(ranks=2), index, 2)
+        site.counts_rows = False
+        read += flat(site.steps(last_step=SIZE // 16))
+    assert sorted(read) == list(range(SIZE))
+
+
+def test_a_collate_function_with_random_numbers_of_its_rank_makes_no_parts(notices):
+    def make(p):
+        def collate(rows):
+            return {"row": torch.tensor(rows), "flips": own.random() < 0.5, "mask": torch.rand(3)}
+
+        own = random.Random(p.rank + 1)
+        return DataLoader(p.rows, 4, collate_fn=collate)
+
+    assert trained(make, Program(ranks=2)) == list(range(SIZE)) and not notices.codes
 
 
 class Endless:

@@ -11,13 +11,14 @@ import os
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, default_collate
 
 from gossamer.cluster.join.loaders.sampling import (
     EndlessSampler,
@@ -35,8 +36,10 @@ from gossamer.membership.protocol import SAMPLED, DataSample, Fingerprint
 from gossamer.notices import notify_once
 from gossamer.order.permutation import shuffled
 
+_T = TypeVar("_T")
 _Parts = dict[str, Fingerprint]  # the fields of one item, by paths such as "['image'][0]"
 _KEYS_COMPARED = 256
+_COLLATIONS = 8  # of one batch, so that even a random flag is nearly sure to vary
 _VALUES_MAX = 1 << 16  # values read from an array, evenly spread
 _ROUNDING = 1e-5  # relative to an array's norm
 _DECODING = 0.03  # relative to an image's contrast: JPEG decoders differ by about one level
@@ -73,6 +76,34 @@ def sample_of_loader(user: UserLoader) -> DataSample:
         order = length_of(user.dataset) or 0
         sample = sample_or_warn(lambda: sample_of_stream(spare_copy(user), _KEYS_COMPARED))
     return DataSample(order=order, parts=sample.parts if sample else {})
+
+
+def sample_of_collation(user: UserLoader) -> DataSample | None:
+    """Return fingerprints of one batch after the program's own `collate_fn`, if it has one.
+
+    The result's `order` is a checksum of the examples that went into the batch.
+    """
+    loader, keys = user.loader, None
+    is_own = loader.collate_fn is not default_collate and loader.batch_sampler is not None
+    if not is_own or user.of_library is not None or user.dataset is not loader.dataset:
+        return None
+    collate = partial(_collated, spare_copy(loader.collate_fn))
+    with generators_kept():
+        if (shards := shards_in(user)) and not shards.obstacle():
+            return collate([*itertools.islice(seeded(shards, 0).open(0, 0), user.batch)])
+        if user.is_map_style:
+            spare = spare_copy(loader.batch_sampler)
+            keys = list(next(iter(seeded(sampler_at(spare, 0, 0), 0))))
+        dataset = user.dataset if keys else repeatable(spare_copy(user).dataset)
+        batches = _loader(user, dataset, keys, collate, len(keys) if keys else user.batch)
+        return next(iter(seeded(batches, 0)), None)
+
+
+def _collated(collate: Callable[[Any], Any], examples: list[Any]) -> DataSample:
+    """Collate the same examples several times, and keep the fields that never vary."""
+    batches = [_parts_of(collate(seeded(deepcopy(examples), 0))) for _ in range(_COLLATIONS)]
+    order = zlib.crc32(repr(_parts_of(examples)).encode())
+    return DataSample(order=order, parts=_repeated(batches[1:], batches[:-1]))
 
 
 def sample_of(read: Callable[[], Iterable[Any]], among: int = SAMPLED) -> DataSample:
@@ -142,14 +173,19 @@ def _repeated(
 
 
 def _loader(
-    user: UserLoader, dataset: Any, keys: list[Any] | None, collate: Callable[[Any], _Parts]
-) -> Iterable[_Parts]:
-    """Return a loader that yields `collate` of each single example.
+    user: UserLoader,
+    dataset: Any,
+    keys: list[Any] | None,
+    collate: Callable[[Any], _T],
+    size: int = 1,
+) -> Iterable[_T]:
+    """Return a loader that yields `collate` of each list of `size` examples.
 
     It uses one worker process if the user's loader has any, as the dataset may open files there.
     """
     loader = DataLoader(
         dataset,
+        batch_size=size,
         sampler=keys,
         collate_fn=collate,
         num_workers=min(1, user.loader.num_workers),

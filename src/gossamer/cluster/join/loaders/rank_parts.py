@@ -9,7 +9,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from gossamer.cluster.coordinator.declarations import difference
-from gossamer.cluster.join.loaders.comparison import sample_of_loader
+from gossamer.cluster.join.loaders.comparison import (
+    sample_of_collation,
+    sample_of_loader,
+    sample_or_warn,
+)
 from gossamer.cluster.join.loaders.prepared import LoaderRun
 from gossamer.cluster.join.loaders.sampling import draws_share
 from gossamer.cluster.join.loaders.user_loader import UserLoader
@@ -33,6 +37,8 @@ def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
     }
     if (num_parts := len(set(parts.values()))) > 1 and not run.began_before_0_7:
         return replace(run, has_rank_parts=True, part=parts[run.rank], num_parts=num_parts)
+    if not run.began_before_0_7 and _collate_differently(run, user):
+        return replace(run, has_rank_parts=True)  # they need the same examples, so one part
     if num_parts > 1 and not run.rank:
         notify(
             "rank_parts_divided",
@@ -46,3 +52,11 @@ def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
             "whole dataset; if each has only a part, add an index or a label to the examples",
         )
     return run
+
+
+def _collate_differently(run: LoaderRun, user: UserLoader) -> bool:
+    """Return whether the ranks make different batches of the same examples, as by slicing them."""
+    sample = sample_or_warn(lambda: sample_of_collation(user)) or DataSample(parts={})
+    by_rank = dict(run.of_all_ranks([run.rank, sample.model_dump_json()]))
+    first, *others = map(DataSample.model_validate_json, by_rank.values())
+    return any(other.order == first.order and difference(first, other) for other in others)
