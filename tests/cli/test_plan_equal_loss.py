@@ -119,7 +119,7 @@ def test_five_rows_and_the_preset_come_first_and_unknown_losses_last(gossamer: A
     assert "more with --all." in few and few.splitlines()[3].startswith("32xH100 alone")
     (preset,) = (line.split() for line in few.splitlines() if line.startswith("recommended"))
     values = PRESETS["recommended"][1]
-    assert preset[2:4] == [str(values["inner_steps"]), values["codec"]]
+    assert preset[2:4] == [str(values["inner_steps"]), "int4"]  # the codec of a long run
     _, every, traffic, *_ = gossamer(*asked, "--all").out.split("\n\n")
     unknown = [line.split()[0] for line in every.splitlines()[8:10] if line.count("?") == 3]
     assert sorted(unknown) == ["local_sgd", "slowmo"]

@@ -39,13 +39,14 @@ def coordinator(
     configuration = user_configuration(method, training, SharedSettings(deadline_s=deadline_s))
     if rounds is None:
         del configuration["train"]["rounds"]
-        more |= {"method": method, "given_method": method}
+        more |= {"given_method": method}
     settings = CoordinatorSettings(
         store=folder / "run.sqlite",
         workers=workers,
         rounds=rounds,
         deadline=deadline_s,
         configuration=configuration,
+        method=method,
         **more,
     )
     with serving(

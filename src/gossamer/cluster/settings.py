@@ -142,7 +142,7 @@ class CoordinatorSettings(FoundingSettings):
     method: Any = Field(
         default=None,
         exclude=True,
-        description="the run's `Method`, for advice on bottlenecks; if unset: none is given",
+        description="the run's `Method`, for advice on bottlenecks and for a lost run's defaults",
     )
     given_method: Any = Field(
         default=None,

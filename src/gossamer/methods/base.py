@@ -54,6 +54,8 @@ class Sends:
         codec_down: the codec of what syncers send to workers.
         across: what syncers send to each other is encoded in place of what workers send.
         differences: the method's mixes of parameters have an `origin`, so it needs no warning.
+        keeps_error, keeps_error_down: workers, and syncers, add each payload's rounding error to
+            their later ones themselves.
     """
 
     points: bool = False
@@ -61,6 +63,8 @@ class Sends:
     codec_down: str = PLAIN
     across: bool = False
     differences: bool = False
+    keeps_error: bool = False
+    keeps_error_down: bool = False
 
 
 class Method(Settings):
@@ -227,6 +231,8 @@ class Method(Settings):
             feeds_back_down=self._feeds_back(sends.codec_down) and not sends.across,
             has_points=self._compresses_points and self.codec_differences is not False,
             needs_origin=self.compresses and self.gossips_points,
+            keeps_error=sends.keeps_error,
+            keeps_error_down=sends.keeps_error_down,
         )
 
     @property

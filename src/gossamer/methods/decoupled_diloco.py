@@ -90,7 +90,6 @@ Fails       a lost, late or stopped learner is absent from a merge; all others a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -98,7 +97,6 @@ import torch
 from pydantic import Field, model_validator
 from torch import Tensor
 
-from gossamer.comm.coding import Encoding
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.syncers.background import BackgroundLearner
 from gossamer.comm.syncers.default_learner import DefaultLearner
@@ -255,9 +253,14 @@ class DecoupledDiLoCo(OuterMethod):
 
     @property
     def sends(self) -> Sends:
-        across = self.syncers_divide == "learners"
         codec_down = self._auto_codec() if self.codec_down == "auto" else self.codec_down
-        return Sends(codec_down=codec_down, across=across, averages=True)
+        return Sends(
+            codec_down=codec_down,
+            across=self.syncers_divide == "learners",
+            averages=True,
+            keeps_error=self._may_keep_error(self.codec) and self.codec_in_use != "int8",
+            keeps_error_down=self._may_keep_error(self.codec_down) and codec_down != "int8",
+        )
 
     @property
     def codec_in_use(self) -> str:
@@ -280,14 +283,6 @@ class DecoupledDiLoCo(OuterMethod):
             and self.syncers_divide == "fragments"
             and self.error_feedback is None
             and self.codec_differences is not False
-        )
-
-    def encoding(self, state: MethodState) -> Encoding:
-        usual = super().encoding(state)
-        return replace(
-            usual,
-            keeps_error=self._may_keep_error(self.codec) and usual.codec != "int8",
-            keeps_error_down=self._may_keep_error(self.codec_down) and usual.codec_down != "int8",
         )
 
     @property

@@ -6,8 +6,7 @@ are queued. On devices without streams these functions do nothing.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -55,11 +54,14 @@ def mark_queued(device: torch.device) -> Any:
     return None if module is None else module.current_stream(device).record_event()
 
 
-def mark_time(device: torch.device) -> Any:
-    """Return a mark of the time at which a device finishes this thread's work so far."""
+def mark_time(device: torch.device, clock: Callable[[], float]) -> Any:
+    """Return a mark of the time at which a device finishes this thread's work so far.
+
+    A device without streams has finished already, so its mark is the host's `clock`.
+    """
     module = _module_of(device)
     if module is None:
-        return time.perf_counter()
+        return clock()
     return module.current_stream(device).record_event(module.Event(enable_timing=True))
 
 

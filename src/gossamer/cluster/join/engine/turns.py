@@ -185,7 +185,7 @@ class TurnEngine(UserEngine):
         if not (command.writes or command.reads):
             then()
             return
-        began = mark_time(self._device)
+        began = mark_time(self._device, time.perf_counter)
         exchange = Exchange(self.values, self.site, self._behind, self._device)
         written = [part for ranges, _ in command.writes for part in self._parts_in(ranges)]
         if written:
@@ -197,7 +197,8 @@ class TurnEngine(UserEngine):
         then()
         if written:
             self._checks.after_write(written)
-        self._hand_over(exchange, copies, partial(seconds_between, began, mark_time(self._device)))
+        ended = mark_time(self._device, time.perf_counter)
+        self._hand_over(exchange, copies, partial(seconds_between, began, ended))
 
     def _write(self, exchange: Exchange, writes: Sequence[tuple[Ranges, bool]]) -> None:
         wholes = []
