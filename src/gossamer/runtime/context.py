@@ -591,7 +591,7 @@ class WorkerContext(Outlet, Mail):
 
     def newest_step(self, key: LetterKey) -> int:
         step = self._endpoint.newest_step(key)
-        return step if self.recorder is None else self.recorder.record_value(("step", *key), step)
+        return step if self.recorder is None else self.recorder.record_value(("step",), step)
 
     def _recorded_keys(self, name: str, keys: tuple[LetterKey, ...]) -> tuple[LetterKey, ...]:
         if self.recorder is None:
