@@ -9,6 +9,8 @@ import os
 import threading
 from collections import defaultdict
 from functools import partial
+from multiprocessing.process import BaseProcess
+from queue import SimpleQueue
 from types import SimpleNamespace
 from unittest import mock
 
@@ -30,15 +32,28 @@ class LockstepRun:
         self._waiting, self._turn = list(self._all), threading.Condition()
         self._posted, self._taken, self._reading = defaultdict(list), NONE, {}
         self._errors, self._batches = [], {}
+        self._to_fork = SimpleQueue()  # processes; None: a rank has ended
         self.dealt_shards = 0
 
     def batches(self, steps):
-        """Return the batches of all ranks in each step."""
-        # No thread pool: a loader process that one of its threads has forked fails as it exits.
+        """Return the batches of all ranks in each step.
+
+        The calling thread forks the loaders' processes, as in a program. A fork frees what other
+        threads hold, and crashes if that is a process group which an earlier test has left there.
+        """
         threads = [threading.Thread(target=self._run_rank, args=(steps, m)) for m in self._all]
-        with mock.patch.dict(os.environ):
+        start, forked = BaseProcess.start, SimpleQueue()
+
+        def start_by_caller(process):
+            self._to_fork.put(process)
+            forked.get()
+
+        with mock.patch.dict(os.environ), mock.patch.object(BaseProcess, "start", start_by_caller):
             for thread in threads:
                 thread.start()
+            for _ in threads:
+                for process in iter(self._to_fork.get, None):
+                    forked.put(start(process))
             for thread in threads:
                 thread.join()
         if self._errors:
@@ -55,6 +70,7 @@ class LockstepRun:
             finally:
                 self._waiting.remove(member)
                 self._turn.notify_all()
+                self._to_fork.put(None)
 
     def _await_turn(self, member):
         self._turn.notify_all()
