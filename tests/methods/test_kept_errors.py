@@ -126,17 +126,12 @@ def test_the_trend_has_what_the_factor_leaves_of_the_speed_up(former_rules, leas
     assert least < float(found[10:].mean()) / (3.4 * 720) < most
 
 
-@pytest.mark.parametrize(("last_rate", "least", "most"), [(1.0, 1.7, 2.1), (0.1, 1.0, 1.3)])
+@pytest.mark.parametrize(("last_rate", "least", "most"), [(1.0, 1.35, 1.55), (0.1, 1.0, 1.15)])
 def test_the_trend_falls_with_the_learning_rate(last_rate, least, most, monkeypatch) -> None:
     def rate_at(step: int, *_: object) -> float:
         return RATE * (1 if step < 10 else last_rate)
 
     monkeypatch.setattr("gossamer.training.engine.learning_rate_at", rate_at)
-    found = moved(Slope(), {"workers": 3, "rounds": 5}, {})
-    assert least < float(found[10:].mean()) / (10 + 140 * last_rate) < most
-
-
-def test_the_trend_of_two_sites_fades_even_at_a_constant_rate() -> None:
     found = moved(Slope(), {"workers": 2, "rounds": 5}, {})
-    # The integral of 1 + 2 x min(1, (1 - x) / 0.4) from 0 to 1 is 1.65; the trend builds up first.
-    assert 1.5 < float(found[10:].mean()) / 150 < 1.7
+    # The mean of 1 + r t / n is 1 + r / 2, and the trend has to build up first.
+    assert least < float(found[10:].mean()) / (10 + 140 * last_rate) < most

@@ -18,8 +18,7 @@ from gossamer.training.layout import blocks_of, pieces_in
 from gossamer.utils.tensors import as_one_call
 
 _TREND_SHARE = 0.15  # of the run, that the trend remembers
-_TREND_MAX = 2.0  # from about 4 on, it oscillates with the inner momentum
-_FADING_SHARE = 0.4  # of the run; two sites' linear or cosine decay lowers the trend sooner
+_TREND_MAX = 1.0  # twice as much gains little, and overshoots once the loss has levelled off
 _FREQUENT_STEPS, _RARE_STEPS = 15, 30
 
 
@@ -58,7 +57,7 @@ class OuterStep:
     the run goes on. With h steps in a merge, at step t of n, and at a share r of the peak rate:
 
         v <- v + (1 - exp(-h / (0.15 n))) (Delta / h - v)
-        Theta <- Theta - lr (Delta + 2 r h v t / n)
+        Theta <- Theta - lr (Delta + r h v t / n)
 
     Where a slow link makes h long, the coefficients pass into those of Nesterov's step. A step's
     *gain* is how many times it applies a steady pseudo-gradient. A step whose gain is above the
@@ -68,8 +67,6 @@ class OuterStep:
         run_steps: n; None unless merges are frequent.
         rare: the values of Nesterov's step for a long h.
         portable: see `nesterov_step_`.
-        fades: the trend ends with the run even if the rate stays high. Two sites need that, as
-            a gain of 3 is above their speed-up, and leaves more noise than one machine has.
     """
 
     weights: Tensor
@@ -78,7 +75,6 @@ class OuterStep:
     run_steps: int | None
     rare: OuterValues
     portable: bool
-    fades: bool = False
     occasion: Occasion = field(default_factory=Occasion)
 
     def __call__(self, slices: Sequence[slice], delta: Tensor) -> None:
@@ -111,12 +107,9 @@ class OuterStep:
 
     def _follow_trend(self, slices: Sequence[slice], delta: Tensor, run_steps: int) -> None:
         occasion, (rare_rate, momentum) = self.occasion, self.rare
-        steps, trend, share = max(1, occasion.steps), min(1.0, occasion.progress / WHOLE_RUN), 1.0
-        if occasion.rate_percent is not None:
-            share = occasion.rate_percent / 100
-            share_max = (1 - trend) / _FADING_SHARE if self.fades else 1.0
-            trend *= _TREND_MAX * (share_max / share if share > share_max else 1.0)
-        frequent = 1.0, -math.expm1(-steps / (_TREND_SHARE * run_steps)), trend
+        steps, progress = max(1, occasion.steps), min(1.0, occasion.progress / WHOLE_RUN)
+        share = 1.0 if occasion.rate_percent is None else occasion.rate_percent / 100
+        frequent = 1.0, -math.expm1(-steps / (_TREND_SHARE * run_steps)), _TREND_MAX * progress
         nesterov = rare_rate, 1 - momentum, momentum / (1 - momentum)
         rarity = min(1.0, max(0.0, (steps - _FREQUENT_STEPS) / (_RARE_STEPS - _FREQUENT_STEPS)))
         rate, new, trend = (a + rarity * (b - a) for a, b in zip(frequent, nesterov, strict=True))

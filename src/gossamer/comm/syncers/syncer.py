@@ -104,9 +104,8 @@ class SyncerFragments:
         state.has_trend = rule.is_frequent
         run_steps = ctx.num_rounds * rule.schedule.period if rule.is_frequent else None
         rare = outer_rule(ctx.num_workers, ctx.num_rounds, rule.schedule.period)
-        vectors, is_pair = (state.point, state.momentum), ctx.num_workers == 2
         outer = self._outer = OuterStep(
-            *vectors, values, run_steps, rare, portable=rule.beside, fades=is_pair
+            state.point, state.momentum, values, run_steps, rare, portable=rule.beside
         )
         self._may_be_apart = self._are_apart = False  # its replicas; see `weights_if_apart`
         self._share = 1.0  # of the merge under way; see `_share_of`
