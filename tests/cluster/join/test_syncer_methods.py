@@ -127,9 +127,10 @@ def test_a_model_that_does_not_fit_into_a_syncer_is_refused() -> None:
     slots = (Slot(f"w{i}", (size,), i * size, torch.float32, decay=True) for i in range(70))
     layout = ParameterLayout(tuple(slots))
     method = gm.DecoupledDiLoCo(fragments=70, syncers=10)
-    need = (2 * 7 + 4 + 2) * 4 * size + 2**29 + 640 * 10**6  # further answers; reused blocks
+    further_answers, reused_blocks = 7 * 4 * size // 2, 640 * 10**6
+    need = (2 * 7 + 4 + 2) * 4 * size + further_answers + reused_blocks
     check_room(method, layout, 3, 2, need + 10**6)
-    with pytest.raises(ConfigError, match=r"^syncer 3 needs at least 81.* for 7.*70.*d diloco:"):
+    with pytest.raises(ConfigError, match=r"^syncer 3 needs at least 95.* for 7.*70.*d diloco:"):
         check_room(method, layout, 3, 2, need - 1)
 
 
