@@ -173,7 +173,7 @@ class DecoupledDiLoCo(OuterMethod):
     former_rules: bool | None = Field(
         None,
         description="set by a resumed run that was begun before 0.7.0: it keeps whole tensors in "
-        "its fragments, and the outer step and step factor that it began with",
+        "its fragments, and the outer step, step factor and limit on open pulls that it began with",
     )
     fragmentation: Scheme = Field(
         "balanced",
@@ -401,6 +401,7 @@ class DecoupledDiLoCo(OuterMethod):
             tells_speedup=self.scales_steps,
             tells_rates=(is_frequent or self.scales_steps) and not self.former_rules,
             is_frequent=is_frequent,
+            is_former=bool(self.former_rules),
         )
 
     @property

@@ -196,15 +196,22 @@ def syncer_state_bytes(layout: ParameterLayout, method: Method, num_workers: int
 
 
 def syncer_peak_bytes(
-    state: float, *, share: float, fragment: float, encoded: float, num_workers: int
+    state: float,
+    *,
+    share: float,
+    fragment: float,
+    encoded: float,
+    num_workers: int,
+    is_former: bool = False,
 ) -> float:
     """Return the memory that a syncer's process needs; a copy for checkpoints is optional.
 
     Args:
         state, share, fragment: the bytes of its state, its weights, and their largest fragment.
         encoded: the size of a learner's answer, relative to its fragment.
+        is_former: see `open_values_max`.
     """
-    further = 4 * open_values_max(share / 4, num_workers, 4 * encoded)
+    further = 4 * open_values_max(share / 4, num_workers, 4 * encoded, is_former=is_former)
     answers = num_workers * min(share, fragment + further)
     reused = min(2 * fragment * (1 + (num_workers + 1) * encoded), _REUSED_BYTES_MAX)
     return PROCESS_BYTES + state + _FRAGMENT_COPIES * fragment + answers * encoded + reused

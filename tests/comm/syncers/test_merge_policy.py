@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pytest
 
@@ -81,3 +82,40 @@ def test_a_last_merge_is_pulled_at_once(policy: MergePolicy) -> None:
     assert close.reason == "all workers have answered"
     (occasion,) = policy.handle(AnswersRead(0, {0: 5, 1: 4}, []))
     assert (occasion.kind, occasion.steps) == (MergeKind.LAST, 5)
+
+
+def open_pulls(policy: MergePolicy, steps: range, answer_steps: int) -> int:
+    """Return the pulls that are open in the end, if two learners answer after so many steps."""
+    for step in steps:
+        for m in range(2):
+            policy.handle(Report(sender=m, step=step, step_ns=10**9, interval=3, progress=0))
+        policy.handle(Tick(range(24)))
+        for p, pulled in policy.open_fragments().items():
+            if step - pulled >= answer_steps:
+                assert policy.handle(AnswersSeen(p, [], arrived=[0, 1]))
+                policy.handle(AnswersRead(p, {0: 3, 1: 3}, []))
+        policy.handle(Tick(range(24)))
+    return len(policy.open_fragments())
+
+
+def of_24_fragments(size: int, width: float = 1, *, is_former: bool = False) -> MergePolicy:
+    rule = replace(RULE, schedule=Schedule(24, H), is_former=is_former)
+    return MergePolicy(rule, [size] * 24, {}, Rules(), (width, width))
+
+
+def test_fewer_pulls_are_open_while_answers_queue_on_a_link() -> None:
+    policy = of_24_fragments(100)
+    assert open_pulls(policy, range(1, 20), answer_steps=1) >= 24 / 3
+    assert open_pulls(policy, range(20, 200), answer_steps=5) == 2
+    assert open_pulls(policy, range(200, 230), answer_steps=1) >= 24 / 3
+
+
+@pytest.mark.parametrize(
+    ("width", "is_former", "most"), [(1, False, 1 + 8), (4, False, 1 + 6), (1, True, 1)]
+)
+def test_a_large_models_open_pulls_are_bounded_by_their_bytes(
+    width: float, is_former: bool, most: int
+) -> None:
+    """Beyond one fragment: a third of the values, or answers of half the weights' bytes."""
+    policy = of_24_fragments(2**28, width, is_former=is_former)
+    assert open_pulls(policy, range(1, 40), answer_steps=2) == most

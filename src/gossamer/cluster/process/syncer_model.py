@@ -13,10 +13,12 @@ from torch import Tensor, nn
 
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.state import state_tensors
+from gossamer.comm.syncers.precision import precise_codec
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method
+from gossamer.migrations.defaults import RULES
 from gossamer.runtime.memory import PROCESS_BYTES, syncer_peak_bytes
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
@@ -75,7 +77,8 @@ def check_room(
     parts = filter(share.holds, method.syncer_parts(state, layout).values())
     largest = max((sum(s.stop - s.start for s in part) for part in parts), default=share.numel)
     encoding, fragment = method.encoding(state), largest * layout.dtype.itemsize
-    codec = block_codec_of(encoding.codec)  # other answers are decoded whole
+    widest = precise_codec(encoding.codec, largest) if encoding.keeps_error else encoding.codec
+    codec = block_codec_of(widest)  # other answers are decoded whole
     held = sum(tensor.nbytes for tensor in state_tensors(state).values())
     need = syncer_peak_bytes(
         held + encoding.syncer_error_bytes(values.itemsize) * share.numel,
@@ -83,6 +86,7 @@ def check_room(
         fragment=fragment,
         encoded=codec.num_bytes(largest) / fragment if codec and fragment else 1.0,
         num_workers=num_workers,
+        is_former=bool(getattr(method, RULES, False)),
     )
     if need > (room := free + PROCESS_BYTES):  # the process's base memory is already allocated
         raise ConfigError(

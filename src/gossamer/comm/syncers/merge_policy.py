@@ -33,8 +33,8 @@ from gossamer.comm.syncers.reports import Joined, Left
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.mixing.schedule import Schedule
 
+OPEN_SHARE = 1 / 3  # of a syncer's values: enough for a merge in every third step
 _SMALL_BYTES = 2**29  # that open pulls may take in any process, however small the model
-_OPEN_SHARE = 1 / 3  # of a syncer's values: enough for a merge in every third step
 _WINDOW_LEAST = 2  # one answer travels while the next pull waits for a step's end
 _TRANSFER_STEPS = 0.25  # on average, in ages that are rounded down to whole steps
 _ROUNDS_MOVING = 2  # for which an answer that has begun is awaited
@@ -47,14 +47,19 @@ _STRAGGLER_MISSES = 2  # one may be a lost message
 _UPDATE_EVERY_MAX = 16  # merges
 
 
-def open_values_max(num_values: float, num_learners: int, width: float) -> float:
+def open_values_max(
+    num_values: float, num_learners: int, width: float, *, is_former: bool = False
+) -> float:
     """Return how many of a syncer's values fit in open pulls, beyond those of one fragment.
 
     The syncer holds all answers, of `width` bytes for each value, in at most half the memory of
-    its weights. Each learner holds a copy in fp32.
+    its weights. Each learner holds a copy in fp32. A run from before 0.7.0 (`is_former`) keeps the
+    bound for which its machines and links were chosen.
     """
+    if is_former:
+        return _SMALL_BYTES / 4 / num_learners
     at_syncer = max(_SMALL_BYTES, 4 * num_values / 2) / (num_learners * width)
-    return min(at_syncer, max(_SMALL_BYTES / 4, _OPEN_SHARE * num_values))
+    return min(at_syncer, max(_SMALL_BYTES / 4, OPEN_SHARE * num_values))
 
 
 class Tick(NamedTuple):
@@ -213,7 +218,7 @@ class MergePolicy:
     ) -> None:
         self._rules = rules
         self._usual_width, self._precise_width = widths
-        self._window: float = saved.get("window", max(_WINDOW_LEAST, _OPEN_SHARE * len(sizes)))
+        self._window: float = saved.get("window", max(_WINDOW_LEAST, OPEN_SHARE * len(sizes)))
         self._rule = rule
         self._sizes = sizes
         self._round_steps = rule.schedule.period
@@ -385,28 +390,23 @@ class MergePolicy:
         pulled = self.open_fragments()
         open_sizes = [self._sizes[p] for p in pulled]
         sizes = [*open_sizes, self._sizes[fragment]]
-        most = _SMALL_BYTES / 4 / len(self._reached)
-        if self._rules.paces_pulls:
-            # Answers that begin together also end together, which would leave the link idle.
-            together = sum(step == self._now for step in pulled.values())
-            if max(len(pulled), 2 * together) >= self._window:
-                return False
-            most = open_values_max(
-                self._size_of(fragments), len(self._reached), self._precise_width
-            )
+        # Answers that begin together also end together, which would leave the link idle.
+        together = sum(step == self._now for step in pulled.values())
+        if self._rules.paces_pulls and max(len(pulled), 2 * together) >= self._window:
+            return False
+        total = sum(size for p, size in enumerate(self._sizes) if p in fragments)
+        is_former = self._rule.is_former or not self._rules.paces_pulls
+        most = open_values_max(total, len(self._reached), self._precise_width, is_former=is_former)
         if sum(sizes) - max(sizes) > most:
             return False
         if not self._rule.is_frequent:
             return True
         # Answers should go up while updates go down. Fragments that are always due would else
         # travel together, in one direction at a time, and the small would crowd out the large.
-        return sum(open_sizes) <= _OPEN_SHARE * self._size_of(fragments)
-
-    def _size_of(self, fragments: Container[int]) -> int:
-        return sum(size for p, size in enumerate(self._sizes) if p in fragments)
+        return sum(open_sizes) <= OPEN_SHARE * total
 
     def _adapt_window(self, read: AnswersRead) -> None:
-        """Widen the window by up to half a pull after quick answers, or narrow it after slow ones."""
+        """Widen the window by up to half a pull after quick answers; narrow it after slow ones."""
         if step_s := [max(1e-6, self._step_s[m]) for m in read.steps]:
             # A pull waits for the end of the slowest learner's step, even on the fastest link.
             target = (max(step_s) + _JITTER_S) / min(step_s) + _TRANSFER_STEPS

@@ -19,6 +19,7 @@ class MergeRule:
         tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
         tells_rates: reports carry what the inner learning rate allows the outer step.
         has_data_weights: each learner has a fixed share in a merge, however slow it is.
+        is_former: the run was begun before 0.7.0.
     """
 
     schedule: Schedule
@@ -32,6 +33,7 @@ class MergeRule:
     tells_speedup: bool = False
     tells_rates: bool = False
     has_data_weights: bool = False
+    is_former: bool = False
 
     def answer_part(self, fragment: int, learner: int = 0) -> int:
         """Return the `part` of an `Answer`, such that no awaited one replaces another.
