@@ -143,6 +143,34 @@ def test_a_plan_counts_the_end_that_a_simulation_shows(
     assert estimate(asked, method).end_s == pytest.approx(end_s, rel=0.25)
 
 
+@pytest.mark.parametrize(("network", "rounds"), [("50Mbit/s", 3), ("5Mbit/s", 20)])
+def test_a_plan_has_the_interval_and_the_last_merge_of_the_preset(
+    network: str, rounds: int
+) -> None:
+    """That merge is precise on the faster link only."""
+    asked = question(network=network, step_time=4, coordinator_host="hub")
+    timing = asked.timing().model_copy(update={"payload_dtype": None})
+    records = simulate(
+        method=build_method("recommended", {}), task=asked.model(), workers=4, rounds=rounds,
+        timing=timing, network=asked.links(1), numerics="none", measure=Measure(every=0),
+    ).summary["records"]  # fmt: skip
+    planned = estimate(asked, "recommended")
+    steps, end_s = (records[name]["mean"] for name in ("effective_inner_steps", "last_merge_s"))
+    assert (planned.effective_steps, planned.end_s) == pytest.approx((steps, end_s), rel=0.25)
+
+
+def test_frequent_merges_pause_a_planned_run_for_a_twentieth_at_most() -> None:
+    given = {"parameters": "8B", "network": "10Gbit/s", "step_time": 4, "checkpoint_every": 0}
+    planned = estimate(question(**given, step_tokens="1M"), "recommended")
+    assert planned.effective_steps < 10 and 0 < planned.pause_share < 0.05
+
+
+def test_a_syncer_has_room_for_the_precise_answers_of_a_last_merge() -> None:
+    asked = question(parameters="8B", step_tokens="1M")
+    few, int8 = (estimate(asked, f"recommended{end}").syncer for end in ("", ":codec=int8"))
+    assert few.memory == pytest.approx(int8.memory + 2 * 8e9, rel=0.01)  # with its kept errors
+
+
 def test_without_a_thin_link_the_time_is_that_of_the_operations() -> None:
     sites = [{"gpus": "8xH100"}] * 2
     asked = question(sites=sites, network="8Tbit/s", parameters="7B", tokens="140B", price=2.0)
@@ -180,8 +208,8 @@ def two_sites(**changes: Any) -> Question:
         ("diloco", "fp32", (8 + 5) / 2),  # all wait for the site of two ranks
         ("diloco", "bf16", (1.5 * 8 + 5) / 2),
         ("data_parallel", "fp32", (10 * 8 + 3) / 2),  # an exchange in each step
-        # Each site for itself; 24 fragments, two at a time, take 12 steps.
-        ("decoupled_diloco", "fp32", (2 * 10 / 12 + 4) * (1 / 2 + 1 / 8) / 2),
+        # Each site for itself, with one merge in a round.
+        ("decoupled_diloco", "fp32", (2 + 4) * (1 / 2 + 1 / 8) / 2),
     ],
 )
 def test_the_pause_lengthens_each_round(method: str, dtype: str, pause_s: float) -> None:

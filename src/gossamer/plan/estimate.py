@@ -16,11 +16,13 @@ from statistics import fmean, harmonic_mean
 from typing import Any
 
 from gossamer.codec import PLAIN
+from gossamer.comm.context import MethodState
+from gossamer.comm.syncers.precision import answer_widths
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import METHODS, PRESETS, RECOMMENDED, build_method, find_method
-from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
+from gossamer.mixing.interval import merge_cost_s
 from gossamer.plan.evidence import (
     INT4_INCREASE,
     Published,
@@ -40,7 +42,7 @@ from gossamer.plan.needs import (
 from gossamer.plan.question import PlannedSite, Question
 from gossamer.plan.rank_costs import METHOD_PAUSE_FACTORS, StateBytes, exchange_s
 from gossamer.plan.scaling import Range
-from gossamer.plan.syncer import merge_cycle, wanted_interval
+from gossamer.plan.syncer import merge_cycle, num_fragments, resolved, wanted_interval
 from gossamer.runtime.bottlenecks import PERIODS
 from gossamer.runtime.remedies import EACH_STEP, merges_fragments
 from gossamer.sim.compute import PayloadDtype, Timing
@@ -224,8 +226,7 @@ def _auto_codec(question: Question, inner_steps: int) -> str:
     """Return the codec that the preset `recommended` chooses for a planned run."""
     is_preset = inner_steps == PRESETS[RECOMMENDED][1]["inner_steps"]
     method = build_method(RECOMMENDED, {} if is_preset else {"inner_steps": inner_steps})
-    rounds = math.ceil(question.num_steps / inner_steps)
-    return resolve_outer(method, question.num_sites, rounds).codec_in_use
+    return resolved(question, method).codec_in_use
 
 
 def planned_settings(question: Question, name: str) -> dict[str, Any]:
@@ -277,7 +278,13 @@ def estimate(
     if built.spreads_syncers:
         built.validate_for(question.model().layout, question.num_sites)
     network = question.links(0 if built.spreads_syncers else built.num_syncers)
-    cost = _round_cost(question, built, network if change is None else change(network))
+    network = network if change is None else change(network)
+    with_codecs = build_method(name, planned_settings(question, name))
+    if merges_fragments(built):
+        usual, precise = answer_widths(resolved(question, with_codecs).encoding(MethodState()))
+        cost = _learners_cost(question, built, network, precise / usual)
+    else:
+        cost = _round_cost(question, built, network)
     lost = [question.time_lost(site) for site in question.sites]
     # A failure delays all sites that wait for that one.
     stretch = 1 + (max(lost) if _waits_for_nobody(built) else sum(lost))
@@ -294,7 +301,6 @@ def estimate(
     time_s = num_rounds * round_s * stretch + cost.end_s
     steps = 1 if built.name in EACH_STEP else question.inner_steps
     size = question.model().num_parameters
-    with_codecs = build_method(name, planned_settings(question, name))
     num_bytes = num_rounds * cost.num_bytes + cost.end_bytes
     return RunEstimate(
         method=method,
@@ -415,11 +421,13 @@ def _traffic_price(question: Question, method: Method, site_bytes: float) -> flo
     return question.fee * paying * site_bytes / 1e9
 
 
-def _learners_cost(question: Question, method: Method, network: Network) -> RoundCost:
+def _learners_cost(
+    question: Question, method: Method, network: Network, precise_size: float
+) -> RoundCost:
     """Return a round of learners that never wait: the links decide how often they are merged."""
     step_s = harmonic_mean(question.step_times())
     time_s = method.inner_steps * step_s
-    cycle = merge_cycle(question, method, network, time_s)
+    cycle = merge_cycle(question, method, network, time_s, precise_size)
     wanted = wanted_interval(question, method, step_s) / method.inner_steps
     rounds_per_merge = max(wanted, cycle.time_s / time_s)
     remote = 1 - method.spreads_syncers / question.num_sites
@@ -432,14 +440,12 @@ def _learners_cost(question: Question, method: Method, network: Network) -> Roun
         rounds_per_merge=rounds_per_merge,
         fewest_steps=cycle.time_s / step_s,
         end_s=cycle.last_s,
-        end_bytes=2 * remote * question.payload_bytes,
+        end_bytes=2 * remote * question.payload_bytes * cycle.last_size,
     )
 
 
 def _round_cost(question: Question, method: Method, network: Network) -> RoundCost:
     """Run a few rounds without numerics, and return what one takes."""
-    if merges_fragments(method):
-        return _learners_cost(question, method, network)
     timing = question.timing()
     model = question.model()
     steps = method.inner_steps
@@ -523,6 +529,9 @@ def _pauses_s(
     has_codec = method.sends is None or question.payload_dtype not in ("fp32", "fp64")
     ranks = [site.num_gpus for site in question.sites]
     exchanges = [factor * exchange_s(question.num_trained, n, has_codec=has_codec) for n in ranks]
+    if resolved(question, method).merges_often(question.num_sites):  # the cost behind its interval
+        count = num_fragments(question, method)
+        exchanges = [merge_cost_s(question.num_trained, count, ranks=n) for n in ranks]
     copies = [state.checkpoint_s(n) for n in ranks]
     if _waits_for_nobody(method):
         return fmean(exchanges), fmean(copies)

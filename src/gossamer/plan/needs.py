@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 import torch
 
+from gossamer.comm.context import MethodState
+from gossamer.comm.syncers.precision import answer_widths
 from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, older_kept, rounds_between
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method
@@ -114,6 +116,8 @@ def syncer_needs(
     values = share * question.num_trained
     held = syncer_state_bytes(layout, method, sites) * values / layout.numel
     encoded = question.payload_bytes / (4 * question.num_trained)
+    if (encoding := method.encoding(MethodState())).keeps_error:
+        encoded = answer_widths(encoding)[1] / 4  # the precise answers of a last merge have to fit
     unevenness = 1 if getattr(method, "splits_tensors", False) else 2  # by a whole embedding
     largest = min(share, unevenness / num_fragments(question, method))
     memory = syncer_peak_bytes(

@@ -12,7 +12,8 @@ from collections import defaultdict
 from dataclasses import dataclass
 from statistics import median_low
 
-from gossamer.comm.syncers.merge_policy import open_values_max
+from gossamer.comm.syncers.merge_policy import OPEN_SHARE, open_values_max
+from gossamer.comm.syncers.precision import deserves_precision
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
@@ -34,11 +35,13 @@ class MergeCycle:
         time_s: the shortest duration that the links, the pulls and the syncer's cores allow.
         kept: the share of the tokens from learners whose answers come in time.
         last_s: the duration of the last merge, for which the sites wait.
+        last_size: the size of its payloads, as a multiple of the usual one.
     """
 
     time_s: float
     kept: float
     last_s: float
+    last_size: float
 
 
 def num_fragments(question: Question, method: Method) -> int:
@@ -54,11 +57,17 @@ def open_share(question: Question, method: Method) -> float:
     return min(1.0, method.num_syncers * (1 + further * count // values) / count)
 
 
+def resolved(question: Question, method: Method) -> Method:
+    """Return a method with the outer step, and so the codec, that the run's length gives it."""
+    rounds = math.ceil(question.num_steps / method.inner_steps)
+    return resolve_outer(method, question.num_sites, rounds)
+
+
 def wanted_interval(question: Question, method: Method, step_s: float) -> int:
     """Return the steps between two merges, if the links and the syncers' cores allow it."""
-    sites, rounds = question.num_sites, math.ceil(question.num_steps / method.inner_steps)
-    if not resolve_outer(method, sites, rounds).merges_often(sites):
+    if not resolved(question, method).merges_often(question.num_sites):
         return method.inner_steps
+    rounds = math.ceil(question.num_steps / method.inner_steps)
     ranks = min(site.num_gpus for site in question.sites)
     cost_s = merge_cost_s(question.num_trained, num_fragments(question, method), ranks=ranks)
     return merge_interval(method.inner_steps, rounds, cost_s / step_s)
@@ -73,8 +82,14 @@ def syncer_shares(question: Question, method: Method) -> list[float]:
     return [share.numel / layout.numel for share in shares if share is not None]
 
 
-def merge_cycle(question: Question, method: Method, network: Network, round_s: float) -> MergeCycle:
-    """Return the cycle of syncers that share the links of their sites, or of the coordinator's."""
+def merge_cycle(
+    question: Question, method: Method, network: Network, round_s: float, precise_size: float
+) -> MergeCycle:
+    """Return the cycle of syncers that share the links of their sites, or of the coordinator's.
+
+    Args:
+        precise_size: the size of a precise merge's payloads, as a multiple of the usual one.
+    """
     sites, home = question.num_sites, question.syncer_site()
     hosts = range(sites) if method.spreads_syncers else [sites if home is None else home]
     parts = dict(zip(hosts, syncer_shares(question, method), strict=True))
@@ -95,11 +110,20 @@ def merge_cycle(question: Question, method: Method, network: Network, round_s: f
     most = max(parts.values()) * question.num_trained
     arithmetic_s = syncer_cpu_s(most, sites) / question.syncer_cores
     # A pull is answered when a step ends, and a syncer awaits only so many values at once.
-    at_once = merges * open_share(question, method)
-    pulls_s = merges / at_once * round_s / method.inner_steps
+    step_s, opened = round_s / method.inner_steps, open_share(question, method)
+    cycle_s = max(arithmetic_s, step_s / opened, *times.values())
+    wanted = wanted_interval(question, method, step_s)
+    if wanted < method.inner_steps:
+        opened = min(opened, OPEN_SHARE + 1 / merges)
+    steps = max(wanted, round(cycle_s / step_s))
+    is_precise = deserves_precision(
+        steps, usual_steps=steps, wanted_steps=wanted, run_steps=math.ceil(question.num_steps)
+    )
+    last_size = precise_size if is_precise else 1.0
     return MergeCycle(
-        time_s=max(arithmetic_s, pulls_s, *times.values()),
+        time_s=cycle_s,
         kept=1 - sum(shares[site] for site, time_s in times.items() if time_s > awaited_s),
         # The last open fragments come down after all have gone up.
-        last_s=max(arithmetic_s, *times.values()) * (1 + min(1, at_once / merges)),
+        last_s=max(arithmetic_s, last_size * max(times.values())) * (1 + opened),
+        last_size=last_size,
     )
