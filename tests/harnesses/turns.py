@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
 from torch import Tensor, nn
 
 from gossamer.cluster.job import Losses, Queued
+from gossamer.cluster.join.engine.engine import UserEngine
+from gossamer.cluster.join.engine.exchange import Exchange
 from gossamer.cluster.join.engine.handoff import EndOfPart
 from gossamer.cluster.join.engine.turns import TurnEngine
 from gossamer.cluster.join.ranks.site import ALONE
@@ -114,3 +118,27 @@ def check_writes_and_copies(model: nn.ParameterList, **options: Any) -> None:
         assert network.boundary() == [15 + 2 * fine, 20 + fine, 17 + fine]
         network.take(Turn(writes=added(5, FIRST), limit=1))
     assert levels(model) == pytest.approx([21, 21, 18], abs=3 * fine)
+
+
+@contextmanager
+def merging_during_steps() -> Iterator[list[object]]:
+    """Make steps ever slower until an update has been added; gives the parts of all such updates.
+
+    A last merge is precise, however slow the machine has made the others.
+    """
+    shifts: list[object] = []
+    write = Exchange.write
+
+    def noting(*args: Any, replaces: bool) -> None:
+        shifts.extend([] if replaces else [args[1]])
+        write(*args, replaces=replaces)
+
+    def await_merge(engine: UserEngine) -> None:
+        time.sleep(0 if shifts else 0.0004 * engine.steps_here**3)
+
+    with (
+        patch.object(Exchange, "write", noting),
+        patch.object(UserEngine, "check_loop", await_merge),
+        patch("gossamer.comm.syncers.default_learner.deserves_precision", return_value=True),
+    ):
+        yield shifts

@@ -28,6 +28,7 @@ from gossamer.cluster.join.zero.parameters import ZeroParameters
 from gossamer.cluster.join.zero.partitions import partitions_of
 from gossamer.mixing.fragments import equal_fragments
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+from harnesses.turns import merging_during_steps
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 # Stage 0 takes a step without gradients as it begins, in which weights would decay.
@@ -141,6 +142,14 @@ def train(plan: Plan, out: Path, **joining: Any) -> dict[str, Any]:
     if plan.stage > 1:  # of stage 1, this function reads only some checkpoints, in part
         result["masters"] = get_fp32_state_dict_from_zero_checkpoint(out)
     return result | {"weights": torch.load(out / "pytorch_model.bin")}
+
+
+def train_with_merges(plan: Plan, out: Path, **joining: Any) -> dict[str, Any]:
+    """Do as `train` does, with at least one update between the steps."""
+    with merging_during_steps() as shifts:
+        result = train(plan, out, **joining)
+    assert shifts
+    return result
 
 
 def _be_rank(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from itertools import accumulate, count
 
 import pytest
 import torch
@@ -11,9 +12,10 @@ from gossamer.comm.syncers.messages import WHOLE_RUN
 from gossamer.comm.syncers.outer_step import Occasion, OuterStep
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.metrics import EFFECTIVE_STEPS
-from gossamer.mixing.interval import merge_interval
+from gossamer.mixing.interval import MergeCost, merge_interval
 from gossamer.outer.rule import OuterValues
 from gossamer.sim.compute import Timing
+from gossamer.sim.network.links import Network
 from gossamer.training.settings import Training
 from harnesses.decoupled_runs import mean, run
 from harnesses.goodput_cases import LoadedLinks, marked_steps
@@ -27,6 +29,35 @@ def test_merges_take_a_twentieth_of_the_loops_time_at_most(step_s: float, steps:
     method = DecoupledDiLoCo(inner_steps=30, **AUTO)
     result = run(method, workers=2, numerics="none", timing=Timing(step_time=step_s))
     assert mean(result, EFFECTIVE_STEPS) == pytest.approx(steps, rel=0.1)
+
+
+@pytest.mark.parametrize(("ranks", "steps"), [(None, 21), (8, 4)])
+def test_a_small_model_merges_as_the_one_that_it_is_timed_as(ranks: int | None, steps: int) -> None:
+    # Copies of 8e9 values take 4 s, which the ranks share, and 24 hand-offs 0.14 s.
+    more = {"network": Network(bandwidth="8Tbit/s"), "numerics": "none", "rounds": 3}
+    timing = Timing(step_time=4.0, parameters=8 * 10**9, ranks=ranks)
+    result = run(DecoupledDiLoCo(inner_steps=30, **AUTO), workers=2, timing=timing, **more)
+    assert 0.7 * steps < mean(result, EFFECTIVE_STEPS) < 1.1 * steps  # the last merge is shorter
+
+
+def test_a_measured_cost_replaces_the_estimate() -> None:
+    class Measuring(DecoupledDiLoCo):
+        async def run(self, ctx, state):
+            ctx.progress.overhead_s = count(0, 0.5).__next__  # a twentieth of ten steps
+            await super().run(ctx, state)
+
+    method, timing = Measuring(inner_steps=30, **AUTO), Timing(step_time=1.0)
+    result = run(method, workers=2, rounds=10, numerics="none", timing=timing)
+    assert mean(result, EFFECTIVE_STEPS) == pytest.approx(10, rel=0.1)
+
+
+def test_a_cost_is_that_of_all_fragments_and_ignores_a_disturbance() -> None:
+    totals = accumulate([100.0, 0, 2, 2, 50, 2])
+    cost, found = MergeCost(9.0, 3, totals.__next__), []
+    for _ in range(5 * 3):
+        cost.count_update()
+        found.append(cost.seconds)
+    assert found == [9] * 5 + [2] * 10
 
 
 def test_a_slower_link_makes_them_rarer_and_loses_no_step() -> None:

@@ -5,6 +5,7 @@ The loss is linear in the weights, so the right result is known without training
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -49,9 +50,8 @@ def moved(task: Slope, training: dict[str, Any], settings: dict[str, Any], **mor
         method=gm.build_method("recommended", settings),
         task=task,
         training=gm.Training(**plain | training),
-        timing=gm.Timing(step_time="1s"),
         measure=QUIET,
-        **{"network": FAST} | more,
+        **{"network": FAST, "timing": gm.Timing(step_time="1s")} | more,
     )
     return (START - result.averaged["weight"][0]) / RATE
 
@@ -95,6 +95,58 @@ def test_only_the_merge_after_an_outage_and_the_last_are_precise(monkeypatch) ->
     away = gm.Faults(crashes=[{"worker": 2, "start": 20.5, "return_after": 3 * H}])
     assert error_of_sgd(Slope(), 5, {}, faults=away) < 0.2
     assert sum(precise) == 2 * 4 and all(precise[-4:])  # two answers and two updates each
+
+
+UNEQUAL = gm.Timing(step_time="1s", speeds=(1, 0.4))
+KILL = gm.Faults(crashes=[{"worker": 1, "start": 40.5, "return_after": 9}])
+# Further training settings and arguments, and the steps by which the model may differ: those of one
+# merge, or of four where a worker's error is lost with its unmerged steps.
+DISTURBANCES: dict[str, tuple[dict[str, Any], dict[str, Any], float]] = {
+    "unequal speeds": ({}, {"timing": UNEQUAL}, 3),
+    "own data": ({"data_weights": (1, 3)}, {"timing": UNEQUAL}, 3),
+    "a kill": ({}, {"faults": KILL}, 12),
+    "the guard": ({}, {"faults": gm.Faults(wild_updates=[{"worker": 1, "start": 70}])}, 12),
+}
+
+
+@pytest.mark.usefixtures("without_trend")
+@pytest.mark.parametrize("name", list(DISTURBANCES))
+def test_few_bits_give_the_model_of_exact_merges(name: str) -> None:
+    training, more, most = DISTURBANCES[name]
+    task, training = (
+        Slope(),
+        {"optimizer": "sgd", "momentum": 0, "workers": 2, "rounds": 4} | training,
+    )
+    exact = moved(task, training, {"codec": "none", "codec_down": "none"}, **more)
+    step = task.slopes[:2].mean(0)[0].norm()
+    assert 2 * H < exact.norm() / step < 6 * H
+    assert (moved(task, training, {}, **more) - exact).norm() / step < most
+
+
+def test_a_resumed_run_has_the_errors_and_the_answers_under_way(tmp_path: Path) -> None:
+    training = {"workers": 2, "rounds": 3}
+    slow = {"network": gm.Network(bandwidth="2400bit/s", latency="1ms")}
+    whole = moved(Slope(), training, {}, checkpoint_every=2, checkpoint_dir=tmp_path, **slow)
+    assert torch.equal(moved(Slope(), training, {}, resume=tmp_path, **slow), whole)
+
+
+def test_buffers_are_not_rounded() -> None:
+    class Summing(Slope):
+        def build(self) -> nn.Module:
+            model = super().build()
+            model.register_buffer("total", torch.zeros_like(self.slopes[0]))
+            return model
+
+        def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
+            model.total.add_(batch, alpha=int(model.training))
+            return super().loss(model, batch)
+
+    given = {"task": Summing(), "workers": 2, "rounds": 3, "network": FAST, "measure": QUIET}
+    coded, exact = (
+        gm.simulate(method=gm.build_method("recommended", settings), **given).averaged["total"]
+        for settings in ({}, {"codec": "none", "codec_down": "none"})
+    )
+    assert exact.any() and torch.equal(coded, exact)
 
 
 def test_a_full_link_gets_more_bits_only_for_much_of_the_run() -> None:

@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
 
 import gossamer as gm
-from gossamer.cluster.join.engine.engine import UserEngine
-from gossamer.cluster.join.engine.exchange import Exchange
 from gossamer.cluster.transport.data_path import DataPath
 from gossamer.cluster.transport.site_path import SitePath
 from harnesses.thread_sites import train_sites
 from harnesses.tiers import scheduled
+from harnesses.turns import merging_during_steps
 
 # With the blocking calls and all commands that a round of two steps may take. Timing adds a call
 # to some messages, and moves others into the next round; usually there are half as many calls.
@@ -67,20 +64,8 @@ def test_a_site_works_on_fragments_during_its_steps(
         inner_steps=8, fragments=8, outer_learning_rate=1.0, outer_momentum=0.0, merge="average",
         codec=codec, codec_down=codec,
     )  # fmt: skip
-    shifts: list[object] = []
-    write = Exchange.write
-
-    def noting(*args: Any, replaces: bool) -> None:
-        shifts.extend([] if replaces else [args[1]])
-        write(*args, replaces=replaces)
-
-    monkeypatch.setattr(Exchange, "write", noting)
-
-    def await_merge(engine: UserEngine) -> None:  # ever slower steps, until a merge has come
-        time.sleep(0 if shifts else 0.002 * engine.steps_here**2)
-
-    monkeypatch.setattr(UserEngine, "check_loop", await_merge)
-    site = train_sites(tmp_path / "site", method, (2,))
+    with merging_during_steps() as shifts:
+        site = train_sites(tmp_path / "site", method, (2,))
     plain = train_sites(tmp_path / "plain", gm.LocalSGD(inner_steps=8), (1,))
     assert shifts
     torch.testing.assert_close(site.weights, plain.weights, atol=1e-2, rtol=0)

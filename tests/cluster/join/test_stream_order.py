@@ -11,9 +11,10 @@ from harnesses.tiers import scheduled
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
 
+THREE_LEVELS = {"fragments": 2, "codec": "ternary", "codec_down": "ternary"}  # the others have int4
 CASES = {
     "default, rejoin": Case(rejoins=True, rounds=8),
-    "default, fsdp": Case(settings={"fragments": 2}, ranks=2, fsdp=True, saves=True),
+    "default, fsdp": Case(settings=THREE_LEVELS, ranks=2, fsdp=True, saves=True),
     "default, host": Case(settings={"fragments": 2}, state_on="host"),
     "paper": Case("decoupled_diloco", settings={"fragments": 2, "quorum": 2, "due_steps": 1}),
     "factored_gossip": Case("factored_gossip", inner_steps=2, rounds=3, ranks=2),

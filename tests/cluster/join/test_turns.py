@@ -11,6 +11,8 @@ import torch
 from torch import nn
 
 from gossamer.cluster.join.state.optimizer import UserOptimizer
+from gossamer.codec import decoded
+from gossamer.comm.syncers.answers import advance_anchor, encode_answer
 from gossamer.errors import ConfigError
 from gossamer.sharding import gathered
 from gossamer.training.turn import Turn, Write
@@ -18,6 +20,7 @@ from harnesses.joining import PATIENCE_S
 from harnesses.turns import (
     FIRST,
     SECOND,
+    SIZE,
     add_one,
     added,
     check_writes_and_copies,
@@ -51,6 +54,23 @@ def test_writes_and_copies_of_sections_are_those_of_the_flat_vector(kind: str, r
             assert [gathered(copy).tolist() for copy in copies] == [w.tolist() for w in wanted]
             weights = torch.cat([weight.data.reshape(-1) for weight in model])
             assert torch.equal(weights, expected.to(weights.dtype))
+
+
+def test_bf16_weights_keep_what_three_levels_leave_unsent() -> None:
+    """Fifteen other sites send zeros, so updates are mostly finer than bf16's spacing of 2^-7."""
+    slopes, anchor, whole = torch.arange(SIZE) % 7 / 2**7, torch.ones(SIZE), [slice(0, SIZE)]
+    anchor += 0.25
+    writes = added(0.25, SECOND)
+    with looping(vectors(), lambda model: model[1].data.add_(slopes)) as network:
+        for _ in range(12):
+            (copy,) = network.take(Turn(writes=writes, reads=[[SECOND]], limit=1))
+            payload = encode_answer(anchor, whole, copy, "ternary")
+            merged = anchor - decoded(payload, "ternary", numel=SIZE, like=anchor) / 16
+            writes = [Write([SECOND], advance_anchor(anchor, whole, merged, payload, "ternary"))]
+        (weights,) = network.take(Turn(writes=writes, reads=[[SECOND]], limit=1))
+    torch.testing.assert_close(
+        16 * (anchor - 1.25) + weights - anchor, 12 * slopes, atol=1e-4, rtol=0
+    )
 
 
 def test_an_overwritten_section_is_found_out_while_others_are_written() -> None:

@@ -11,6 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from gossamer.methods import build_method
+from harnesses.tiers import scheduled
 from harnesses.zero_sites import (
     ADAMW,
     DTYPES,
@@ -20,6 +21,7 @@ from harnesses.zero_sites import (
     fine_tune,
     held_out_loss,
     run_sites,
+    train_with_merges,
     write_weights,
 )
 
@@ -124,6 +126,22 @@ def test_from_pretrained_loads_the_saved_model(lora: bool, tmp_path: Path) -> No
         loaded = AutoModelForCausalLM.from_pretrained(tmp_path / f"worker-{worker:03d}/model")
         for logits in (*ranks, loaded(tokens).logits):
             torch.testing.assert_close(logits, sites[1][0])
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    return run_sites(tmp_path_factory.mktemp("alone"), None, [PLAIN])[0][0]
+
+
+@pytest.mark.parametrize("name", ["2-bf16", *scheduled("3-bf16", "fsdp2")])
+def test_three_levels_lose_nothing_of_a_lone_site(name: str, alone: Any, tmp_path: Path) -> None:
+    """Plain averages of one site return what it has sent, so it trains as it does alone."""
+    settings = {"inner_steps": 4, "fragments": 3, "codec": "ternary", "codec_down": "ternary"}
+    plain = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge": "average"}
+    method, plans = build_method("decoupled_diloco", settings | plain), [PLANS.get(name, Plan())]
+    sites = run_sites(tmp_path, method, plans, train_with_merges)
+    assert distance(sites[0][0]["weights"], alone["weights"]) < 2 * ROUNDING["bf16"]
+    check_saves(tmp_path, plans, sites)
 
 
 @pytest.mark.scheduled

@@ -231,6 +231,7 @@ SHARES = {
     "merged already": (Learner(is_stale=True), [THIRD, 0, 0, 0]),
     "within half a round": (Learner(delays=(H // 2,)), [THIRD] * 4),
     "too late": (Learner(delays=(H - 2, 0)), [0, THIRD, THIRD, THIRD]),
+    "late, in the next pull": (Learner(delays=(H + 1, H // 2)), [0, THIRD, THIRD, THIRD]),
 }
 
 
