@@ -339,6 +339,8 @@ class SimWorker(Worker):
         if self._loan:
             self.progress.rounds_completed = state.rounds_completed
             self._boundaries.members_changed()
+            for syncer in self._run.syncers:  # it may report fewer steps than before
+                self._run.letters.boxes[syncer].count_anew(self.peer_id)
 
     async def _pack(self, state: MethodState) -> Donation:
         return pack(self._replica, state, self._moments, rounded=self._method.rounded_for_joiners)
