@@ -67,6 +67,7 @@ def test_a_syncer_adds_its_error_to_the_next_step(name: str, slices: tuple[slice
         error = (step - rounded(step, name)).bfloat16()
         sender.take_step(part, delta)
         assert torch.equal(state.point, expected)
+        assert torch.equal(state.residuals["error.0"], error)
         assert torch.equal(state.residuals["unsent"], encoded(step, name))
         assert state.unsent[1] == checksum(expected[indices]) % (2**61 - 1)
 

@@ -84,6 +84,27 @@ def test_a_last_merge_is_pulled_at_once(policy: MergePolicy) -> None:
     assert (occasion.kind, occasion.steps) == (MergeKind.LAST, 5)
 
 
+def test_a_last_answer_has_as_much_more_time_as_it_may_be_larger() -> None:
+    policy = MergePolicy(RULE, [100], {}, Rules(), (0.25, 1))
+    policy.handle(LastMergeRequest(step=5, version=0))
+    report(policy, step := H)
+    while not policy.handle(AnswersSeen(0, [1], arrived=[0])) and step < 20 * H:
+        report(policy, step := step + 1)
+    assert step == H + 4 * 2 * H + JITTER + 1
+
+
+@pytest.mark.parametrize("limits", [[(40, 150), (90, 300)], [(90, None), (40, 150)]])
+def test_the_lowest_limits_on_the_outer_step_win(
+    policy: MergePolicy, limits: list[tuple[int, int | None]]
+) -> None:
+    usual = Report(step=H, step_ns=10**9, interval=H, progress=0)
+    for m, (rate, gain) in enumerate(limits):
+        policy.handle(replace(usual, sender=m, rate_percent=rate, gain_percent_max=gain))
+    assert policy.handle(Tick([0]))
+    (occasion,) = policy.handle(AnswersRead(0, {0: H, 1: H}, []))
+    assert (occasion.rate_percent, occasion.gain_percent_max) == (40, 150)
+
+
 def open_pulls(policy: MergePolicy, steps: range, answer_steps: int) -> int:
     """Return the pulls that are open in the end, if two learners answer after so many steps."""
     for step in steps:
