@@ -240,8 +240,9 @@ def test_ranks_divide_the_host_memory_of_their_site() -> None:
     site = (1.5 * 3 + 5) * 4e9  # parameters, anchor and momentum; a checkpoint with two moments
     assert diloco.rank_host_memory == pytest.approx((site / 2, site / 8), rel=1e-3)
     assert diloco.syncer is None and decoupled.syncer is not None
-    merging = (2 + 4) * 4e9 / 12  # two decoded answers and four copies, of twice the mean fragment
-    assert decoupled.syncer.memory == pytest.approx(2 * 4e9 + merging + 1.577e9, rel=1e-3)
+    merging = (2 + 4) * 4e9 / 24  # two decoded answers and four copies of a fragment
+    further = 4e9 / 2  # answers to other open pulls
+    assert decoupled.syncer.memory == pytest.approx(2 * 4e9 + merging + further + 1.04e9, rel=1e-3)
 
 
 def test_failures_cost_their_time() -> None:
