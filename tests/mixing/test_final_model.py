@@ -15,7 +15,7 @@ from gossamer.methods import DecoupledDiLoCo
 from gossamer.mixing.final_model import final_model
 from gossamer.sim.faults.settings import Faults, SlowPhase
 from gossamer.testing import run_workers
-from harnesses.final_models import CASES, Case
+from harnesses.final_models import CASES, Case, learner
 from harnesses.goodput_cases import LoadedLinks
 
 
@@ -72,6 +72,18 @@ def test_programs_agree_on_the_same_model(name: str) -> None:
     case.check(first)
     assert all(map(torch.equal, first, second))
     assert workers == ((1,) if name == "cut off for long" else (0, 1))
+
+
+def test_programs_average_different_weights_of_one_version() -> None:
+    """A syncer that has lost its disk may use a version twice."""
+    learners = learner([1, 2], [9, 9], 0), learner([1, 4], [9, 9], 0)
+
+    async def work(ctx, round_):
+        ctx.end_method()
+        await average_replicas(ctx, round_, False, anchored=learners[ctx.worker][1])
+        return ctx.replica.parameters.tolist()
+
+    assert run_workers(2, work, task=TwoValues()).results == {0: [1, 3], 1: [1, 3]}
 
 
 def test_workers_that_never_joined_add_nothing_to_the_final_traffic() -> None:
