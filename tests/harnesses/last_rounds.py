@@ -3,15 +3,10 @@
 A fault begins at each event in the last two rounds of a healthy run, and lasts for a short or a
 long time. Or it begins in the second round, and ends at each event in the last two rounds of the
 run that it has disturbed. An event is an instant at which the simulator's trace has any entry.
-
-The run has 18 steps, which leave no time to make up for the rounding to three levels: with the
-preset's codec even a healthy run ends 13 % above its best replica. That would hide what a fault
-costs, so only the plans with int8 have a bound on the loss.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
 from functools import cache
 from itertools import product
@@ -21,12 +16,12 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
+from gossamer.codec import codec_of
 from gossamer.errors import check
 from gossamer.methods import RECOMMENDED, find_method
 from gossamer.sim.faults.settings import Faults
 from gossamer.sim.trace import Trace
 from harnesses.model_plans import (
-    FINAL_RATIO_MAX,
     Findings,
     Marks,
     Plan,
@@ -40,10 +35,10 @@ ROUNDS, INNER_STEPS, SPEEDS = 6, 3, (1.0, 0.5)
 _DEADLINE_S = 10  # so that the fast site can finish before a paused one is evicted
 _EARLY_S, _SHORT_S, _LONG_S = 1.2, 1.5, 40.0
 _AFTER_S = 1e-6  # so that the event itself takes place
+_BLOCK = codec_of("ternary").block  # values that share a scale
 _PEERS = {"fast": 0, "slow": 1, "syncer": 2, "hub": 2}  # the hub is coordinator and syncer
 _KINDS = {"pause": "hangs", "kill": "crashes", "outage": "outages"}
 FAULTS = (*product(_KINDS, ("fast", "slow", "syncer")), ("kill", "hub"))
-RATIOS_MAX = {"int8": FINAL_RATIO_MAX, "auto": math.inf}  # of the final loss, by codec
 
 
 class Fault(NamedTuple):
@@ -66,38 +61,42 @@ class Fault(NamedTuple):
 
 
 class MarkedMean(Marks):
-    """A task that estimates the mean of noisy points, and leaves `Marks` at no loss."""
+    """A task that estimates the mean of noisy points, and leaves `Marks` at no loss.
+
+    Each tensor fills one block of the codec. Marks are larger than the mean's steps, and in the
+    same block they would add their rounding errors to the loss.
+    """
 
     def __init__(self, places: int) -> None:
         super().__init__(places)
-        noise = torch.randn(places + 64, 32, generator=torch.Generator().manual_seed(0))
+        noise = torch.randn(places + 64, 2 * _BLOCK, generator=torch.Generator().manual_seed(0))
         noise[:places] /= 4  # the last batch must not decide which replica is best
-        self._points = (2 + noise) / 64  # larger steps would round the marks away in int8
+        self._points = (2 + noise) / 64
 
     def build(self) -> nn.Module:
-        return nn.ParameterList([*super().build().parameters(), torch.zeros(32)])
+        return nn.ParameterList(torch.full([_BLOCK], start) for start in (1.0, 1.0, 0.0, 0.0))
 
     def loss(self, model: Any, batch: Tensor) -> Tensor:
         marks = super().loss(model, batch % self._places)
-        return 5 * (model[2] - self._points[batch]).square().sum(1).mean() + marks - marks.detach()
+        errors = torch.cat([model[2], model[3]]) - self._points[batch]
+        return 5 * errors.square().sum(1).mean() + marks - marks.detach()
 
     def eval_batches(self) -> list[Tensor]:
         return [torch.arange(self._places, len(self._points))]
 
 
-def _trial(fault: Fault | None, codec: str) -> Trial:
+def _trial(fault: Fault | None) -> Trial:
     kind, preset = find_method(RECOMMENDED)
-    codecs = {"codec": codec, "codec_down": codec}
-    method = kind(**preset | codecs | {"inner_steps": INNER_STEPS, "fragments": 2})
+    method = kind(**preset | {"inner_steps": INNER_STEPS, "fragments": 2})
     faults = fault.settings() if fault else Faults()
     plan = Plan(0, method, ROUNDS, SPEEDS, faults, deadline_s=_DEADLINE_S)
     return Trial(plan, MarkedMean(2 * plan.data_plan(Marks.batch_size).batching.examples))
 
 
 @cache
-def _last_events_s(fault: Fault | None, codec: str) -> list[float]:
+def _last_events_s(fault: Fault | None) -> list[float]:
     """Return the instants just after each event, once two rounds' examples are left."""
-    trial, events_ns = _trial(fault, codec), set[int]()
+    trial, events_ns = _trial(fault), set[int]()
 
     def note(*_: object) -> None:
         if len(trial.programs.steps) >= (ROUNDS - 2) * INNER_STEPS * len(SPEEDS):
@@ -108,27 +107,27 @@ def _last_events_s(fault: Fault | None, codec: str) -> list[float]:
     return sorted({round(at_ns / 1e9 + _AFTER_S, 6) for at_ns in events_ns})
 
 
-def faults_of(kind: str, target: str, codec: str = "int8") -> Iterator[Fault]:
+def faults_of(kind: str, target: str) -> Iterator[Fault]:
     """Yield the faults of one of `FAULTS` that begin or end at an event of the last two rounds."""
-    for at_s, length_s in product(_last_events_s(None, codec), (_SHORT_S, _LONG_S)):
+    for at_s, length_s in product(_last_events_s(None), (_SHORT_S, _LONG_S)):
         yield Fault(kind, target, at_s, round(at_s + length_s, 6))
     lasting = Fault(kind, target, _EARLY_S, _LONG_S)
-    ends_s = _last_events_s(lasting, codec)
-    yield from (lasting._replace(end_s=at_s) for at_s in ends_s if at_s < _LONG_S)
+    yield from (lasting._replace(end_s=at_s) for at_s in _last_events_s(lasting) if at_s < _LONG_S)
 
 
-def check_end(fault: Fault | None, codec: str = "int8") -> Findings:
+def check_end(fault: Fault | None) -> Findings:
     """Raise `InvariantViolated` if a run ends with a bad model, or with a false exit code.
 
     A run must fail if it lacks more than a round's examples, and must warn if it lacks any.
     It cannot know whether a lost site's last answer was merged, and may count that as missing.
     Otherwise it may fail only if a site has ended with a third of the run's steps unmerged.
     """
-    trial, found = _trial(fault, codec), Findings()
+    trial, found = _trial(fault), Findings()
     with noticed() as notices:
         result = trial.run(marking(trial.plan.method))
-    trial.hold_final_loss(result, found, RATIOS_MAX[codec])
-    missing = len(missing_marks(torch.stack([*result.averaged.values()][:2])))
+    trial.hold_final_loss(result, found)
+    places = 2 * trial.programs.data_plan.batching.examples
+    missing = len(missing_marks(torch.stack([*result.averaged.values()])[:2, :places]))
     warns, failure = "examples_skipped" in notices.codes, trial.failure
     check(warns or not missing, f"{missing} examples are lost without a word")
     answer = INNER_STEPS * Marks.batch_size

@@ -213,15 +213,13 @@ class Trial(NullListener):
         rest = run.replicas[0].buffers, run.replicas[0].counters
         return min(run.engine.evaluate(trained[m], *rest).loss for m in {*workers} & {*trained})
 
-    def hold_final_loss(
-        self, result: SimulationResult, found: Findings, most: float = FINAL_RATIO_MAX
-    ) -> None:
+    def hold_final_loss(self, result: SimulationResult, found: Findings) -> None:
         """Raise `InvariantViolated` if the final model is worse than the best replica was."""
         run = self.programs.run
         final = run.replicas[result.workers[0]]
         loss = run.engine.evaluate(final.parameters, final.buffers, final.counters).loss
         ratio = loss / self.best_loss(result.workers)
-        found.hold("final loss to the best replica's", ratio, most)
+        found.hold("final loss to the best replica's", ratio, FINAL_RATIO_MAX)
 
     def resumes_s(self) -> list[float]:
         return [own["time_s"] for own in self.programs.run.history if own["kind"] == "resumed"]

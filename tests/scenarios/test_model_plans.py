@@ -93,7 +93,7 @@ def test_a_fault_in_the_last_rounds_leaves_a_good_model_and_a_true_exit_code(
 @pytest.mark.parametrize("end_s", [11.560012, 12.550006])
 def test_the_syncer_hears_a_site_that_rejoins_with_fewer_steps(end_s: float) -> None:
     """Without its reports the global step stands still, and its last merge seems small."""
-    assert not check_end(Fault("outage", "fast", 1.2, end_s), "auto").counts[SAYS_SO]
+    assert not check_end(Fault("outage", "fast", 1.2, end_s)).counts[SAYS_SO]
 
 
 def test_answers_from_before_a_syncers_pause_get_no_momentum() -> None:

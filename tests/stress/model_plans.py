@@ -8,7 +8,6 @@ python tests/stress/model_plans.py marks --seeds 17    # with its plan and its t
 The plans of `ends` are numbered, not random; see `tests/harnesses/last_rounds.py`.
 
 python tests/stress/model_plans.py ends
-python tests/stress/model_plans.py ends --codec auto   # the preset's, in place of int8
 python tests/stress/model_plans.py ends --every 21     # a sample; odd, as two lengths alternate
 """
 
@@ -29,7 +28,7 @@ import torch
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from gossamer.errors import GossamerError
-from harnesses.last_rounds import FAULTS, RATIOS_MAX, check_end, faults_of
+from harnesses.last_rounds import FAULTS, check_end, faults_of
 from harnesses.model_plans import SYSTEMS, Findings, check_losses, check_marks, random_plan
 
 RULES = {"marks": (check_marks, {}), "losses": (check_losses, {"rounds": 14, "inner_steps": 30})}
@@ -41,21 +40,14 @@ def main() -> None:
     parser.add_argument("--seeds", help="A-B or one seed; default: 0-29, or all plans of ends")
     parser.add_argument("--every", type=int, default=1, help="run only each Nth of them")
     parser.add_argument("--method", choices=SYSTEMS, default=SYSTEMS[0])
-    parser.add_argument("--codec", choices=RATIOS_MAX, default="int8", help="of the plans of ends")
     given = parser.parse_args()
     if given.rule != "marks" and given.method != SYSTEMS[0]:
         parser.error(f"{given.rule} is a rule for {SYSTEMS[0]}: leave out --method")
     torch.set_num_threads(1)
     gc.freeze()  # or each full collection would walk all of PyTorch
     if given.rule == "ends":
-        faults = [
-            fault for kind, target in FAULTS for fault in faults_of(kind, target, given.codec)
-        ]
-        rule, plan_of, count = (
-            partial(check_end, codec=given.codec),
-            faults.__getitem__,
-            len(faults),
-        )
+        faults = [fault for kind, target in FAULTS for fault in faults_of(kind, target)]
+        rule, plan_of, count = check_end, faults.__getitem__, len(faults)
     else:
         (rule, length), count = RULES[given.rule], 30
         plan_of = partial(random_plan, given.method, **length)
