@@ -18,6 +18,8 @@ import webdataset as wds
 from torch.utils.data import DataLoader
 
 import gossamer as gm
+from gossamer.cluster.join.loaders.shard_readers import shards_in
+from gossamer.cluster.join.loaders.user_loader import UserLoader
 from harnesses import stream_stages as stages
 from harnesses.lockstep_ranks import LockstepRun
 from harnesses.stream_stages import EXAMPLES, hub_stream, tar_files
@@ -253,3 +255,16 @@ def test_each_site_gets_the_files_of_all_loader_processes_whatever_its_own_numbe
     assert sorted(flat(flat(steps))) == sorted([*range(EXAMPLES)] * 2)
     for batches in zip(*steps, strict=True):
         assert {2 * n // EXAMPLES for n in flat(batches)} == {0, 1}
+
+
+def test_a_stream_with_a_loaded_position_is_not_divided_by_shards():
+    stream = hub_stream(96)
+    assert shards_in(UserLoader(DataLoader(stream, BATCH))).obstacle() is None
+    stream.load_state_dict(stream.state_dict())
+    assert "load_state_dict" in shards_in(UserLoader(DataLoader(stream, BATCH))).obstacle()
+
+
+def test_a_web_loader_that_cuts_its_epoch_is_not_divided_by_shards(folder):
+    loader = wds.WebLoader(stages.WEB_SOURCES["WebDataset"](tar_files(folder, 96), None), BATCH)
+    assert shards_in(UserLoader(loader)).obstacle() is None
+    assert "with_epoch" in shards_in(UserLoader(loader.with_epoch(5))).obstacle()

@@ -85,6 +85,13 @@ def test_an_ema_that_stores_the_complement_keeps_its_decay(notices):
     assert average.decay == DECAY and notices.codes == ["ema_decay"]
 
 
+def test_a_decay_that_is_named_beta_is_set_too(notices):
+    average = nn.Linear(1, 1)
+    average.beta = DECAY  # as in ema-pytorch
+    Ema(average).keep_horizon(1, 4, ALONE)
+    assert average.beta == DECAY**4 and not notices.problems
+
+
 class SavesDecay:
     """An EMA whose state has its decay, as diffusers' does."""
 
