@@ -105,8 +105,11 @@ def test_the_lowest_limits_on_the_outer_step_win(
     assert (occasion.rate_percent, occasion.gain_percent_max) == (40, 150)
 
 
-def open_pulls(policy: MergePolicy, steps: range, answer_steps: int) -> int:
-    """Return the pulls that are open in the end, if two learners answer after so many steps."""
+def open_pulls(policy: MergePolicy, steps: range, answer_steps: int, lead_steps: int = 0) -> int:
+    """Return the pulls that are open in the end, if two learners answer after so many steps.
+
+    The first learner's answers come `lead_steps` sooner.
+    """
     for step in steps:
         for m in range(2):
             policy.handle(Report(sender=m, step=step, step_ns=10**9, interval=3, progress=0))
@@ -115,12 +118,14 @@ def open_pulls(policy: MergePolicy, steps: range, answer_steps: int) -> int:
             if step - pulled >= answer_steps:
                 assert policy.handle(AnswersSeen(p, [], arrived=[0, 1]))
                 policy.handle(AnswersRead(p, {0: 3, 1: 3}, []))
+            elif step - pulled >= answer_steps - lead_steps:
+                assert not policy.handle(AnswersSeen(p, [1], arrived=[0]))
         policy.handle(Tick(range(24)))
     return len(policy.open_fragments())
 
 
 def of_24_fragments(size: int, width: float = 1, *, is_former: bool = False) -> MergePolicy:
-    rule = replace(RULE, schedule=Schedule(24, H), is_former=is_former)
+    rule = replace(RULE, schedule=Schedule(24, H), is_frequent=True, is_former=is_former)
     return MergePolicy(rule, [size] * 24, {}, Rules(), (width, width))
 
 
@@ -129,6 +134,10 @@ def test_fewer_pulls_are_open_while_answers_queue_on_a_link() -> None:
     assert open_pulls(policy, range(1, 20), answer_steps=1) >= 24 / 3
     assert open_pulls(policy, range(20, 200), answer_steps=5) == 2
     assert open_pulls(policy, range(200, 230), answer_steps=1) >= 24 / 3
+
+
+def test_one_slow_link_does_not_lower_the_number_of_open_pulls() -> None:
+    assert open_pulls(of_24_fragments(100), range(1, 100), answer_steps=5, lead_steps=4) >= 24 / 3
 
 
 @pytest.mark.parametrize(

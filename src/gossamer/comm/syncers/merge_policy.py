@@ -6,8 +6,8 @@ counted in global steps, which follow the fastest learner, so a pause of all mak
 
 - A fragment is pulled when it is due and its last merge is done, even if others are under way. So
   neither latency nor a large fragment delays the rest, and overloaded links make merges rarer.
-- Answers that queue on a link only grow stale. So the *window*, the number of pulls that may be
-  open, grows while answers take under a step, and shrinks otherwise. Memory bounds it too.
+- Memory bounds the open pulls. With frequent merges a *window* does too, as answers that queue on
+  a link only grow stale: it grows while half of them take under a step, and shrinks otherwise.
 - A merge waits for every learner that keeps reporting. Once half of them have answered, it waits
   two more rounds for an answer whose bytes are moving, and half a round for one that has not begun;
   longer where the measured transfers are longer.
@@ -390,10 +390,6 @@ class MergePolicy:
         pulled = self.open_fragments()
         open_sizes = [self._sizes[p] for p in pulled]
         sizes = [*open_sizes, self._sizes[fragment]]
-        # Answers that begin together also end together, which would leave the link idle.
-        together = sum(step == self._now for step in pulled.values())
-        if self._rules.paces_pulls and max(len(pulled), 2 * together) >= self._window:
-            return False
         total = sum(size for p, size in enumerate(self._sizes) if p in fragments)
         is_former = self._rule.is_former or not self._rules.paces_pulls
         most = open_values_max(total, len(self._reached), self._precise_width, is_former=is_former)
@@ -401,6 +397,10 @@ class MergePolicy:
             return False
         if not self._rule.is_frequent:
             return True
+        # Answers that begin together also end together, which would leave the link idle.
+        together = sum(step == self._now for step in pulled.values())
+        if self._rules.paces_pulls and max(len(pulled), 2 * together) >= self._window:
+            return False
         # Answers should go up while updates go down. Fragments that are always due would else
         # travel together, in one direction at a time, and the small would crowd out the large.
         return sum(open_sizes) <= OPEN_SHARE * total
@@ -410,7 +410,10 @@ class MergePolicy:
         if step_s := [max(1e-6, self._step_s[m]) for m in read.steps]:
             # A pull waits for the end of the slowest learner's step, even on the fastest link.
             target = (max(step_s) + _JITTER_S) / min(step_s) + _TRANSFER_STEPS
-            change = max(-1, 1 - self._exchanges[read.fragment].last_took / target) / 2
+            # Not the last answer's time: with fewer pulls one slow link would set the pace of all.
+            exchange = self._exchanges[read.fragment]
+            took = exchange.last_took if exchange.half_took is None else exchange.half_took
+            change = max(-1, 1 - took / target) / 2
             self._window = max(_WINDOW_LEAST, min(self._window + change, 2 * len(self._sizes)))
 
     # -------------------------------------------------------------------------------- closing pulls
