@@ -101,6 +101,7 @@ UNPLAYED: dict[str, dict[str, Any]] = {
     "network.relay": {"network": {"relay": {"bandwidth": "8Mbit/s"}}},
     "network.connections": {"network": {"connections": 8}},
     "timing.parameters": {"timing": {"parameters": "1B"}},
+    "timing.ranks": {"timing": {"ranks": 8}},
     "timing.payload_dtype": {"timing": {"payload_dtype": "bf16"}},
     "timing.speeds": {"timing": {"speeds": [1.0, 2.0]}},
     "timing.jitter": {"timing": {"jitter": 0.1}},

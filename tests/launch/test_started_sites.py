@@ -291,7 +291,9 @@ def test_a_spread_syncer_outlasts_its_worker_and_moves_to_another_machine(
     gossamer: Any, machines: Machines
 ) -> None:
     Path("train.py").write_text(RISING)
-    run = ("--method=recommended:merge_every=auto", "--workers=2", "--rounds=500", "--out=run")
+    # Merges that a busy machine made rarer than every 15 steps would get momentum.
+    method = "--method=recommended:merge_every=auto,inner_steps=15"
+    run = (method, "--workers=2", "--rounds=999", "--out=run")
     gossamer("prepare", *run, "--spread-syncers", "--coordinator", machines.address)
     other, words = "run/site-1.json", ("--", sys.executable, "train.py")
     machines.start(COORDINATOR)
@@ -321,4 +323,4 @@ def test_a_spread_syncer_outlasts_its_worker_and_moves_to_another_machine(
     assert len(Path("a/worker-000/tape.jsonl").read_text().splitlines()) < 20 + 4 * rounds
     assert gossamer("export", "a", "--out=model").code == 0
     for tensor in load_file("model/model.safetensors").values():  # each step has added 1
-        assert tensor.tolist() == pytest.approx([30 * rounds] * 8, rel=0.2)
+        assert tensor.tolist() == pytest.approx([15 * rounds] * 8, rel=0.2)

@@ -321,7 +321,7 @@ def test_nothing_grows_with_a_billion_examples(is_asynchronous):
         world.round()
         disturb(world, random.Random(index), ["kill", "empty disk or new site"][index % 2])
     assert max(len(str(world.state(site))) for site in world.queues) < 600
-    assert len(str(vars(world.ledger))) < 5000
+    assert len(str(vars(world.ledger))) < 8000  # the first and the newest claim of each site
     assert len({shuffled(place, 10**9, 0) // 10**8 for place in range(200)}) == 10
 
 

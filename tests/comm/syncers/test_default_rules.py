@@ -23,7 +23,7 @@ from gossamer.training.settings import Training
 from harnesses.decoupled_runs import QUIET
 from harnesses.goodput_cases import Marks
 
-H, ROUNDS, NUMEL = 20, 8, 200
+H, ROUNDS, NUMEL = 20, 10, 240
 LAG = 5  # steps that a learner may take to see letters, and to work on them beside its training
 
 

@@ -34,8 +34,8 @@ def test_a_lost_answer_delays_its_merge_little_and_the_log_says_why(
 
 def test_merges_go_on_after_one_without_a_quorum() -> None:
     both = {"quorum": 2, "waits": False}
-    outcome = run_sites([FAST, FAST], rounds=8, lost_answers=[1], method=both)
-    assert sum(outcome.merges[0]) == sum(outcome.merges[1]) == 8 * H
+    outcome = run_sites([FAST, FAST], rounds=10, lost_answers=[1], method=both)
+    assert sum(outcome.merges[0]) == sum(outcome.merges[1]) == 10 * H
 
 
 def test_a_last_merge_is_repeated_although_nobody_trains() -> None:
