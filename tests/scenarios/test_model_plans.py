@@ -8,6 +8,8 @@ from unittest.mock import patch
 import pytest
 import torch
 
+from gossamer.comm.syncers.merge_policy import MergePolicy
+from gossamer.comm.syncers.messages import Report
 from gossamer.comm.syncers.outer_step import MergeKind, OuterStep
 from gossamer.errors import InvariantViolated
 from gossamer.methods import RECOMMENDED
@@ -90,10 +92,14 @@ def test_a_fault_in_the_last_rounds_leaves_a_good_model_and_a_true_exit_code(
         check_end(fault)
 
 
-@pytest.mark.parametrize("end_s", [11.560012, 12.550006])
-def test_the_syncer_hears_a_site_that_rejoins_with_fewer_steps(end_s: float) -> None:
-    """Without its reports the global step stands still, and its last merge seems small."""
-    assert not check_end(Fault("outage", "fast", 1.2, end_s)).counts[SAYS_SO]
+def test_the_syncer_hears_a_site_that_rejoins_with_fewer_steps() -> None:
+    with patch.object(
+        MergePolicy, "handle", autospec=True, side_effect=MergePolicy.handle
+    ) as handle:
+        check_end(Fault("outage", "fast", 1.2, 11.56))  # its last report arrives after its eviction
+    events = [call.args[1] for call in handle.call_args_list]
+    steps = [event.step for event in events if isinstance(event, Report) and event.sender == 0]
+    assert steps != sorted(steps)
 
 
 def test_answers_from_before_a_syncers_pause_get_no_momentum() -> None:

@@ -66,7 +66,7 @@ class Anchored(NamedTuple):
     anchor: Tensor
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return both by their names in files."""
+        """Return the merge record and the global weights, by checkpoint key."""
         return {RECORD: self.record.encoded(), ANCHOR: self.anchor}
 
 
