@@ -150,7 +150,7 @@ def test_work_done_equals_time_weighted_by_speed(
         (
             {"payload_dtype": "fp8"},
             "payload_dtype: input should be 'fp64', 'fp32', 'bf16', "
-            "'fp16', 'int8' or 'int4'; got 'fp8'",
+            "'fp16', 'int8', 'int4' or 'ternary'; got 'fp8'",
         ),
     ],
 )
