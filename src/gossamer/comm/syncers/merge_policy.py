@@ -458,7 +458,7 @@ class MergePolicy:
             return (round_steps + to_begin) * 2**exchange.timeouts, math.inf
         # A slow link that has delivered before now has the update to carry as well.
         measured = min(3 * max(e.took for e in self._exchanges), _ROUNDS_MOVING_MAX * round_steps)
-        to_end = max(_ROUNDS_MOVING * round_steps, 2 * exchange.half_took, measured)
+        to_end: float = max(_ROUNDS_MOVING * round_steps, 2 * exchange.half_took, measured)
         is_overdue = (exchange.pulled or 0) - exchange.answered > self._overdue_steps(exchange)
         # The answer may be precise, or follow a precise update.
         if is_overdue or exchange.is_last or exchange.was_special:

@@ -48,10 +48,15 @@ class Message:
     sender: int = -1  # set on receipt
     is_precise: bool = False  # set by `decode`; see `gossamer.comm.syncers.precision`
 
+    @classmethod
+    @cache
+    def _header_fields(cls) -> tuple[Field[Any], ...]:
+        return fields(cls)[len(fields(Message)) :]
+
     def header(self) -> tuple[int, ...]:
         """Return the subclass's fields as they are sent."""
         numbers: list[int] = []
-        for field in _header_fields(self.__class__):
+        for field in self._header_fields():
             if (value := getattr(self, field.name)) is not None:
                 numbers += value if isinstance(value, tuple) else [value]
         return tuple(numbers)
@@ -59,7 +64,7 @@ class Message:
     @classmethod
     def of(cls, letter: Letter, part: int = 0) -> Self:
         """Return the message in a letter. Raises `PayloadCorrupt` if the header does not fit."""
-        declared, header = _header_fields(cls), letter.note
+        declared, header = cls._header_fields(), letter.note
         singles = [field.name for field in declared if field.default != ()]
         values: dict[str, Any] = dict(zip(singles, header, strict=False))
         rest, tuples = header[len(singles) :], declared[len(singles) :]
@@ -70,11 +75,6 @@ class Message:
         if rest or not is_complete or min(header, default=0) < cls.minimum:
             raise PayloadCorrupt(f"a {cls.kind!r} message cannot have the header {header[:8]}")
         return cls(step=letter.step, part=part, payload=letter.payload, sender=letter.src, **values)
-
-
-@cache
-def _header_fields(kind: type[Message]) -> tuple[Field[Any], ...]:
-    return fields(kind)[len(fields(Message)) :]
 
 
 M = TypeVar("M", bound=Message)
