@@ -51,7 +51,7 @@ def export(
     proxy: ProxyOption = None,
     json: JsonOption = False,
 ) -> None:
-    """Write the newest model of a run: the average of its workers, all from the same round.
+    """Write the newest model of a run, from what its workers have saved.
 
     Older rounds and superseded results are never mixed in. The output names the round, the workers
     that were used, and those that were left out. No GPU is needed. `transformers` can load the

@@ -18,7 +18,7 @@ from gossamer.training.layout import blocks_of, pieces_in
 from gossamer.utils.tensors import as_one_call
 
 _TREND_SHARE = 0.15  # of the run, that the trend remembers
-_TREND_MAX = 1.0  # twice as much gains little, and overshoots once the loss has levelled off
+_TREND_MAX = 1.0  # twice as much gains nothing, and overshoots once the loss has levelled off
 _FREQUENT_STEPS, _RARE_STEPS = 15, 30
 
 
