@@ -15,10 +15,12 @@ FOLDER = ROOT / "benchmarks" / "same_model"
 SHORT_RUNS = f"""
 import sys
 sys.path.insert(0, {str(FOLDER)!r})
-import baselines, simulated, tasks
+import runs, simulated, tasks
 from gossamer.training.engine import Engine
 
-task = tasks.TASKS["short"] = tasks._characters(8, 240)(batch_size=2, learning_rate=1e-2)
+task = tasks.TASKS["short"] = tasks._characters("plays", 8, 1, 240)(
+    batch_size=2, learning_rate=1e-2, job="D"
+)
 steps, loss, step = [], tasks.Task.loss, Engine._step
 tasks.Task.loss = lambda *given: steps.append([given[2][0].tolist(), 0]) or loss(*given)
 
@@ -27,11 +29,13 @@ def noted(engine, replica):
     steps[-1][1] = replica.learning_rate
 
 Engine._step = noted
-score = simulated.simulate(simulated.Cell("short", 2))
+score = simulated.simulate(runs.Run("short", 2, runs.DEFAULT))
 batches, rates = zip(*(each for each in steps if each[1]))
 assert list(batches) == task.data().train[task.batches(0)][0].tolist()
-assert list(rates) == [1e-2 * tasks.rate_share(n, 120) for n in range(120)]
-assert score["loss"] < baselines.train(task, 0, 30)["loss"]
+alone = [1e-2 * task.rate_share(n, 120) for n in range(120)]
+assert list(rates[:6]) == alone[:6]  # the warm-up; then two sites hold the peak for longer
+assert list(rates[12:]) == [min(2 * rate, 1e-2) for rate in alone[12:]]
+assert score["loss"] < runs.train_data_parallel(runs.Run("short", epochs=0.25))["loss"]
 """
 
 pytestmark = pytest.mark.usefixtures("warm_python")
@@ -49,12 +53,12 @@ def test_the_sites_get_the_examples_and_rates_of_the_program_alone() -> None:
 
 def test_the_page_has_the_table_of_the_stored_runs() -> None:
     headline = output_of(str(FOLDER / "table.py"), "--show").strip().split("\n\n")[0]
-    assert "transformer_long" in headline
+    assert "transformer_deep" in headline
     assert headline in (ROOT / "docs" / "performance.md").read_text("utf-8")
 
 
 def test_the_picture_and_its_table_come_from_the_stored_curves(tmp_path: Path) -> None:
-    table = output_of(str(FOLDER / "curves.py"), "--out", str(tmp_path / "curves.svg"))
+    table = output_of(str(FOLDER / "curves.py"), "--show", "--out", str(tmp_path / "curves.svg"))
     assert "Gossamer, four sites" in table
     assert table in (ROOT / "docs" / "performance.md").read_text("utf-8")
     assert "Gossamer, four sites" in (tmp_path / "curves.svg").read_text("utf-8")

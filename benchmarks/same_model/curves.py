@@ -1,131 +1,118 @@
-"""The README's picture: held-out loss over time of one program alone, with DDP and on four sites.
+"""The README's picture: the final loss over time of one machine, and of DDP or Gossamer on four.
 
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/curves.py
 
-Runs that the file of results holds are not repeated; if it holds all, no data is needed.
-
-One machine and DDP each have their best learning rate; Gossamer gets one machine's, and its
-default settings. None of its rules was tuned on this task. Training is real, and time is counted
-in steps. The sites have the simulator's clock; their mean model is evaluated after each round.
-DDP's time is a lower bound: a ring all-reduce in bf16, without latency, that hides all computation.
+Stored runs are not repeated, and `--show` uses only those. Each point is a whole run with its own
+schedule, on a part or a multiple of the task's epochs. One machine and DDP each have their best
+learning rate for the task's own length; Gossamer gets one machine's, and its default settings.
+The speed-up is one machine's time, divided by the time to its loss. That time is interpolated
+between two points, on a logarithmic axis.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
-from collections.abc import Callable
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 
 import matplotlib as mpl
 import numpy as np
-import torch
-from baselines import SEEDS, best_rate, train_steps
 from matplotlib.figure import Figure
-from matplotlib.ticker import PercentFormatter
 from numpy.typing import NDArray
-from simulated import LINKS, Cell, run_sites
+from results import RESULTS, SEEDS, Results
+from runs import DDP, DEFAULT, Run
 
 from gossamer.report.plots import COLOURS, INK, STYLE
-from tasks import TASKS
 
 ROOT = Path(__file__).parents[2]
-RESULTS = ROOT / "benchmarks" / "results" / "same_model_curves.jsonl"
-TASK = "minilm_full"
+TITLES = {"pythia_full": "fine-tuning", "transformer": "from scratch"}
 SITES = 4
-EVALUATIONS = 10
-BF16_BYTES = 2
-ALONE, SHORT = "one machine", "one machine, a quarter of the steps"
-DDP, DEFAULT = "DDP, four sites", "Gossamer, four sites"
+ALONE, GOSSAMER, TUNED_DDP = "one machine", "Gossamer, four sites", "DDP, four sites"
+EPOCHS = {ALONE: (0.125, 0.25, 0.5, 1), GOSSAMER: (0.5, 1, 2), TUNED_DDP: (0.5, 1, 2)}
+HOURS, GIGABYTES, LOSS = range(3)
 
-Curve = list[tuple[float, float]]  # time in steps, held-out loss
-Curves = dict[str, NDArray[np.float64]]  # by run: [seeds, evaluations, time and loss]
+Curves = dict[str, NDArray[np.float64]]  # by run: [seeds, lengths, hours and gigabytes and loss]
 
 
-def data_parallel(seed: int, *, sites: int = 1, cut: int = 1) -> Curve:
-    """Return the curve of DDP, or of the program alone, in 1 / `cut` of the steps."""
-    task = TASKS[TASK].scaled(rate=best_rate(TASK, sites), batch=sites)
-    steps = task.steps // cut
-    step_time = max(1, 2 * (sites - 1) / sites * BF16_BYTES * LINKS["good"])
-    return [
-        (step * step_time, task.score(model)["loss"])
-        for step, model in enumerate(train_steps(task, seed, steps), start=1)
-        if step % (steps // EVALUATIONS) == 0
-    ]
+def point(results: Results, run: Run) -> list[float]:
+    """Return a run's hours, a site's gigabytes and the loss; NaN if the run is missing."""
+    if (score := results.score(run)) is None:
+        return [np.nan] * 3
+    is_ddp = run.method == DDP
+    seconds, sent = run.ddp_costs(score["steps"]) if is_ddp else (score["seconds"], score["bytes"])
+    return [seconds / 3600, sent / 1e9, score["loss"]]
 
 
-def default(seed: int) -> Curve:
-    """Return the curve of the default method; its last point includes the wait for the end."""
-    cell = Cell(TASK, SITES, seed, link="good", rate=best_rate(TASK))
-    result = run_sites(cell, measure_every=1)
-    *before, last = (row for row in result.history if row["kind"] == "measure" and row["round"])
-    rows = [*before, last | {"time_s": result.summary["time_s"]}]
-    return [(round(row["time_s"], 1), round(row["eval_loss"], 4)) for row in rows]
+def curves_of(results: Results, task: str, seeds: list[int]) -> Curves:
+    """Return a task's curves, for the seeds that have all points."""
+    runs = {
+        ALONE: results.tuned(Run(task)),
+        GOSSAMER: results.tuned(Run(task, SITES, DEFAULT)),
+        TUNED_DDP: Run(task, SITES, rate=results.best_rate(task, SITES)),
+    }
+    curves = {
+        name: np.array(
+            [[point(results, replace(run, seed=s, epochs=e)) for e in EPOCHS[name]] for s in seeds]
+        )
+        for name, run in runs.items()
+    }
+    is_whole = ~np.isnan(np.concatenate(list(curves.values()), axis=1)).any(axis=(1, 2))
+    return {name: points[is_whole] for name, points in curves.items()}
 
 
-RUNS: dict[str, Callable[[int], Curve]] = {
-    ALONE: data_parallel,
-    DEFAULT: default,
-    DDP: partial(data_parallel, sites=SITES),
-    SHORT: partial(data_parallel, cut=SITES),
-}
+def costs_at(curve: NDArray[np.float64], loss: float) -> NDArray[np.float64] | None:
+    """Return the hours and gigabytes until a curve first reaches a loss; None if it does not."""
+    if not (reached := np.flatnonzero(curve[:, LOSS] <= loss)).size:
+        return None
+    before, after = curve[max(0, reached[0] - 1)], curve[reached[0]]
+    share = (before[LOSS] - loss) / (before[LOSS] - after[LOSS]) if reached[0] else 0
+    return before[:LOSS] ** (1 - share) * after[:LOSS] ** share
 
 
-def load_or_train(path: Path, run: str, seed: int) -> Curve:
-    """Return a run's curve from a file of results, to which it is added if it is new."""
-    for row in map(json.loads, path.read_text().splitlines() if path.exists() else ()):
-        if (row["run"], row["seed"]) == (run, seed):
-            return list(row["curve"])
-    task = TASKS[TASK]
-    curve = [(0, task.score(task.model(seed))["loss"]), *RUNS[run](seed)]
-    with path.open("a") as file:
-        print(json.dumps({"run": run, "seed": seed, "curve": curve}), file=file)
-    return curve
+def print_table(by_task: dict[str, Curves]) -> None:
+    columns = "loss at equal epochs | speed-up to one machine's loss | a site sends until then"
+    print(f"| task | run | seeds | {columns} |\n|---|---|--:|--:|--:|--:|")
+    for task, curves in by_task.items():
+        hours, _, target = curves[ALONE].mean(axis=0)[-1]
+        for name, points in curves.items():
+            curve = points.mean(axis=0)
+            cells = ["not reached", ""]
+            if (costs := costs_at(curve, target)) is not None:
+                cells = [f"{hours / costs[HOURS]:.2g}", f"{costs[GIGABYTES]:,.0f} GB"]
+            loss = f"{curve[EPOCHS[name].index(1), LOSS]:.3f}"
+            print("|", " | ".join([TITLES[task], name, str(len(points)), loss, *cells]), "|")
 
 
-def print_table(curves: Curves) -> None:
-    print("| run | time | final held-out loss: mean (range) |\n|---|--:|--:|")
-    for run, points in curves.items():
-        times, losses = points[:, -1].T
-        share = 100 * times.mean() / curves[ALONE][0, -1, 0]
-        spread = f"{losses.min():.2f} to {losses.max():.2f}"
-        print(f"| {run} | {share:.0f} % | {losses.mean():.2f} ({spread}) |")
-
-
-def draw(curves: Curves, path: Path) -> None:
-    """Draw the mean and the range of the seeds."""
+def draw(by_task: dict[str, Curves], path: Path) -> None:
+    """Draw the mean and the range of the seeds, with a line at one machine's final loss."""
     with mpl.rc_context(STYLE | {"font.size": 11, "axes.grid": False}):
-        figure = Figure(figsize=(7.2, 2.7), layout="constrained")
-        axes = figure.subplots()
-        for run, colour in {ALONE: INK, SHORT: INK, DDP: COLOURS[1], DEFAULT: COLOURS[0]}.items():
-            times = curves[run][..., 0].mean(axis=0) / curves[ALONE][0, -1, 0]
-            losses = curves[run][..., 1]
-            mean = losses.mean(axis=0)
-            axes.fill_between(times, losses.min(0), losses.max(0), color=colour, alpha=0.2, lw=0)
-            label = f"{run}: {mean[-1]:.2f}"
-            style = "o:" if run == SHORT else "o-"
-            axes.plot(times, mean, style, color=colour, linewidth=2, markersize=3, label=label)
-        axes.legend(frameon=False, labelcolor="linecolor")
-        axes.set(xlabel="simulated time, relative to one machine", ylabel="held-out loss")
-        axes.set_xlim(left=0)
-        axes.xaxis.set_major_formatter(PercentFormatter(1))
+        figure = Figure(figsize=(7.6, 3.0), layout="constrained")
+        for axes, (task, curves) in zip(figure.subplots(1, 2), by_task.items(), strict=True):
+            for name, colour in {ALONE: INK, GOSSAMER: COLOURS[0], TUNED_DDP: COLOURS[1]}.items():
+                hours, losses = curves[name][..., HOURS].mean(axis=0), curves[name][..., LOSS]
+                axes.fill_between(
+                    hours, losses.min(0), losses.max(0), color=colour, alpha=0.2, lw=0
+                )
+                axes.plot(hours, losses.mean(0), "o-", color=colour, lw=2, markersize=4, label=name)
+            axes.axhline(curves[ALONE][:, -1, LOSS].mean(), color=INK, lw=0.8, linestyle=":")
+            axes.set(title=TITLES[task], xscale="log", xlabel="simulated hours")
+            axes.xaxis.set_major_formatter("{x:g}")
+        figure.axes[0].set_ylabel("final held-out loss")
+        figure.axes[1].legend(frameon=False, labelcolor="linecolor")
         figure.savefig(path, transparent=True, metadata={"Date": None, "Creator": None})
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_argument("--show", action="store_true", help="draw the stored runs, and add none")
     parser.add_argument("--out", type=Path, default=ROOT / "docs" / "images" / "same_model.svg")
     options = parser.parse_args()
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    torch.backends.mkldnn.enabled = False  # as in `table.py`
-    curves = {
-        run: np.array([load_or_train(options.results, run, seed) for seed in SEEDS]) for run in RUNS
-    }
-    print_table(curves)
-    draw(curves, options.out)
+    results = Results(options.results, trains=not options.show)
+    by_task = {task: curves_of(results, task, options.seeds) for task in TITLES}
+    print_table(by_task)
+    draw(by_task, options.out)
 
 
 if __name__ == "__main__":

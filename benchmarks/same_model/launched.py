@@ -1,44 +1,85 @@
-"""A task between real processes on loopback; as a script, this file is the program of a site."""
+"""A run between real processes on shaped links; as a script, this file is the program of a site.
+
+Each site is a network namespace, so this needs root. Its link carries as many bits for each value
+and step as that of the run's job. The coordinator and the syncer share the first site's link.
+"""
 
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import tempfile
 import time
+from contextlib import ExitStack
+from dataclasses import asdict
 from pathlib import Path
 
 import torch
+from runs import Run, Score
 from torch.utils.data import DataLoader
 
 import gossamer as gm
-from tasks import TASKS
+from gossamer.testing.namespaces import Hosts, shaped_hosts
 
-STEP_S = 0.15  # at least, so that sites which share cores are equally fast
+STEP_S = 0.3  # at least, so that sites which share cores are equally fast
+GOSSAMER = [sys.executable, "-m", "gossamer"]
 
 
-def launch(name: str, sites: int, seed: int) -> dict[str, float]:
+def run_commands(hosts: Hosts, lines: list[tuple[int, list[str]]], folder: Path) -> None:
+    """Run each command on its host until all have ended; exit if one fails."""
+    # The hosts reach only each other.
+    environment = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+    environment |= {"GLOO_SOCKET_IFNAME": "eth0"}
+    environment["SAME_MODEL_DATA"] = str(Path(os.environ.get("SAME_MODEL_DATA", ".")).resolve())
+    with ExitStack() as stack:
+        log, processes = stack.enter_context((folder / "log").open("a")), []
+        for host, line in lines:
+            command = [*hosts.inside(host), *line]
+            process = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
+            processes.append(stack.enter_context(process))
+            stack.callback(process.terminate)
+        while (codes := {process.poll() for process in processes}) != {0}:
+            if any(codes):
+                sys.exit(f"a process has failed: see {log.name}")
+            time.sleep(0.1)
+
+
+def site_commands(
+    hosts: Hosts, programs: list[list[str]], folder: Path
+) -> list[tuple[int, list[str]]]:
+    """Prepare a run with default settings, and return its commands with their hosts."""
+    prepare = f"prepare --workers {len(programs)} --coordinator {hosts.address(0)}:7700 --out files"
+    subprocess.run([*GOSSAMER, *prepare.split()], cwd=folder, stdout=subprocess.DEVNULL, check=True)
+    start = [*GOSSAMER, "start"]
+    sites = [(n, [*start, f"files/site-{n}.json", "--", *line]) for n, line in enumerate(programs)]
+    return [(0, [*start, "files/coordinator.json"]), *sites]
+
+
+def launch(run: Run) -> Score:
     """Return the score of the model that the program has after its loop."""
-    with tempfile.TemporaryDirectory() as folder:
-        result = Path(folder, "score.json")
-        launcher = ["-m", "gossamer", "launch", "--workers", str(sites), "--out", f"{folder}/run"]
-        program = [sys.executable, __file__, name, str(seed), str(result)]
-        subprocess.run([sys.executable, *launcher, "--", *program], stdout=sys.stderr, check=True)
-        return dict(json.loads(result.read_text()))
+    job, folder = run.job, Path(tempfile.mkdtemp(prefix="same-model-"))
+    trained = sum(p.numel() for p in run.program.model(run.seed).parameters() if p.requires_grad)
+    mbit = job.bits_per_s * (job.step_s / STEP_S) * (trained / job.parameters) / 1e6
+    run.program.data()  # the sites then find its files
+    program = [sys.executable, str(Path(__file__).resolve()), json.dumps(asdict(run))]
+    print(f"the run's files are in {folder}", file=sys.stderr)
+    with shaped_hosts(run.sites, mbit=mbit, mtu=1500) as hosts:
+        run_commands(hosts, site_commands(hosts, [program] * run.sites, folder), folder)
+    return dict(json.loads((folder / "score.json").read_text()))
 
 
-def site(name: str, seed: int, result: Path) -> None:
+def site(given: Run) -> None:
     torch.set_num_threads(1)
-    torch.manual_seed(seed)
-    task = TASKS[name]
-    model, examples = task.model(seed), task.data().train
+    torch.manual_seed(given.seed)
+    task = given.program
+    model, examples = task.model(given.seed), task.data().train
     optimizer = task.optimizer(model)
     run = gm.join(model=model, optimizer=optimizer)
-    loader = run.prepare(DataLoader(examples, task.batch_size, shuffle=True))
-    scheduler = task.scheduler(optimizer, task.epochs * len(loader))
-    run.use(scheduler=scheduler)
-    for _ in run.epochs(task.epochs):
+    loader = DataLoader(examples, task.batch_size, shuffle=True)
+    loader, scheduler = run.prepare(loader, task.scheduler(optimizer, task.steps))
+    for _ in run.epochs(int(task.epochs)):
         for batch in loader:
             end_s = time.monotonic() + STEP_S
             optimizer.zero_grad()
@@ -49,8 +90,8 @@ def site(name: str, seed: int, result: Path) -> None:
             time.sleep(max(0, end_s - time.monotonic()))
             run.step(loss)
     if run.worker == 0:
-        result.write_text(json.dumps(task.score(model)))
+        Path("score.json").write_text(json.dumps(task.judge(model, given.seed)))
 
 
 if __name__ == "__main__":
-    site(sys.argv[1], int(sys.argv[2]), Path(sys.argv[3]))
+    site(Run(**json.loads(sys.argv[1])))

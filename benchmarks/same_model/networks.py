@@ -1,4 +1,4 @@
-"""The networks of the benchmark: the upper layers of pretrained models, and small new ones.
+"""The networks of the benchmark: the layers of pretrained models, and small new ones.
 
 None has dropout, so that a run depends only on its first weights and its batches.
 """
@@ -30,16 +30,20 @@ class Classifier(nn.Module):
         self.head = nn.Linear(bert.config.hidden_size, classes)
 
     def forward(self, hidden: Tensor) -> Tensor:
+        # The head reads only the first token, so the last layer need not compute the others.
+        return self.head(self.encode(hidden, tokens=1)[:, 0])
+
+    def encode(self, hidden: Tensor, tokens: int | None = None) -> Tensor:
+        """Return the last layer's outputs for the first `tokens` tokens, or for all."""
         mask = hidden[:, None, None, :, 0] != 0
         for layer in self.layers:
-            # The head reads only the first token, so the last layer need not compute the others.
-            wanted = hidden[:, :1].contiguous() if layer is self.layers[-1] else hidden
+            wanted = hidden[:, :tokens].contiguous() if layer is self.layers[-1] else hidden
             maps = layer.attention.self
             key, value = maps.key(hidden), maps.value(hidden)
             mixed = attend(maps.query(wanted), key, value, self.heads, mask)
             hidden = layer.attention.output(mixed, wanted)
             hidden = layer.output(layer.intermediate(hidden), hidden)
-        return self.head(hidden[:, 0])
+        return hidden
 
 
 class Decoder(nn.Module):
@@ -86,15 +90,11 @@ def add_adapters(network: nn.Module, *names: str) -> None:
                 setattr(parent, name, LoRA(getattr(parent, name)))
 
 
-class Transformer(nn.Module):
-    """A causal transformer of one layer."""
+class Block(nn.Module):
+    """A causal transformer layer with two heads."""
 
-    def __init__(self, vocabulary: int, width: int, length: int) -> None:
+    def __init__(self, width: int) -> None:
         super().__init__()
-        self.tokens = nn.Embedding(vocabulary, width)
-        self.positions = nn.Embedding(length, width)
-        for table in self.tokens, self.positions:
-            nn.init.normal_(table.weight, std=0.1)
         self.before = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 3 * width, bias=False))
         self.after = nn.Linear(width, width, bias=False)
         self.mlp = nn.Sequential(
@@ -103,22 +103,36 @@ class Transformer(nn.Module):
             nn.ReLU(),
             nn.Linear(3 * width, width, bias=False),
         )
+
+    def forward(self, hidden: Tensor) -> Tensor:
+        query, key, value = self.before(hidden).chunk(3, dim=-1)
+        hidden = hidden + self.after(attend(query, key, value, 2, None))
+        return hidden + self.mlp(hidden)
+
+
+class Transformer(nn.Module):
+    """A causal language model."""
+
+    def __init__(self, vocabulary: int, width: int, layers: int, length: int) -> None:
+        super().__init__()
+        self.tokens = nn.Embedding(vocabulary, width)
+        self.positions = nn.Embedding(length, width)
+        for table in self.tokens, self.positions:
+            nn.init.normal_(table.weight, std=0.1)
+        self.layers = nn.Sequential(*(Block(width) for _ in range(layers)))
         self.head = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, vocabulary))
 
     def forward(self, tokens: Tensor) -> Tensor:
-        hidden = self.tokens(tokens) + self.positions.weight
-        query, key, value = self.before(hidden).chunk(3, dim=-1)
-        hidden = hidden + self.after(attend(query, key, value, 2, None))
-        return self.head(hidden + self.mlp(hidden))
+        return self.head(self.layers(self.tokens(tokens) + self.positions.weight))
 
 
 def cnn() -> nn.Module:
-    """Return two convolutions and a head, for grey images of 14 x 14 pixels in ten classes."""
+    """Return a convolution and two dense layers, for 14 x 14 grey pixels in ten classes."""
     return nn.Sequential(
         nn.Conv2d(1, 16, 4, stride=2),
         nn.ReLU(),
-        nn.Conv2d(16, 32, 2, stride=2),
-        nn.ReLU(),
         nn.Flatten(),
-        nn.Linear(288, 10),
+        nn.Linear(576, 192),
+        nn.ReLU(),
+        nn.Linear(192, 10),
     )

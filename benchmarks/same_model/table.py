@@ -2,91 +2,72 @@
 
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/table.py [TASK ...]
 
-`task_data.py` says what the folder holds. Runs that the file of results holds are not repeated, and
-`--show` prints only those. For the figures of 0.5.0, run this file with that release installed.
+`task_data.py` says what the folder holds. Stored runs are not repeated, and `--show` prints only
+those. For the figures of 0.6.0, run this file with that release installed.
 
-The *gain* is the loss of one machine in the sites' time, less its loss after all steps. The first
-table has the percentage of it that a run keeps: the mean over seeds, with half their range and
-their number if there are several. † marks the tasks held apart. The other tables have losses.
+Every task runs at one machine's best learning rate. The *gain* is the loss of one machine in the
+sites' steps, less its loss after all steps. A run's *share* is the percentage of the gain that it
+keeps. Figures are means over seeds, with half their range and their number if there are several.
+† marks the tasks that were not used to choose the default's rules.
 """
 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass, replace
-from functools import partial
-from itertools import starmap
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import mean
-from typing import Any
 
-import torch
-from baselines import SEEDS, SITES, baseline, best_rate, cached, stored
-from launched import launch
-from simulated import Cell, simulate
+from results import RESULTS, SEEDS, Results
+from runs import DDP, DEFAULT, FORMER, Run
 
-import gossamer as gm
-from tasks import HELD_APART, TASKS
+from tasks import HELD_APART, MAIN, TASKS
 
-RESULTS = Path(__file__).parents[1] / "results" / "same_model.jsonl"
-FORMER = "0.5.0"
-IS_FORMER = "step_factor" not in gm.DecoupledDiLoCo.model_fields
-REAL = (("bert_full", 4), ("transformer_short", 4))
-ROWS: dict[str, dict[str, Any]] = {
-    "**default**": {},
-    FORMER: {"method": FORMER},
-    "`step_factor=always`": {"method": "always"},
-    "wide syncer": {"syncer": "wide"},
-    "slow link": {"link": "slow"},
-    f"slow link, {FORMER}": {"link": "slow", "method": FORMER},
-    "real processes": {"case": "real"},
-}
+HARD_TASKS = ("transformer", "bert_full")
+LONG = Run("transformer", 2, DEFAULT, epochs=30)  # 1,000 rounds
+ENCODER = Run("encoder_12", 4, DEFAULT)
+REAL = Run("cnn_sgd", 4, DEFAULT), Run("pythia_full", 4, DEFAULT)
 
-BySeed = dict[int, float]
+Figure = Callable[[Run], float | None]
 
 
 @dataclass(frozen=True)
-class Results:
-    """The runs in a file; with `trains`, those that it lacks are added."""
+class Cells:
+    """The texts of a table's cells."""
 
-    path: Path
+    results: Results
     seeds: Sequence[int]
-    trains: bool
 
-    def losses(self, cell: Cell) -> BySeed:
-        found = {}
-        for seed in self.seeds:
-            run = replace(cell, seed=seed)
-            if self.trains and _is_wanted(run):
-                cached(self.path, asdict(run), partial(_train, run))
-            if score := stored(self.path, asdict(run)):
-                found[seed] = score["loss"]
-        return found
+    def value(self, run: Run, key: str = "loss") -> float | None:
+        return (self.results.score(run) or {}).get(key)
 
+    def text(self, figure: Figure, run: Run, digits: int = 0) -> str:
+        """Return a figure of a run, for all seeds; those that take minutes have one seed."""
+        is_slow = run.task not in MAIN or run.case == "real" or run.epochs == LONG.epochs
+        seeds = self.seeds[:1] if is_slow else self.seeds
+        values = [figure(replace(run, seed=seed)) for seed in seeds]
+        if not (found := [value for value in values if value is not None]):
+            return ""
+        spread = f"±{(max(found) - min(found)) / 2:.{digits}f} ({len(found)})"
+        return f"{mean(found):z.{digits}f}" + spread * (len(found) > 1)
 
-def _is_wanted(cell: Cell) -> bool:
-    if (cell.method == FORMER) != IS_FORMER:
-        return False
-    if cell.case == "real":
-        return (cell.task, cell.sites) in REAL
-    return not (cell.method == "always" and TASKS[cell.task].is_fine_tuning)
+    def alone(self, run: Run, epochs: float = 1) -> Run:
+        return self.results.tuned(Run(run.task, epochs=epochs, seed=run.seed))
 
+    def share(self, run: Run) -> float | None:
+        runs = run, self.alone(run, 1 / run.sites), self.alone(run)
+        loss, short, whole = map(self.value, runs)
+        return None if None in (loss, short, whole) else 100 * (short - loss) / (short - whole)
 
-def _train(cell: Cell) -> dict[str, float]:
-    return launch(cell.task, cell.sites, cell.seed) if cell.case == "real" else simulate(cell)
+    def ratio(self, key: str) -> Figure:
+        """Return the figure that divides a run's `key` by one machine's."""
 
+        def figure(run: Run) -> float | None:
+            value, alone = self.value(run, key), self.value(self.alone(run), key)
+            return None if None in (value, alone) else value / alone
 
-def _text(values: Iterable[float], digits: int = 3) -> str:
-    if not (found := list(values)):
-        return ""
-    spread = f"±{(max(found) - min(found)) / 2:.{digits}f} ({len(found)})"
-    return f"{mean(found):z.{digits}f}" + spread * (len(found) > 1)
-
-
-def _share(name: str, sites: int, seed: int, loss: float) -> float:
-    same_time = baseline(name, seed, cut=sites)["loss"]
-    return 100 * (same_time - loss) / (same_time - baseline(name, seed)["loss"])
+        return figure
 
 
 def _row(*cells: object) -> None:
@@ -99,48 +80,53 @@ def _head(*cells: str) -> None:
     print("|---" * len(cells) + "|")
 
 
-def _column(results: Results, name: str, sites: int) -> dict[str, str]:
-    """Return a task's shares by row; DDP has the seeds that the default has."""
-    seeds = results.losses(Cell(name, sites))
-    rows = {
-        row: {seed: baseline(name, seed, batch=sites, rate=rate)["loss"] for seed in seeds}
-        for row, rate in {"DDP": 1, "DDP, best rate": best_rate(name, sites)}.items()
-    }
-    rows |= {row: results.losses(Cell(name, sites, **given)) for row, given in ROWS.items()}
-    share = partial(_share, name, sites)
-    return {row: _text(starmap(share, losses.items()), 0) for row, losses in rows.items()}
+def _main_runs(results: Results, names: Sequence[str]) -> Iterator[tuple[list[object], Run]]:
+    """Yield the default's runs of the main table, each with the cells that name it."""
+    for name in (name for name in names if name in MAIN):
+        narrow = [(8, "job")] if TASKS[name].is_fine_tuning else [(4, "narrow"), (8, "narrow")]
+        for sites, case in [(2, "job"), (4, "job"), *narrow]:
+            link = TASKS[name].job if case == "job" else case
+            run = results.tuned(Run(name, sites, DEFAULT, case=case))
+            yield [name + "†" * (name in HELD_APART), link, sites], run
 
 
-def print_shares(results: Results, names: Sequence[str]) -> None:
-    _head("sites", "run", *(name + "†" * (name in HELD_APART) for name in names))
-    for sites in SITES:
-        columns = [_column(results, name, sites) for name in names]
-        for row in columns[0]:
-            if any(cells := [column[row] for column in columns]):
-                _row(sites, row, *cells)
+def print_shares(cells: Cells, names: Sequence[str]) -> None:
+    columns = "steps between merges", "**Gossamer**", "DDP", "DDP, best rate", "moved", "forgot"
+    _head("task", "link", "sites", *columns)
+    for label, run in _main_runs(cells.results, names):
+        ddp = replace(run, method=DDP, case="job")
+        best = replace(ddp, rate=cells.results.best_rate(run.task, run.sites))
+        interval = cells.value(run, "interval")
+        shares = (cells.text(cells.share, each) for each in (run, ddp, best))
+        ratios = (cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot"))
+        _row(*label, f"{interval:.0f}" if interval else "", *shares, *ratios)
 
 
-def print_harm(results: Results, names: Sequence[str]) -> None:
-    _head("task, 4 sites", "case", "default", FORMER)
-    for name in names:
-        best = best_rate(name)
-        cells = {
-            f"best rate alone (x {best:g})": Cell(name, 4, rate=best),
-            "twice that": Cell(name, 4, rate=2 * best),
-            "own data": Cell(name, 4, case="own data"),
-        }
-        for case, cell in cells.items():
-            pair = results.losses(cell), results.losses(replace(cell, method=FORMER))
-            _row(name, case, *(_text(losses.values()) for losses in pair))
+def _hard_runs(results: Results, names: Sequence[str]) -> Iterator[tuple[list[object], Run]]:
+    for name in (name for name in names if name in HARD_TASKS):
+        run = results.tuned(Run(name, 4, DEFAULT))
+        yield [name, "twice the best learning rate", 4], replace(run, rate=2 * run.rate)
+        yield [name, "a constant learning rate", 4], replace(run, case="constant")
+        yield [name, "own data", 4], replace(run, case="own data")
+    if LONG.task in names:
+        yield [LONG.task, "1,000 rounds", LONG.sites], results.tuned(LONG)
+    if ENCODER.task in names:
+        rate = results.highest_rate(ENCODER.task)
+        label = [ENCODER.task, "the highest learning rate that trains alone", ENCODER.sites]
+        yield label, replace(ENCODER, rate=rate)
 
 
-def print_added_sites(results: Results, names: Sequence[str]) -> None:
-    _head("task", "from 2 to 8 sites", "8 sites", "with a slow site", "alone")
-    for name in names:
-        cells = Cell(name, 8, case="growing"), Cell(name, 8), Cell(name, 2, case="slow site")
-        found = [results.losses(cell) for cell in cells]
-        found.append({seed: baseline(name, seed)["loss"] for seed in found[-1]})
-        _row(name, *(_text(losses.values()) for losses in found))
+def print_former(cells: Cells, names: Sequence[str]) -> None:
+    _head("task", "link or case", "sites", "held-out loss", f"with {FORMER}")
+    for label, run in (*_main_runs(cells.results, names), *_hard_runs(cells.results, names)):
+        _row(*label, *(cells.text(cells.value, r, 3) for r in (run, replace(run, method=FORMER))))
+
+
+def print_real(cells: Cells, names: Sequence[str]) -> None:
+    _head("task", "sites", "share, simulated", "share, real processes")
+    for run in (cells.results.tuned(run) for run in REAL if run.task in names):
+        pair = run, replace(run, case="real")
+        _row(run.task, run.sites, *(cells.text(cells.share, each) for each in pair))
 
 
 def main() -> None:
@@ -152,14 +138,9 @@ def main() -> None:
     options = parser.parse_args()
     if unknown := [name for name in options.tasks if name not in TASKS]:
         parser.error(f"unknown tasks: {', '.join(unknown)}; choose from {', '.join(TASKS)}")
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
-    torch.backends.mkldnn.enabled = False  # as in the stored runs
-    results = Results(options.results, options.seeds, trains=not options.show)
-    print_shares(results, options.tasks)
-    choosing = [name for name in options.tasks if name not in HELD_APART]
-    print_harm(results, choosing)
-    print_added_sites(results, choosing)
+    cells = Cells(Results(options.results, trains=not options.show), options.seeds)
+    for print_table in print_shares, print_former, print_real:
+        print_table(cells, options.tasks)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The data of the benchmark, with the activations of frozen layers computed once.
+"""The data of the benchmark, with the outputs of frozen embeddings and layers computed once.
 
 `SAME_MODEL_DATA` names a folder with train.csv and test.csv of Banking77 (Casanueva et al. 2020,
 CC BY 4.0; in the GitHub repository PolyAI-LDN/task-specific-datasets). Activations are kept there.
@@ -23,19 +23,21 @@ from gossamer.tasks.data.image_files import find_images
 from gossamer.tasks.text import shipped_text
 
 BERT = "google/bert_uncased_L-2_H-128_A-2"
-MINILM = "sentence-transformers/all-MiniLM-L6-v2"
+MINILM = "sentence-transformers/all-MiniLM-L12-v2"
 PYTHIA = "EleutherAI/pythia-14m"
 LENGTH = 16  # tokens of an example
 INTENTS = 77
 CHARACTERS = 96
 IGNORED = -100  # a target that the loss leaves out
+_OTHER_PIECES = 300
 
 
 class Data(NamedTuple):
-    """Pairs of inputs and targets."""
+    """Pairs of inputs and targets; `other` is unrelated text, which shows forgetting."""
 
     train: TensorDataset
     held_out: TensorDataset
+    other: TensorDataset | None = None
 
 
 @cache
@@ -74,8 +76,22 @@ def _queries(part: str) -> list[list[str]]:
     return [rows[index] for index in _shuffled(len(rows)).tolist()]
 
 
-def _shakespeare() -> bytes:
-    return b" ".join(lzma.decompress(shipped_text().read_bytes()).split())
+def _text(source: str) -> str:
+    """Return the "queries" of Banking77, or Shakespeare's "plays"."""
+    if source == "queries":
+        return "\n".join(query for query, _ in _queries("train"))
+    return " ".join(lzma.decompress(shipped_text().read_bytes()).decode().split())
+
+
+def _pieces(codes: Tensor, count: int) -> Tensor:
+    """Return `count` random pieces of a text, each with one more token than an example has."""
+    rows = codes.unfold(0, LENGTH + 1, LENGTH + 1)
+    return rows[_shuffled(len(rows))[:count]]
+
+
+def _token_pieces(name: str, source: str, count: int) -> Tensor:
+    text = _text(source)[: None if source == "queries" else 400_000]
+    return _pieces(torch.tensor(_tokenizer(name)(text, verbose=False).input_ids), count)
 
 
 def _split(inputs: Tensor, targets: Tensor, count: int) -> Data:
@@ -90,8 +106,12 @@ def _activations(name: str, layers: int, tokens: Tensor) -> Tensor:
     if not path.exists():
         body, parts = pretrained(name).base_model, []
         for batch in tokens.split(64):
-            output = body(batch, attention_mask=batch != 0, output_hidden_states=True)
-            parts.append(output.hidden_states[-1 - layers] * (batch != 0)[..., None])
+            if layers == body.config.num_hidden_layers:
+                hidden = (body.embed_in if name == PYTHIA else body.embeddings)(batch)
+            else:
+                output = body(batch, attention_mask=batch != 0, output_hidden_states=True)
+                hidden = output.hidden_states[-1 - layers]
+            parts.append(hidden * (batch != 0)[..., None])
         unfinished = path.with_suffix(f".{os.getpid()}")
         save_file({"hidden": torch.cat(parts)}, unfinished)
         unfinished.replace(path)
@@ -105,7 +125,9 @@ def intents(name: str, layers: int, count: int) -> Data:
     encoded = _tokenizer(name)(list(texts), max_length=LENGTH, truncation=True, padding=True)
     classes = sorted(set(labels))
     targets = torch.tensor([classes.index(label) for label in labels])
-    return _split(_activations(name, layers, torch.tensor(encoded.input_ids)), targets, count)
+    data = _split(_activations(name, layers, torch.tensor(encoded.input_ids)), targets, count)
+    plays = _token_pieces(name, "plays", _OTHER_PIECES)[:, :-1]
+    return data._replace(other=TensorDataset(_activations(name, layers, plays)))
 
 
 @cache
@@ -114,25 +136,22 @@ def next_tokens(source: str, layers: int, count: int) -> tuple[Data, Tensor]:
 
     Only the 512 commonest tokens are predicted: all logits would take most of the time.
     """
-    if source == "queries":
-        text = "\n".join(query for query, _ in _queries("train"))
-    else:
-        text = _shakespeare()[:400_000].decode()
-    rows = torch.tensor(_tokenizer(PYTHIA)(text).input_ids).unfold(0, LENGTH + 1, LENGTH + 1)
-    rows = rows[_shuffled(len(rows))[: count + 500]]
-    counts = rows.flatten().bincount()
+    rows = _token_pieces(PYTHIA, source, count + 500)
+    other = _token_pieces(PYTHIA, "plays" if source == "queries" else "queries", _OTHER_PIECES)
+    counts = rows.flatten().bincount(minlength=int(other.max()) + 1)
     common = counts.argsort(descending=True, stable=True)[:512]
     index = torch.full_like(counts, IGNORED)
     index[common] = torch.arange(len(common))
-    return _split(_activations(PYTHIA, layers, rows[:, :-1]), index[rows[:, 1:]], count), common
+    data = _split(_activations(PYTHIA, layers, rows[:, :-1]), index[rows[:, 1:]], count)
+    pairs = TensorDataset(_activations(PYTHIA, layers, other[:, :-1]), index[other[:, 1:]])
+    return data._replace(other=pairs), common
 
 
 @cache
-def characters(count: int) -> Data:
-    """Return `count` pieces of Shakespeare with their next characters, and 2000 other pieces."""
-    codes = torch.frombuffer(bytearray(_shakespeare()), dtype=torch.uint8)
-    rows = codes.unfold(0, LENGTH + 1, LENGTH + 1)
-    rows = (rows[_shuffled(len(rows))[: count + 2000]].long() - ord(" ")).clamp(0, CHARACTERS - 1)
+def characters(source: str, count: int) -> Data:
+    """Return `count` pieces of a text with their next characters, and 2000 other pieces."""
+    codes = torch.frombuffer(bytearray(_text(source).encode()), dtype=torch.uint8)
+    rows = (_pieces(codes, count + 2000).long() - ord(" ")).clamp(0, CHARACTERS - 1)
     return _split(rows[:, :-1], rows[:, 1:], count)
 
 

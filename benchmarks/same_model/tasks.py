@@ -1,10 +1,12 @@
-"""The benchmark's training programs, as written for one machine; each takes a few seconds.
+"""The benchmark's training programs, as written for one machine.
 
-The default's rules were chosen on `CHOOSING`. Nothing was tuned on `HELD_APART`.
+The default's rules were chosen on tasks like `CHOOSING`. Nothing was tuned on `HELD_APART`.
+Fine-tuning trains all transformer layers, or adapters in all of them; embeddings are frozen.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -23,33 +25,43 @@ ADAMW = partial(torch.optim.AdamW, weight_decay=0.01, fused=True)
 SGD = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True)
 
 
-def rate_share(step: int, steps: int) -> float:
-    """Return a step's share of the peak rate: a linear warm-up, and a linear decay to zero."""
-    return max(0, min((step + 1) / (WARM_UP * steps), 1, (steps - step) / ((1 - WARM_UP) * steps)))
-
-
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    """A training program."""
+    """A training program.
+
+    Attributes:
+        job: the job in `jobs.py` as which its runs on several sites are timed.
+        decays: after a linear warm-up, the learning rate falls linearly to zero; else it stays.
+    """
 
     network: Callable[[], nn.Module]
     data: Callable[[], Data]
     batch_size: int
     learning_rate: float
-    epochs: int = 1
+    job: str
+    epochs: float = 1
+    decays: bool = True
     optimizer_type: partial[Optimizer] = ADAMW
     is_fine_tuning: bool = False
 
     @property
     def steps(self) -> int:
         """Return the steps of the program alone."""
-        return self.epochs * (len(self.data().train) // self.batch_size)
+        return int(self.epochs * len(self.data().train)) // self.batch_size
 
-    def scaled(self, *, rate: float = 1, batch: int = 1) -> Task:
-        """Return the program with multiples of its learning rate and batch size."""
+    def scaled(self, *, rate: float = 1, batch: int = 1, epochs: float = 1) -> Task:
+        """Return the program with multiples of its learning rate, batch size and length."""
         return replace(
-            self, learning_rate=self.learning_rate * rate, batch_size=self.batch_size * batch
+            self,
+            learning_rate=self.learning_rate * rate,
+            batch_size=self.batch_size * batch,
+            epochs=self.epochs * epochs,
         )
+
+    def rate_share(self, step: int, steps: int) -> float:
+        """Return a step's share of the peak learning rate; 0 after the last step."""
+        left = (steps - step) / ((1 - WARM_UP) * steps) if self.decays else step < steps
+        return max(0, min((step + 1) / (WARM_UP * steps), 1, left))
 
     def model(self, seed: int) -> nn.Module:
         self.network()  # the first call loads files, and may draw random numbers for that
@@ -62,14 +74,13 @@ class Task:
         return self.optimizer_type(trained, lr=self.learning_rate)
 
     def scheduler(self, optimizer: Optimizer, steps: int) -> LambdaLR:
-        return LambdaLR(optimizer, lambda step: rate_share(step, steps))
+        return LambdaLR(optimizer, lambda step: self.rate_share(step, steps))
 
     def batches(self, seed: int) -> Tensor:
         """Return the examples' numbers in all epochs, as [steps, batch_size]."""
         generator, count = torch.Generator().manual_seed(seed), len(self.data().train)
-        used = count - count % self.batch_size
-        epochs = [torch.randperm(count, generator=generator)[:used] for _ in range(self.epochs)]
-        return torch.cat(epochs).view(-1, self.batch_size)
+        epochs = [torch.randperm(count, generator=generator) for _ in range(math.ceil(self.epochs))]
+        return torch.cat(epochs)[: self.steps * self.batch_size].view(-1, self.batch_size)
 
     def loss(self, model: nn.Module, batch: tuple[Tensor, ...]) -> Tensor:
         inputs, targets = batch
@@ -85,13 +96,29 @@ class Task:
         loss = functional.cross_entropy(logits, targets)
         return {"loss": round(float(loss), 4), "accuracy": round(float(hits.float().mean()), 4)}
 
+    @torch.no_grad()
+    def judge(self, model: nn.Module, seed: int) -> dict[str, float]:
+        """Return the score and, for fine-tuning, how far the weights moved and what was forgotten.
 
-def _intents(name: str, layers: int, count: int, *, lora: bool = False) -> partial[Task]:
+        Forgetting is measured on other text: the rise in a language model's loss, or the mean
+        cosine distance between an encoder's outputs and its first ones.
+        """
+        if (other := self.data().other) is None:
+            return self.score(model)
+        first, batch = self.model(seed), other[:]
+        pairs = zip(model.parameters(), first.parameters(), strict=True)
+        moved = math.hypot(*(float(now.dist(before)) for now, before in pairs))
+        if isinstance(model, networks.Classifier):
+            outputs = model.encode(*batch), first.encode(*batch)
+            forgot = 1 - functional.cosine_similarity(*outputs, dim=-1).mean()
+        else:
+            forgot = self.loss(model, batch) - self.loss(first, batch)
+        return self.score(model) | {"moved": round(moved, 4), "forgot": round(float(forgot), 4)}
+
+
+def _intents(name: str, layers: int, count: int) -> partial[Task]:
     def network() -> nn.Module:
-        model = networks.Classifier(pretrained(name), layers, INTENTS)
-        if lora:
-            networks.add_adapters(model.layers, "query", "value")
-        return model
+        return networks.Classifier(pretrained(name), layers, INTENTS)
 
     data = partial(task_data.intents, name, layers, count)
     return partial(Task, network=network, data=data, is_fine_tuning=True)
@@ -109,29 +136,33 @@ def _language(source: str, layers: int, count: int, *, lora: bool = False) -> pa
     return partial(Task, network=network, data=lambda: load()[0], is_fine_tuning=True)
 
 
-def _characters(width: int, count: int) -> partial[Task]:
-    network = partial(networks.Transformer, CHARACTERS, width, LENGTH)
-    return partial(Task, network=network, data=partial(task_data.characters, count))
+def _characters(source: str, width: int, layers: int, count: int) -> partial[Task]:
+    network = partial(networks.Transformer, CHARACTERS, width, layers, LENGTH)
+    return partial(Task, network=network, data=partial(task_data.characters, source, count))
 
 
+# Each learning rate is where the search for the best one begins.
 CHOOSING = {
-    "bert_full": _intents(BERT, 1, 6400)(batch_size=8, learning_rate=1e-4),
-    "pythia_lora": _language("queries", 1, 1600, lora=True)(batch_size=2, learning_rate=2e-4),
-    "transformer_short": _characters(32, 12_800)(batch_size=8, learning_rate=8e-3),
+    "transformer": _characters("plays", 32, 1, 16_000)(batch_size=8, learning_rate=8e-3, job="C"),
     "cnn_sgd": Task(
         network=networks.cnn,
-        data=partial(task_data.clothes, 25_600),
+        data=partial(task_data.clothes, 32_000),
         batch_size=16,
         learning_rate=0.02,
         optimizer_type=SGD,
+        job="C",
     ),
+    "pythia_full": _language("plays", 6, 2400)(batch_size=2, learning_rate=5e-5, job="C"),
 }
 HELD_APART = {
-    "minilm_full": _intents(MINILM, 1, 3200)(batch_size=8, learning_rate=5e-5),
-    "minilm_lora": _intents(MINILM, 1, 3200, lora=True)(batch_size=8, learning_rate=3e-4),
-    # Further epochs hardly lower its held-out loss.
-    "pythia_levelled": _language("plays", 1, 480)(batch_size=2, learning_rate=1e-4, epochs=4),
-    "transformer_long": _characters(24, 32_000)(batch_size=4, learning_rate=3e-3),
+    "transformer_deep": _characters("queries", 32, 4, 8000)(
+        batch_size=4, learning_rate=4e-3, job="C"
+    ),
+    "bert_full": _intents(BERT, 2, 4800)(batch_size=4, learning_rate=4e-4, job="A"),
+    "pythia_lora": _language("queries", 6, 1600, lora=True)(
+        batch_size=2, learning_rate=8e-4, job="D"
+    ),
 }
-TASKS = CHOOSING | HELD_APART
-TWO_MACHINES = _language("queries", 2, 1920)(batch_size=8, learning_rate=5e-5)
+MAIN = CHOOSING | HELD_APART
+TASKS = MAIN | {"encoder_12": _intents(MINILM, 12, 1600)(batch_size=4, learning_rate=2e-4, job="A")}
+TWO_MACHINES = _language("queries", 2, 1920)(batch_size=8, learning_rate=5e-5, job="A")

@@ -12,13 +12,13 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+
+from launched import run_commands, site_commands
 
 from gossamer.testing.namespaces import Hosts, missing, shaped_hosts
 from tasks import TWO_MACHINES
@@ -30,7 +30,6 @@ STEPS_FOR_MODEL = 16 * PARAMETERS / LINK_BITS / REAL_STEP_S
 
 FAST_MBIT = 10_000
 PROGRAM = [sys.executable, str(Path(__file__).resolve().with_name("zero_program.py"))]
-GOSSAMER = [sys.executable, "-m", "gossamer"]
 Row = dict[str, Any]
 
 
@@ -42,32 +41,18 @@ def commands(case: Row, hosts: Hosts, folder: Path) -> list[tuple[int, list[str]
 
     if case["run"] != "sites":
         return [(machine, program(machine)) for machine in range(1 + (case["run"] == "across"))]
-    prepare = f"prepare --workers 2 --coordinator {hosts.address(0)}:7700 --out files".split()
-    subprocess.run([*GOSSAMER, *prepare], cwd=folder, stdout=subprocess.DEVNULL, check=True)
-    start = [*GOSSAMER, "start"]
-    sites = [(n, [*start, f"files/site-{n}.json", "--", *program(n)]) for n in range(2)]
-    return [(0, [*start, "files/coordinator.json"]), *sites]
+    return site_commands(hosts, [program(0), program(1)], folder)
 
 
 def measure(case: Row, parent: Path) -> Row:
     """Run a case; its time lasts from the first step until each machine has the final model."""
     folder = Path(tempfile.mkdtemp(prefix=f"{case['run']}-", dir=parent))
     cores = sorted(os.sched_getaffinity(0))
-    environment = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0"}
-    environment |= {"HF_HUB_OFFLINE": "1"}  # the machines reach only each other
-    with shaped_hosts(2, mbit=case["mbit"], mtu=1500) as hosts, ExitStack() as stack:
-        log = stack.enter_context((folder / "log").open("a"))
-        processes, lines = [], commands(case, hosts, folder)
+    with shaped_hosts(2, mbit=case["mbit"], mtu=1500) as hosts:
+        lines = commands(case, hosts, folder)
+        pinned = [(n, ["taskset", "-c", str(cores[n]), *line]) for n, line in lines]
         began_s = time.monotonic()
-        for machine, line in lines:
-            pinned = [*hosts.inside(machine), "taskset", "-c", str(cores[machine]), *line]
-            process = subprocess.Popen(pinned, cwd=folder, env=environment, stdout=log, stderr=log)
-            processes.append(stack.enter_context(process))
-            stack.callback(process.terminate)
-        while (codes := {process.poll() for process in processes}) != {0}:
-            if any(codes):
-                sys.exit(f"a process has failed: see {log.name}")
-            time.sleep(0.1)
+        run_commands(hosts, pinned, folder)
         whole_s, sent = time.monotonic() - began_s, max(map(hosts.sent_bytes, range(2)))
     ends = [json.loads(path.read_bytes()) for path in sorted(folder.glob("machine-*.json"))]
     examples = sorted(number for end in ends for number in end["examples"])
@@ -91,7 +76,6 @@ def main() -> None:
     options = parser.parse_args()
     if reason := "needs two cores" if len(os.sched_getaffinity(0)) < 2 else missing():
         sys.exit(f"nothing was run: {reason}")
-    os.environ["SAME_MODEL_DATA"] = str(Path(os.environ.get("SAME_MODEL_DATA", ".")).resolve())
     options.folder.mkdir(parents=True, exist_ok=True)
     results = options.folder / "results.jsonl"
     results.touch()

@@ -1,0 +1,84 @@
+"""The stored runs of the benchmark, to which missing ones are added.
+
+A stored run is not repeated. Delete a task's lines when you change it, and those of the default
+when you change its rules. The runs of release 0.6.0 need that release installed.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+
+import torch
+from launched import launch
+from runs import DDP, DEFAULT, FORMER, Run, Score, train_data_parallel
+from simulated import simulate
+
+import gossamer as gm
+
+RESULTS = Path(__file__).parents[1] / "results" / "same_model.jsonl"
+SEEDS = (0, 1, 2)
+INSTALLED = FORMER if gm.__version__ == FORMER else DEFAULT
+_LEARNT_ACCURACY = 0.2  # guessing gives 1 / 77
+
+
+@dataclass(frozen=True)
+class Results:
+    """The runs in a file; with `trains`, a missing run is trained and added."""
+
+    path: Path = RESULTS
+    trains: bool = False
+
+    def score(self, run: Run) -> Score | None:
+        """Return a run's score; None if it is missing, and not to be trained now."""
+        for row in map(
+            json.loads, self.path.read_text().splitlines() if self.path.exists() else ()
+        ):
+            if row["run"] == asdict(run):
+                return dict(row["score"])
+        if not self.trains or run.method not in (DDP, INSTALLED):
+            return None
+        score = _train(run)
+        with self.path.open("a") as file:
+            print(json.dumps({"run": asdict(run), "score": score}), file=file)
+        return score
+
+    def best_rate(self, task: str, sites: int = 1) -> float:
+        """Return the best multiple of a task's learning rate, alone or under DDP.
+
+        It is a power of two whose neighbours are both worse: alone in the mean over all seeds, as
+        all other runs depend on it, and under DDP with the first seed.
+        """
+
+        def loss(rate: float) -> float:
+            seeds = SEEDS if sites == 1 else SEEDS[:1]
+            scores = (self.score(Run(task, sites, rate=rate, seed=seed)) or {} for seed in seeds)
+            value = sum(score.get("loss", math.nan) for score in scores)
+            return math.inf if math.isnan(value) else value
+
+        rate = 1.0 if sites == 1 else self.best_rate(task, sites // 2)
+        while (better := min(rate, rate / 2, rate * 2, key=loss)) != rate:
+            rate = better
+        return rate
+
+    def highest_rate(self, task: str) -> float:
+        """Return the highest multiple at which a classifier still learns alone: a power of two."""
+        rate = 1.0
+        while (self.score(Run(task, rate=2 * rate)) or {}).get("accuracy", 0) > _LEARNT_ACCURACY:
+            rate *= 2
+        return rate
+
+    def tuned(self, run: Run) -> Run:
+        """Return a run whose `rate` is a multiple of one machine's best learning rate."""
+        return replace(run, rate=run.rate * self.best_rate(run.task))
+
+
+def _train(run: Run) -> Score:
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    torch.backends.mkldnn.enabled = False  # it is slower for tensors of this size
+    if run.method == DDP:
+        return train_data_parallel(run)
+    return launch(run) if run.case == "real" else simulate(run)
