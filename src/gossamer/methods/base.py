@@ -54,8 +54,8 @@ class Sends:
         codec_down: the codec of what syncers send to workers.
         across: what syncers send to each other is encoded in place of what workers send.
         differences: the method's mixes of parameters have an `origin`, so it needs no warning.
-        keeps_error, keeps_error_down: workers, and syncers, add each payload's rounding error to
-            their later ones themselves.
+        keeps_error: workers add each payload's rounding error to their later ones themselves.
+        keeps_error_down: syncers do the same.
     """
 
     points: bool = False

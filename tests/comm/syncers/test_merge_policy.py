@@ -105,21 +105,18 @@ def test_the_lowest_limits_on_the_outer_step_win(
     assert (occasion.rate_percent, occasion.gain_percent_max) == (40, 150)
 
 
-def open_pulls(policy: MergePolicy, steps: range, answer_steps: int, lead_steps: int = 0) -> int:
-    """Return the pulls that are open in the end, if two learners answer after so many steps.
-
-    The first learner's answers come `lead_steps` sooner.
-    """
+def open_pulls(policy: MergePolicy, steps: range, answer_steps: list[int]) -> int:
+    """Return the pulls that are open in the end, if each learner answers after so many steps."""
+    learners = range(len(answer_steps))
     for step in steps:
-        for m in range(2):
+        for m in learners:
             policy.handle(Report(sender=m, step=step, step_ns=10**9, interval=3, progress=0))
         policy.handle(Tick(range(24)))
         for p, pulled in policy.open_fragments().items():
-            if step - pulled >= answer_steps:
-                assert policy.handle(AnswersSeen(p, [], arrived=[0, 1]))
-                policy.handle(AnswersRead(p, {0: 3, 1: 3}, []))
-            elif step - pulled >= answer_steps - lead_steps:
-                assert not policy.handle(AnswersSeen(p, [1], arrived=[0]))
+            arrived = [m for m in learners if step - pulled >= answer_steps[m]]
+            if policy.handle(AnswersSeen(p, learners, arrived)):
+                assert len(arrived) == len(learners)
+                policy.handle(AnswersRead(p, dict.fromkeys(learners, 3), []))
         policy.handle(Tick(range(24)))
     return len(policy.open_fragments())
 
@@ -131,13 +128,14 @@ def of_24_fragments(size: int, width: float = 1, *, is_former: bool = False) -> 
 
 def test_fewer_pulls_are_open_while_answers_queue_on_a_link() -> None:
     policy = of_24_fragments(100)
-    assert open_pulls(policy, range(1, 20), answer_steps=1) >= 24 / 3
-    assert open_pulls(policy, range(20, 200), answer_steps=5) == 2
-    assert open_pulls(policy, range(200, 230), answer_steps=1) >= 24 / 3
+    assert open_pulls(policy, range(1, 20), [1, 1]) >= 24 / 3
+    assert open_pulls(policy, range(20, 200), [5, 5]) == 2
+    assert open_pulls(policy, range(200, 230), [1, 1]) >= 24 / 3
 
 
-def test_one_slow_link_does_not_lower_the_number_of_open_pulls() -> None:
-    assert open_pulls(of_24_fragments(100), range(1, 100), answer_steps=5, lead_steps=4) >= 24 / 3
+def test_the_number_of_open_pulls_follows_most_links_and_not_the_slowest() -> None:
+    assert open_pulls(of_24_fragments(100), range(1, 100), [1, 1, 5]) >= 24 / 3
+    assert open_pulls(of_24_fragments(100), range(1, 100), [1, 5]) == 2
 
 
 @pytest.mark.parametrize(
@@ -148,4 +146,4 @@ def test_a_large_models_open_pulls_are_bounded_by_their_bytes(
 ) -> None:
     """Beyond one fragment: a third of the values, or answers of half the weights' bytes."""
     policy = of_24_fragments(2**28, width, is_former=is_former)
-    assert open_pulls(policy, range(1, 40), answer_steps=2) == most
+    assert open_pulls(policy, range(1, 40), [2, 2]) == most

@@ -7,7 +7,7 @@ counted in global steps, which follow the fastest learner, so a pause of all mak
 - A fragment is pulled when it is due and its last merge is done, even if others are under way. So
   neither latency nor a large fragment delays the rest, and overloaded links make merges rarer.
 - Memory bounds the open pulls. With frequent merges a *window* does too, as answers that queue on
-  a link only grow stale: it grows while half of them take under a step, and shrinks otherwise.
+  a link only grow stale: it grows while most of them take under a step, and shrinks otherwise.
 - A merge waits for every learner that keeps reporting. Once half of them have answered, it waits
   two more rounds for an answer whose bytes are moving, and half a round for one that has not begun;
   longer where the measured transfers are longer.
@@ -164,6 +164,7 @@ class _Exchange:
         answers: how many of them have answered.
         half_took, last_took: the time from the pull until half of the answers had come, and the
             newest.
+        most_took: the same for more than half of them, or for the newest if fewer have come.
         took: `last_took` of the previous merge.
         usual_delay: the steps for which all learners may hold their answers back after so long a
             merge.
@@ -180,6 +181,7 @@ class _Exchange:
     answers: int = 0
     half_took: int | None = None
     last_took: int = 0
+    most_took: int = 0
     took: int = 0
     usual_delay: int = 0
     timeouts: int = 0
@@ -411,9 +413,7 @@ class MergePolicy:
             # A pull waits for the end of the slowest learner's step, even on the fastest link.
             target = (max(step_s) + _JITTER_S) / min(step_s) + _TRANSFER_STEPS
             # Not the last answer's time: with fewer pulls one slow link would set the pace of all.
-            exchange = self._exchanges[read.fragment]
-            took = exchange.last_took if exchange.half_took is None else exchange.half_took
-            change = max(-1, 1 - took / target) / 2
+            change = max(-1, 1 - self._exchanges[read.fragment].most_took / target) / 2
             self._window = max(_WINDOW_LEAST, min(self._window + change, 2 * len(self._sizes)))
 
     # -------------------------------------------------------------------------------- closing pulls
@@ -425,6 +425,8 @@ class MergePolicy:
         age = self._now - exchange.pulled
         came = [m for m in exchange.asked if m in seen.arrived]
         if len(came) > exchange.answers:
+            if 2 * exchange.answers <= len(exchange.asked):
+                exchange.most_took = age
             exchange.answers, exchange.last_took = len(came), age
         has_quorum = len(came) >= max(1, min(self._rule.quorum, len(self._connected)))
         unasked = self._reached.keys() - exchange.asked
