@@ -1,4 +1,7 @@
-"""Communication of methods with syncers: servers that merge what learners send in time.
+"""Workers should not wait for each other, so in Decoupled DiLoCo a server merges their work.
+
+The workers are *learners*, and the server is a *syncer*. It *pulls* (requests) each *fragment* of
+the parameters, merges the *answers* that arrive in time, and sends the result as an *update*.
 
 - `messages`: all that learners and syncers send; `letters`: how the runtimes carry it.
 - `learner`, `syncer`: the two sides of Decoupled DiLoCo, with their common `rule`.

@@ -1,8 +1,10 @@
-"""Many answers are under way at once, so a learner cannot keep a copy of each fragment's weights.
+"""Many fragments are in transit at once, and a learner has no memory for a copy of each.
 
-With `Encoding.keeps_error` it keeps only the payload. The weights that the syncer has received are
-the anchor minus the payload's values, and the anchor stays as it is until the update comes. In host
-memory both functions finish a block while it is in the cache, and need no other memory.
+With `Encoding.keeps_error` the learner keeps only the encoded payload that it has sent. The weights
+that the syncer has received are the *anchor* (the global weights as the learner last received them)
+minus the decoded payload, and the anchor is unchanged until the update arrives. In host memory
+`encode_answer` and `advance_anchor` work block by block, within the CPU's cache, and need no other
+memory.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ from gossamer.utils.tensors import as_one_call
 
 @as_one_call
 def encode_answer(anchor: Tensor, slices: Sequence[slice], weights: Tensor, name: str) -> Tensor:
-    """Return the payload of the anchor's slices minus `weights`, which may be overwritten."""
+    """Encode a fragment's pseudo-gradient, `anchor[slices] - weights`, with the codec `name`.
+
+    `anchor` holds the global weights. `weights` may be overwritten.
+    """
     codec = block_codec_of(name)
     if codec is None or not has_blocks(weights):
         return encoded(weights if weights.is_meta else gather(anchor, slices).sub_(weights), name)
@@ -40,7 +45,9 @@ def encode_answer(anchor: Tensor, slices: Sequence[slice], weights: Tensor, name
 def advance_anchor(
     anchor: Tensor, slices: Sequence[slice], merged: Tensor, answer: Tensor, name: str
 ) -> Tensor:
-    """Write `merged` weights to the anchor's slices; return them minus those that were sent.
+    """Store `merged` in the global weights `anchor`; return `merged` minus the weights sent.
+
+    The weights that the learner sent are recomputed from the old `anchor` and the payload `answer`.
 
     Args:
         merged: may be overwritten.
@@ -64,7 +71,7 @@ def advance_anchor(
 def _positioned(
     slices: Sequence[slice], blocks: Sequence[Tensor]
 ) -> Iterator[tuple[Sequence[slice], Tensor]]:
-    """Yield the slices of each block of a fragment, and the block."""
+    """Yield (slices in the flat parameter vector, block) for each block of a fragment."""
     return zip(cut_slices(slices, map(len, blocks)), blocks, strict=True)
 
 

@@ -1,4 +1,6 @@
-"""The paper's learner, with its arithmetic done during its steps (`Rules.works_beside_steps`).
+"""Encoding and decoding a large model between steps is slow, so this learner overlaps that work.
+
+It is the Decoupled DiLoCo paper's learner, used under `Rules.works_beside_steps`.
 
 Between two steps it only copies the fragments that were pulled, and writes the updates that have
 come. During the next step the copies are checked, encoded and sent, and updates are checked and
@@ -35,7 +37,10 @@ class _CopiedAnswer(NamedTuple):
 
 
 class BackgroundLearner(PaperLearner):
-    """The paper's learner for a large model, if it does not wait for merges."""
+    """A `PaperLearner` that encodes and decodes fragments in the background, during its steps.
+
+    It is used for large models, if learners do not wait for merges.
+    """
 
     def __init__(
         self,
@@ -81,7 +86,7 @@ class BackgroundLearner(PaperLearner):
             self._seen = await self.ctx.mail(self._seen)
 
     async def _send_copies(self) -> None:
-        """Send the answers that were copied, up to the first that is suspect."""
+        """Send the copied fragments to the syncers; stop at a copy that may be an outlier."""
         ctx = self.ctx
         while self._unsent:
             syncer, part, answer, values = self._unsent[0]
@@ -97,7 +102,7 @@ class BackgroundLearner(PaperLearner):
         self._decoded[part.index] = update
 
     async def _make_rooms(self) -> None:
-        """Get memory for the fragment that is next: new pages cost more than a copy."""
+        """Preallocate memory for the next fragment's copy: page faults cost more than copying."""
         for p, like in enumerate(self.likes):
             if p != self._next:
                 self._rooms.pop(p, None)
@@ -120,7 +125,7 @@ class BackgroundLearner(PaperLearner):
         await self._answer_anew()
 
     async def _answer_anew(self) -> None:
-        """Replace the copies that were not sent by answers that the guard checks first."""
+        """Copy and send the unsent fragments again, after the update guard has checked them."""
         unsent, self._unsent, self._sends_at_once = self._unsent, [], True
         for syncer, part, answer, _ in unsent:
             await self._answer(syncer, answer.step, part)

@@ -1,4 +1,6 @@
-"""The merge of a long fragment in host memory, block by block, by the rule of `mixing.merge`.
+"""Decoding all learners' payloads at once takes too much memory, so merges go block by block.
+
+This module computes the merge of `mixing.merge` for large fragments in host memory.
 
 One contributor after the other is added to the result, and only a block of its values is decoded
 at a time. So a merge needs memory for its result and a few blocks, however many contribute.
@@ -33,20 +35,24 @@ from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
 SpanReader = Callable[[slice], Tensor]
-"""Returns a span of a contributor's vector, which is valid until the next call of any reader."""
+"""A function that returns a slice of one learner's vector, valid until any reader's next call."""
 
 _Column = NDArray[np.float64]  # [rows, 1]
 
 _THREAD_VALUES = 1 << 17  # fewer are not worth waking a thread for
 
-# These decide the bits, so a change needs a field of `Rules`.
+# These affect the result's rounding, so a change needs a field of `Rules`.
 _BLOCK = 1 << 20  # values: work for 32 of PyTorch's threads
 _RUN = 512
 _SQUARES_LEAST = 1e-24  # in a smaller sum, squares that have vanished in fp32 may count
 
 
 def payload_readers(payloads: Sequence[Tensor], codec: str, like: Tensor) -> list[SpanReader]:
-    """Return readers of vectors such as `like`, of which those in bytes have a block codec."""
+    """Return for each payload a function that reads a slice of its values, decoding on demand.
+
+    Payloads of bytes have a block codec; others are plain vectors. `like` has the decoded size and
+    dtype.
+    """
 
     @cache  # payloads share a decoder's memory
     def decoder_of(name: str) -> Callable[[Tensor, slice], Tensor]:
@@ -65,7 +71,10 @@ def payload_readers(payloads: Sequence[Tensor], codec: str, like: Tensor) -> lis
 def difference_readers(
     weights: Tensor, slices: Sequence[slice], vectors: Sequence[Tensor]
 ) -> list[SpanReader]:
-    """Return readers of `gather(weights, slices) - vector`."""
+    """Return for each vector a function that computes a slice of its pseudo-gradient.
+
+    The pseudo-gradient is `gather(weights, slices) - vector`.
+    """
     room = new_like(vectors[0][:_BLOCK])
     starts = [0, *accumulate(piece.stop - piece.start for piece in slices)]
 
@@ -90,7 +99,11 @@ def merge_by_blocks(
     *,
     out: Tensor,
 ) -> Tensor:
-    """Write the merge of a fragment to `out`, and return that; see `merge_fragment`."""
+    """Merge the learners' vectors of one fragment into `out`, block by block; return `out`.
+
+    Tensors marked `is_direct` get a weighted average. The others get the Radial-Directional
+    Average, which averages norms and directions separately; see `merge_fragment`.
+    """
     shares = relative_weights(readers, weights)
     averaged = []
     for span, direct, count in zip(tensors, is_direct, rows or [1] * len(tensors), strict=True):
@@ -114,9 +127,10 @@ def merge_by_blocks(
 def average_payloads(
     payloads: Sequence[Tensor], weights: Sequence[float], codec: BlockCodec, *, out: Tensor
 ) -> Tensor:
-    """Write the weighted average of one codec's payloads to `out`, and return that.
+    """Decode payloads of one codec into their weighted average in `out`; return `out`.
 
-    The weights go into the scales, which saves passes; the last bit may not be `merge_by_blocks`'s.
+    The weights are folded into the quantisation scales, which saves passes over memory. So the last
+    bit may differ from the result of `merge_by_blocks`.
     """
     shares = relative_weights(payloads, weights)
     totals, *others = (
@@ -136,7 +150,7 @@ def _cut(span: slice, size: int) -> Iterator[slice]:
 
 
 def _average(out: Tensor, blocks: Iterator[Tensor], shares: Sequence[float]) -> None:
-    """Write the weighted average to `out`; with equal shares, in the bits of `mean_of`."""
+    """Write the blocks' weighted average to `out`; for equal shares bit-equal to `mean_of`."""
     first = out.copy_(next(blocks))
     if len(shares) > 1:
         total = torch.sub(next(blocks), first, out=_room(out, 0))
@@ -155,7 +169,10 @@ def _room(block: Tensor, number: int) -> Tensor:
 def _merge_row(
     out: Tensor, span: slice, readers: Sequence[SpanReader], shares: Sequence[float]
 ) -> None:
-    """Write the Radial-Directional Average of a span of any length, which has one norm."""
+    """Merge one span of the learners' vectors into `out`, averaging norm and direction apart.
+
+    This is the Radial-Directional Average. The span may have any length, and has a single norm.
+    """
     spans, least = list(_cut(span, _BLOCK)), torch.finfo(out.dtype).tiny
     sums = [out[block] for block in spans]
 
@@ -185,7 +202,10 @@ def _merge_row(
 def _merge_rows(
     out: Tensor, span: slice, readers: Sequence[SpanReader], shares: Sequence[float]
 ) -> None:
-    """Do `_merge_row` at once for several rows that fit into a block; `out` is [rows, width]."""
+    """Merge the learners' rows into `out` [rows, width], averaging norm and direction apart.
+
+    This is `_merge_row` for several rows at once, which must fit into one block.
+    """
 
     def write_mean(is_plain: NDArray[np.bool_]) -> _Column:
         radius, least = np.zeros((len(out), 1)), torch.finfo(out.dtype).tiny
@@ -217,7 +237,7 @@ def _norms(rows: Tensor) -> _Column:
 
 
 def _sum_of_squares(rows: NDArray[Any]) -> NDArray[np.float64]:
-    """Return each row's sum of squares: over short runs in its own type, and over those in fp64."""
+    """Return each row's sum of squares: short runs in the input's dtype, their total in fp64."""
     whole = rows.shape[1] // _RUN * _RUN
     runs = rows[:, :whole].reshape(len(rows), -1, _RUN)
     threads = min(torch.get_num_threads(), runs.size // _THREAD_VALUES)
@@ -245,5 +265,5 @@ def _dot(values: NDArray[Any]) -> Any:
 
 @cache
 def _threads(process: int) -> ThreadPoolExecutor:
-    """Return the threads for norms; a forked process needs its own."""
+    """Return the thread pool for norms, cached by process id as a fork needs its own."""
     return ThreadPoolExecutor(_BLOCK // _THREAD_VALUES, thread_name_prefix="norms")

@@ -1,9 +1,9 @@
 """Buffers, such as BatchNorm's statistics, would drift apart, so a syncer merges them too.
 
-At a boundary a learner sends the chunks of its buffers that have changed. The syncer answers with
-their mean, or for integers their maximum, and keeps nothing. That replaces the learner's values as
-soon as it comes. Adding their change since, as for parameters, would keep codebooks apart, and
-could make a variance negative.
+Between rounds a learner sends the chunks of its buffers that have changed. The syncer answers with
+their mean, or for integers their maximum, and keeps nothing. The answer replaces the learner's
+values as soon as it arrives. Adding the local change since sending, as for parameters, would keep
+codebooks apart, and could make a variance negative.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from gossamer.utils.tensors import is_finite
 _SENT = "buffers."  # in `residuals`: a chunk as it was sent
 _CHUNK_VALUES, _CHUNKS_MAX = 1 << 16, 64
 _ROUNDS_AWAITED = 4  # after which an answer counts as lost
-_KEPT_RATIO = 3  # the fewest steps whose changes are sent, for each that an answer has replaced
+_KEPT_RATIO = 3  # steps to train before sending again, for each step that an answer has overwritten
 
 
 class LearnerBuffers:
-    """Sends a learner's buffers to the syncer, and takes their merges."""
+    """Sends a learner's model buffers to the syncer, and receives their mean over learners."""
 
     def __init__(self, ctx: LetterContext, state: LearnerState, round_steps: int) -> None:
         self._round_steps = round_steps
@@ -42,12 +42,15 @@ class LearnerBuffers:
                 state.residuals.pop(f"{_SENT}{index}", None)
 
     def note_stale(self) -> None:
-        """Leave the buffers out of the next means, as they are as old as overwritten steps."""
+        """Mark this learner's buffers as stale, so that the syncer's next mean leaves them out.
+
+        They are as old as the training steps that an update has just overwritten.
+        """
         for known in self._state.buffers_sent.values():
             known.update(counts=0, step=-1, next=0)
 
     async def send(self) -> None:
-        """Send the chunks that have changed; at a round's start."""
+        """At a round's start, send the syncer each changed chunk of the model's buffers."""
         ctx, state, step = self._ctx, self._state, self._state.step
         for index, chunk in enumerate(self._chunks):
             digest = await ctx.compute(checksum, chunk)
@@ -61,11 +64,11 @@ class LearnerBuffers:
                 send(ctx, in_charge(ctx, 0), message)
 
     def have_come(self) -> bool:
-        """Return whether `receive` has work."""
+        """Return whether merged buffers have arrived from the syncer, for `receive` to read."""
         return bool(self._chunks) and any(k == Buffers.kind for _, k, _ in self._ctx.arrived())
 
     async def receive(self) -> BufferWrite:
-        """Take the means that have come, for the turn that begins now."""
+        """Read the merged buffers from the syncer, and return them as a write for the model."""
         ctx, state = self._ctx, self._state
         write = await ctx.compute(BufferWrite.blank, ctx.replica.buffers, ctx.replica.counters)
         targets = _chunks_of(*write)
@@ -100,7 +103,7 @@ def _enter(target: Tensor, mean: Tensor, sent: Tensor) -> None:
 
 
 async def merge_buffers(ctx: LetterContext, awaited: Callable[[], list[int]]) -> None:
-    """Answer for each chunk that all `awaited` learners have sent; a syncer's side."""
+    """On a syncer, merge each buffer chunk that all `awaited` learners have sent, and reply."""
     senders: dict[int, set[int]] = {}
     for learner, kind, index in ctx.arrived():
         if kind == Buffers.kind:

@@ -1,14 +1,18 @@
-"""Training must not wait for the network, so the default rule's learner merges beside its steps.
+"""Training must not wait for the network, so the default learner communicates in the background.
 
-It trains in turns (`gossamer.training.turn`). A turn begins by adding the updates that have come,
-and by copying the fragments that were pulled. During its steps a second task checks, encodes and
-sends those copies, and decodes further updates. That task never touches the parameters: it ends
-the turn when it needs them. Between two turns there is no arithmetic.
+A learner is a worker of Decoupled DiLoCo. A server, the syncer, pulls fragments (parts of the
+parameters) from all learners, merges their answers, and sends the result back as an update.
 
-A copy that the guard suspects is not sent. The guard then checks all parameters, and perhaps
-restores them, and the fragment is copied anew.
+The learner trains in turns: runs of steps during which the training loop has the model
+(`gossamer.training.turn`). A turn begins by adding the received updates to the parameters, and by
+copying the pulled fragments. During its steps a background task checks, encodes and sends those
+copies, and decodes further updates. That task never touches the parameters: it ends the turn when
+it needs them. No tensor arithmetic happens between two turns.
 
-Before its last boundary, at the run's end or at a stop or drain, it asks for a *last merge* of each
+If the update guard suspects a copy of being an outlier or not finite, the copy is not sent. The
+guard then checks all parameters, and perhaps restores them, and the fragment is copied again.
+
+Before the learner exits, at the run's end or at a stop or drain, it requests a *last merge* of each
 fragment with unmerged steps, and waits for the updates.
 """
 
@@ -61,12 +65,16 @@ from gossamer.training.layout import gather
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write
 
-_REPORT_S = 0.3  # between two reports; a syncer takes a second's silence for jitter
-_COUNTS_PER_ROUND = 8  # at least, where the run's tokens set the learning rate and the end
+_REPORT_S = 0.3  # between progress reports; a syncer tolerates a second without one
+_COUNTS_PER_ROUND = 8  # minimum, if the run's token count sets the learning rate and the end
 
 
 class DefaultLearner(Learner):
-    """A learner whose updates come when they can, and which keeps the steps that they lack."""
+    """A worker that keeps training while its parameters are merged with the other workers'.
+
+    It applies each merge result whenever that arrives, and keeps the local progress that the result
+    does not include.
+    """
 
     def __init__(
         self,
@@ -78,12 +86,12 @@ class DefaultLearner(Learner):
         super().__init__(ctx, state, rule, fragments)
         self._copying: list[FragmentRecord] = []  # in the order in which their answers began
         self._has_suspect = False
-        self._is_idle = False  # it waits for its last merge
+        self._is_idle = False  # True while the learner waits for its last merge
         self._is_last_round = False
-        self._steps_here = 0  # since the method began
+        self._steps_here = 0  # steps since this learner object was created
         self._has_work = asyncio.Event()
         self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
-        self._has_buffers = False  # to receive
+        self._has_buffers = False  # merged buffers have arrived, and are not applied yet
         rules, count = ctx.rules, len(fragments)
         size = state.anchor.numel() * rules.size_scale
         estimate_s = merge_cost_s(size, count, ranks=rules.ranks, is_on_cpu=rules.trains_on_cpu)
@@ -92,41 +100,44 @@ class DefaultLearner(Learner):
         self._outage = None if ctx.replica.rounds_passed is None else OutageWatch(ctx)
         ctx.replica.on_settled(0, False, state.versions.tolist())
         self._turn = Turn()
-        self._turn_began = 0  # `state.step` at its start
+        self._turn_began = 0  # `state.step` at the start of the current turn
 
     async def train(self, round_index: int) -> None:
         self._is_last_round = round_index + 1 == self.ctx.num_rounds
         await self._buffers.send()
         await self._train_round()
         await self._merge_rest(round_index + 1)
-        while self.length.steps_left():  # its data order has examples again, as after an outage
+        while self.length.steps_left():  # the data order has new examples, as after an outage
             await self._train_round()
             await self._merge_rest(round_index + 1)
 
     async def _train_round(self) -> None:
         self._has_buffers = self._buffers.have_come()
         async with self.ctx.task_group() as tasks:
-            beside = tasks.start(self._listen()), tasks.start(self._work())
-            while self.length.steps_left() and not any(task.done() for task in beside):
+            background_tasks = tasks.start(self._listen()), tasks.start(self._work())
+            while self.length.steps_left() and not any(task.done() for task in background_tasks):
                 if self._has_suspect:
                     async with self.lock:
                         await self._finish_work()
                     self._has_work.set()
                 await self._take_turn(self.length.steps_left())
-            async with self.lock:  # work that was begun is finished
-                for task in beside:
+            async with self.lock:  # so that no task is cancelled in the middle of its work
+                for task in background_tasks:
                     task.cancel()
         await self._finish_work()
 
     async def receive(self) -> None:
         has_written = True
-        while has_written:  # further updates may follow from one
+        while has_written:  # applying an update may make the next one usable
             await self._read_messages(is_training=False)
             has_written = self._has_updates
             await self._finish_work()
 
     async def _finish_work(self) -> None:
-        """Apply the decoded updates and send the copied answers, so that the state is whole."""
+        """Send the copied fragments and apply the decoded updates, so that nothing is half done.
+
+        A copy that the update guard suspects is made again, after the guard has checked the model.
+        """
         await self._send_answers()
         if self._has_updates:
             await self.ctx.take_turn(Turn(writes=self._take_writes()))
@@ -143,7 +154,10 @@ class DefaultLearner(Learner):
     # ------------------------------------------------------------------------------- the last merge
 
     async def _merge_rest(self, boundary: int) -> None:
-        """If this learner ends at that boundary, wait until the syncers have all of its steps."""
+        """If the learner exits after `boundary` rounds, wait until all of its steps are merged.
+
+        It requests the missing merges from the syncers, and gives up after a timeout.
+        """
         ctx, state = self.ctx, self.state
         if not ctx.ends_at(boundary):
             return
@@ -176,7 +190,7 @@ class DefaultLearner(Learner):
             if now_s > since_s + ctx.deadline:
                 text = f"worker {ctx.worker} waits up to {patience_s:.0f} s for its last merge"
                 ctx.warn_once("last merge", f"{text}: a syncer, or the link to it, is slow or down")
-            if now_s >= report_at_s:  # a syncer's timeouts go by the steps in reports
+            if now_s >= report_at_s:  # a syncer measures its timeouts in reported steps
                 state.step += idle_steps
                 self._report()
                 asked, report_at_s = {}, now_s + idle_steps * step_s
@@ -187,7 +201,7 @@ class DefaultLearner(Learner):
         ctx.record("last_merge_s", ctx.now() - began_s)
 
     def _awaited_versions(self) -> dict[int, int]:
-        """Return the version of each fragment with unmerged work whose syncer is there."""
+        """Map each fragment with unmerged steps and a connected syncer to its current version."""
         state, present = self.state, set(self.ctx.present_syncers())
         return {
             part.index: int(state.versions[part.index])
@@ -197,14 +211,14 @@ class DefaultLearner(Learner):
 
     def _ask_for_merges(self, versions: list[tuple[int, int]]) -> None:
         for p, version in versions:
-            step = self.state.step + version  # grows with either, as only newer messages count
+            step = self.state.step + version  # must grow with both, or the request is ignored
             for syncer in self._syncers_of(self.fragments[p]):
                 send(self.ctx, syncer, LastMergeRequest(step=step, part=p, version=version))
 
     # ---------------------------------------------------------------------------------------- turns
 
     async def _take_turn(self, limit: int) -> None:
-        """Hand the model over, for the work that is due and then at most `limit` steps."""
+        """Let the trainer apply updates, copy requested fragments, and do up to `limit` steps."""
         state, buffers = self.state, None
         if limit and self._has_buffers:
             buffers = await self._buffers.receive()
@@ -213,7 +227,7 @@ class DefaultLearner(Learner):
         self._take_pulls()
         self._show_speedup()
         due = [pull for pull, steps in self._answerable_pulls() if steps <= 0]
-        due.sort(key=lambda pull: str(pull.part))  # the order that tapes have
+        due.sort(key=lambda pull: str(pull.part))  # the order in recorded runs, for replays
         answers = [self._begin_answer(self.records[pull.part], pull) for pull in due]
         if not (limit or writes or due):
             return
@@ -238,7 +252,7 @@ class DefaultLearner(Learner):
             tell_at=self._steps_to_report(),
             on_steps=self._on_steps,
         )
-        if writes:  # messages may have waited for them
+        if writes:  # unread messages may have waited for these updates
             self._has_work.set()
         del writes
         self._limit_turn()
@@ -247,7 +261,7 @@ class DefaultLearner(Learner):
             self.length.add(1, 0)
 
     def _limit_turn(self) -> None:
-        """Let the turn end as soon as an update or a pull needs the model."""
+        """Shorten the current run of steps, to end when an update or a pull needs the model."""
         steps = min((steps for _, steps in self._answerable_pulls()), default=self._turn.limit)
         has_work = self._has_updates or self._has_suspect or self._has_buffers
         if has_work or not self.length.steps_left():
@@ -276,7 +290,7 @@ class DefaultLearner(Learner):
 
     @property
     def _interval(self) -> int:
-        """The steps between two merges of a fragment, if the links allow it."""
+        """The target number of steps between two merges of a fragment; slow links take longer."""
         period = self.rule.schedule.period
         if not self.rule.is_frequent:
             return period
@@ -291,7 +305,7 @@ class DefaultLearner(Learner):
         self._send_report(self._with_rates(report) if self.rule.tells_rates else report)
 
     def _with_rates(self, report: Report) -> Report:
-        """Return a report with the limits that the inner learning rate sets the outer step."""
+        """Return `report` with the limits on the outer step that the inner learning rate sets."""
         replica, state = self.ctx.replica, self.state
         state.highest_rate = max(state.highest_rate, float(replica.learning_rate))
         share = replica.used_rate / state.highest_rate if state.highest_rate else 1.0
@@ -303,7 +317,10 @@ class DefaultLearner(Learner):
         )
 
     def _steps_to_report(self) -> int:
-        """Return the steps until the next report: by time, or as a fragment falls due."""
+        """Return the steps until the next progress report to the syncers.
+
+        Reports are sent at regular times, and whenever a fragment is due for a merge.
+        """
         step, schedule = self.state.step, Schedule(len(self.fragments), self._interval)
         if not self.state.step_times:
             return 1
@@ -350,12 +367,15 @@ class DefaultLearner(Learner):
                 record.release()
 
     def _answerable_pulls(self) -> Iterator[tuple[Pull, int]]:
-        """Yield each pull that waits only for steps, and how many it still needs."""
+        """Yield each pending pull that can be answered, with the steps to train before answering.
+
+        A pull is a syncer's request for a fragment of the parameters.
+        """
         for p, record in enumerate(self.records):
             if (pull := record.pull) is None or record.is_busy:
                 continue
             if int(self.state.versions[p]) >= pull.version:
-                # A pseudo-gradient of carried steps alone is stale, and momentum would overshoot.
+                # Steps from before the last update are stale; alone they make momentum overshoot.
                 carried = record.carried_steps or 0
                 fresh = max(1, min(carried // 2, pull.delay_max))
                 yield pull, 0 if self._is_idle else carried + fresh - int(self.state.steps[p])
@@ -374,7 +394,7 @@ class DefaultLearner(Learner):
         return record.answer
 
     async def _send_answers(self) -> None:
-        """Send the answers that were copied, up to the first that is suspect."""
+        """Send the copied fragments to the syncers; stop at a copy that may be an outlier."""
         for record in list(self._copying):
             if (answer := record.answer) and answer.weights is not None and not self._has_suspect:
                 slices = self.fragments[record.index].slices
@@ -393,7 +413,7 @@ class DefaultLearner(Learner):
         else:
             sent, payload = weights, await self._payload_of(part, weights)
         self._send_answer(answer.pull.sender, answer.message, payload)
-        if answer.message.version >= answer.pull.version:  # no merge takes work on an older one
+        if answer.message.version >= answer.pull.version:  # an older version is never merged
             self.state.residuals[f"{SENT}{record.index}"] = sent
         self._copying.remove(record)
         record.answer = answer.weights = None
@@ -401,10 +421,13 @@ class DefaultLearner(Learner):
         record.release()
 
     def _codec_for(self, answer: PendingAnswer) -> str:
-        """Return the run's codec, or the precise one for a last or overdue merge that needs it."""
+        """Return an answer's codec: the run's own, or one with more bits for a special merge.
+
+        Only the learner's last merge, or one that is long overdue, may need more bits.
+        """
         ctx, pull, period = self.ctx, answer.pull, self.rule.schedule.period
         usual = self.state.merge_gaps.get(str(pull.part), 0)
-        # Only its own steps are many for a straggler, whom more bits would delay further.
+        # Many local steps alone may mean a straggler, which more bits would delay further.
         steps = min(answer.message.steps, pull.step - pull.version)
         is_last = self._is_idle or (self._is_last_round and not self.length.steps_left())
         is_special = is_last or is_overdue(steps, usual_steps=usual, round_steps=period)
@@ -428,11 +451,14 @@ class DefaultLearner(Learner):
         record = self.records[part.index]
         record.enter(State.APPLYING)
         await super()._read_update(syncer, kind, part, take)
-        if record.update is None:  # it was outdated or unusable
+        if record.update is None:  # the update was outdated or unusable
             record.release()
 
     async def _decode(self, part: Fragment, update: Update, *, is_training: bool) -> None:
-        """Write an update to the anchor, and work out what it does to the parameters."""
+        """Store a syncer's update as the global weights, and queue the change to the parameters.
+
+        Local steps that the update lacks are kept, unless they are too old.
+        """
         state, p, record = self.state, part.index, self.records[part.index]
         record.update_step, record.answered_at = update.step, -1
         if update.version <= int(state.versions[p]):
@@ -456,9 +482,11 @@ class DefaultLearner(Learner):
     def _move_anchor(
         self, part: Fragment, values: Tensor, sent: Tensor | None, replaces: bool
     ) -> Write:
-        """Return the write that keeps the progress since `sent`, or else since the last update.
+        """Store `values` as a fragment's global weights, and return the write to its parameters.
 
-        `values` is overwritten, and not `sent`, which may be a payload that is still under way.
+        Unless `replaces` is set, the write keeps the local progress since the learner sent `sent`,
+        or without `sent` since the last update. `values` is overwritten. `sent` is not, as it may
+        be a payload that is still being transmitted.
         """
         anchor, blend = self.state.anchor, self.rule.blend
         if replaces or values.is_meta:
@@ -472,7 +500,7 @@ class DefaultLearner(Learner):
         return Write(part.slices, change.mul_(1 - blend) if blend else change)
 
     def _take_writes(self) -> list[Write]:
-        """Count the decoded updates as applied, and return their writes."""
+        """Record the decoded updates as applied, and return their pending parameter writes."""
         state = self.state
         updates = [(record, record.update) for record in self.records if record.update]
         for record, update in updates:

@@ -1,8 +1,9 @@
-"""Few bits would put weights on a coarse grid, so under `codec_down` a syncer sends its step.
+"""Quantising weights would lose too much, so a syncer compresses the change of each merge instead.
 
-The syncer takes the step as it is decoded, so it holds the same bits as its learners. It needs no
-copy of what they hold, and all of them get the same payload. With error feedback, what a payload
-loses is added to the fragment's next step. A learner that lacks the weights which a step starts
+The syncer (the merging server) encodes its outer step with `codec_down`, and applies the decoded
+step itself, so its weights are bit-identical to those that its learners compute. It needs no copy
+of their weights, and all of them get the same payload. With error feedback, a payload's rounding
+error is added to the fragment's next step. A learner that lacks the weights which a step starts
 from, as after a join, a lost update or a rollback, sends a `WeightsRequest`.
 """
 
@@ -67,7 +68,7 @@ class _Receiving(Protocol):
 
 
 def sends_steps(ctx: LetterContext) -> bool:
-    """Return whether updates are encoded steps; else they are a fragment's values."""
+    """Return whether syncers send encoded changes of the weights, rather than the weights."""
     return ctx.encoding.has_points and ctx.rules.encodes_differences
 
 
@@ -76,10 +77,10 @@ def _checksum(values: Tensor) -> int:
 
 
 class UpdateSender:
-    """A syncer's updates to its learners, with a codec or without.
+    """Applies a syncer's outer steps, and sends the results to its learners, compressed or not.
 
     Attributes:
-        is_precise: the merge under way is precise; see `gossamer.comm.syncers.precision`.
+        is_precise: the current merge uses more bits; see `gossamer.comm.syncers.precision`.
     """
 
     is_precise = False
@@ -101,7 +102,11 @@ class UpdateSender:
             state.unsent = []
 
     def take_step(self, part: Fragment, delta: Tensor) -> None:
-        """Take the outer step on a fragment, rounded as its learners will receive it."""
+        """Apply the outer step for pseudo-gradient `delta` to a fragment's global weights.
+
+        If updates are compressed, the step is rounded exactly as the learners will decode it, and
+        its payload is kept for sending.
+        """
         if not self._sends_steps:
             self._step(part.slices, delta)
             return
@@ -117,7 +122,7 @@ class UpdateSender:
         state.unsent = [int(state.versions[part.index]), result]
 
     def _kept_error(self, part: Fragment, like: Tensor) -> Tensor | None:
-        """Return what rounding has taken from a fragment's steps so far, if the run keeps that."""
+        """Return a fragment's accumulated rounding error; None if the run does not keep it."""
         residuals, name = self._state.residuals, f"{KEPT_ERROR}{part.index}"
         if not self._ctx.encoding.keeps_error_down or like.is_meta:
             residuals.pop(name, None)  # as after a resume with another codec
@@ -129,7 +134,10 @@ class UpdateSender:
     def _round_by_blocks(
         self, part: Fragment, delta: Tensor, codec: BlockCodec
     ) -> tuple[Tensor, int]:
-        """Do all of `_round_at_once` for one block after the other, while it is in the cache."""
+        """Apply and encode a rounded outer step block by block, to stay in the CPU's cache.
+
+        Return the step's payload, and the checksum of the new weights.
+        """
         weights = self._state.point
         payload, digest = codec.new_payload(delta), Digest(delta, checks_finite=False)
         blocks = codec.pieces_of(delta)
@@ -159,7 +167,10 @@ class UpdateSender:
         return payload, digest.checksum % _CHECKSUMS
 
     def _round_at_once(self, part: Fragment, delta: Tensor, codec: str) -> tuple[Tensor, int]:
-        """Take the outer step as it is decoded; return its payload, and its result's checksum."""
+        """Apply an outer step as `codec` rounds it.
+
+        Return the step's payload, and the checksum of the new weights.
+        """
         state, encoding = self._state, self._ctx.encoding
         before = gather(state.point, part.slices)
         self._step(part.slices, delta)
@@ -192,7 +203,7 @@ class UpdateSender:
         return await ctx.compute(lambda: encode(ctx, gather(state.point, part.slices)))
 
     def post(self, learner: int, p: int, payload: Tensor | None, step: int) -> None:
-        """Send a learner the update of fragment p, as of a global step."""
+        """Send a learner the update of fragment `p`; only its version if `payload` is None."""
         fields = self._fields(learner, p, step)
         if payload is None:
             update: Update = EmptyUpdate(**fields)
@@ -204,7 +215,7 @@ class UpdateSender:
         send(self._ctx, learner, update)
 
     def _fields(self, learner: int, p: int, step: int) -> dict[str, Any]:
-        """Return the fields that all kinds of `Update` have."""
+        """Return the header fields of an update of fragment `p` for one learner, of any kind."""
         state = self._state
         is_known = learner < state.merged_in.shape[1]
         return {
@@ -216,7 +227,7 @@ class UpdateSender:
         }
 
     async def serve(self) -> None:
-        """Send learners the exact fragments that they have asked for."""
+        """Answer the learners' pending `WeightsRequest`s with uncompressed fragment weights."""
         ctx, state = self._ctx, self._state
         payloads: dict[int, Tensor] = {}
         for request in read_all(ctx, WeightsRequest) if self._sends_steps else ():
@@ -230,7 +241,7 @@ class UpdateSender:
 
 
 class StepReceiver:
-    """Turns the encoded steps that a learner receives into its fragments' weights."""
+    """Decodes the updates that a learner receives into the new global weights of its fragments."""
 
     def __init__(
         self, ctx: LetterContext, state: _Receiving, records: list[FragmentRecord]
@@ -240,9 +251,10 @@ class StepReceiver:
         self._records = records
 
     async def take(self, syncer: int, kind: str, part: Fragment) -> Update | None:
-        """Take an update, with the fragment's weights as its payload; None if it is unusable.
+        """Read a syncer's update, and return it with the fragment's new weights as its payload.
 
-        An update whose version is not newer than the learner's is not decoded.
+        Return None if the update is missing or unusable. A compressed update that is no newer than
+        the learner's version is returned without decoding.
         """
         ctx, state, p = self._ctx, self._state, part.index
         like, record = state.anchor[: part.numel], self._records[p]
@@ -275,10 +287,10 @@ class StepReceiver:
         return _checksum(subtract_from_(self._state.anchor, part.slices, step))
 
     def ask(self, syncers: Sequence[int], *, at_once: bool) -> None:
-        """Ask for the exact weights of the fragments whose updates were unusable.
+        """Request the uncompressed weights of fragments whose updates could not be applied.
 
-        One after the other: on a link that only fits the codec, fragments that came side by side
-        would all be out of date on arrival.
+        By default one at a time: on a link that is only fast enough for compressed updates,
+        fragments sent in parallel would all be outdated on arrival.
 
         Args:
             syncers: the syncer of each fragment.

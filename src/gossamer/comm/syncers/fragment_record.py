@@ -1,7 +1,7 @@
-"""Pulls and updates reach a learner in any order, while it copies and decodes in the background.
+"""A syncer's requests and updates reach a learner in any order, even during background work.
 
-So the learner keeps one record for each fragment, whose state says what may happen to it next.
-The paper's learners use only the record's numbers.
+So the learner keeps one record for each fragment (a part of the parameters), with a state machine
+that says what may happen to the fragment next. `PaperLearner` uses only the record's counters.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from gossamer.training.turn import Write
 
 
 class State(Enum):
-    """The state of a fragment in its cycle of merges. Training goes on in all states."""
+    """The stage of a model fragment in a learner's merge cycle. Training continues in all."""
 
     TRAINING = "training"  # no merge is under way
     REQUESTED = "requested"  # a pull waits for enough steps, or for the version that it names
@@ -40,7 +40,7 @@ TRANSITIONS = {
 
 
 class Work(NamedTuple):
-    """A learner's unmerged steps and tokens on a fragment, up to a moment of its training time."""
+    """A learner's unmerged steps and tokens on a fragment, up to `until_s` of training time."""
 
     steps: int
     tokens: int
@@ -49,7 +49,7 @@ class Work(NamedTuple):
 
 @dataclass
 class PendingAnswer:
-    """An answer that has yet to be sent; it has `weights` once its turn has copied them."""
+    """A learner's unsent reply to a syncer's pull; `weights` is set once they are copied."""
 
     pull: Pull
     message: Answer
@@ -57,7 +57,7 @@ class PendingAnswer:
 
 
 class PendingUpdate(NamedTuple):
-    """An update that is in the anchor, and has yet to reach the parameters."""
+    """A decoded update that is in the learner's global weights, but not yet in its model."""
 
     version: int
     write: Write
@@ -67,10 +67,10 @@ class PendingUpdate(NamedTuple):
 
 @dataclass(eq=False)
 class FragmentRecord:
-    """A learner's knowledge of one fragment's merges.
+    """A learner's record of the merge in progress for one fragment (a part of the parameters).
 
     Args:
-        answered_at: the own step of the answer whose update has not come yet; else -1.
+        answered_at: the local step of the answer whose update is awaited; else -1.
         update_step: the global step of the newest update.
         first_pull_step: the global step of the first pull since the learner joined; -1: none.
         pull: the newest pull, until its answer begins or its merge is over.
@@ -98,7 +98,7 @@ class FragmentRecord:
 
     @property
     def is_busy(self) -> bool:
-        """Return whether the learner works on the fragment, so that pulls and updates must wait."""
+        """True while the fragment is being copied or updated, so that new messages must wait."""
         return self.state in (State.COPYING, State.APPLYING)
 
     def enter(self, state: State) -> None:
@@ -108,7 +108,7 @@ class FragmentRecord:
         self.state = state
 
     def release(self) -> None:
-        """Enter the state of what the fragment waits for now."""
+        """Enter the waiting state that fits: needs weights, requested, sent or training."""
         if (state := self._waiting_state()) is not self.state:
             self.enter(state)
 
@@ -120,7 +120,10 @@ class FragmentRecord:
         return State.TRAINING if self.sent is None else State.SENT
 
     def end_merge(self, carried_steps: int) -> None:
-        """Forget what an applied update has outdated, such as a pull whose merge is over."""
+        """Reset the record after an update is applied, and drop a pull whose merge is over.
+
+        `carried_steps` is the number of local steps that remain unmerged.
+        """
         self.carried_steps, self.needs_weights = carried_steps, False
         self.sent = self.update = None
         if self.pull is not None and self.pull.step <= self.update_step:

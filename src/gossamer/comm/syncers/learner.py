@@ -1,4 +1,9 @@
-"""Under either rule a learner must count each step once, as it answers pulls and takes updates."""
+"""A learner must count each training step once, however its messages are delayed or lost.
+
+A learner is a worker of Decoupled DiLoCo. A server, the syncer, pulls fragments (parts of the
+parameters) from it and sends back merged updates. This module has the checkpoint, the counters and
+the message handling that `DefaultLearner` and `PaperLearner` share.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,7 @@ from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import gather, scatter
 from gossamer.training.replica import TrainReport
 
-SENT = "sent."  # in `residuals`, which no donor hands on: an answer's weights, or its payload
+SENT = "sent."  # key prefix of sent weights or payloads in `residuals`, which joiners never get
 _STEPS_KEPT = 9  # a step's time is their median, so that a single interruption does not count
 
 Take = Callable[[Fragment, Update], Awaitable[None]]
@@ -47,19 +52,19 @@ Take = Callable[[Fragment, Update], Awaitable[None]]
 
 @dataclass(kw_only=True)
 class LearnerState(MethodState):
-    """A learner's checkpoint.
+    """The checkpointed state of a learner, a worker whose parameters a syncer process merges.
 
     Args:
-        anchor: the weights that it has last received [P].
-        steps, tokens: done on each fragment, and in no update that was received.
-        versions: the version of the fragment as received: the global step of its last merge.
-        pulled, heard, asked, owed, sent, carried, lacking: the `records` at the last boundary.
-        step_times: seconds of the last steps.
-        step: own steps so far, and those for whose time it has waited for a last merge.
-        owner: whose counters these are; another worker's after a donation.
-        trained: tokens of all learners together, as last received, where the run ends by them.
+        anchor: the global weights as last received from the syncers [P].
+        steps, tokens: for each fragment of the model, the work that no received update includes.
+        versions: for each fragment, the global step of the last merge that was received.
+        pulled, heard, asked, owed, sent, carried, lacking: the `records` at the last round's end.
+        step_times: the durations of the most recent steps, in seconds.
+        step: local steps so far; time spent waiting for the last merge also counts as steps.
+        owner: the worker that the counters belong to; another worker after a state transfer.
+        trained: tokens of all learners together, as last received, if a token budget ends the run.
         told: see `SharedRounds`.
-        train_s: seconds of all own steps so far.
+        train_s: the total duration of the local steps, in seconds.
         settled_s: for each fragment, the part of `train_s` that was merged or discarded.
         stale_steps: steps until its buffers count in a final model, after overwritten work.
         speedup_percent: `Replica.speedup` in the newest pull; 0 before the first.
@@ -96,7 +101,7 @@ class LearnerState(MethodState):
     highest_rate: float = field(default=0.0, metadata=OPTIONAL)
 
     def records(self) -> Iterator[FragmentRecord]:
-        """Yield the fragments' records as `store` has left them."""
+        """Yield each fragment's `FragmentRecord`, rebuilt from the checkpoint's fields."""
         for p in range(len(self.versions)):
             name, pull = str(p), None
             if name in self.owed:
@@ -115,7 +120,7 @@ class LearnerState(MethodState):
             )
 
     def store(self, records: list[FragmentRecord]) -> None:
-        """Write the fragments' records to the checkpoint's keys."""
+        """Write each fragment's merge status to this state's fields, for the next checkpoint."""
         self.owed, self.sent, self.carried, self.lacking = {}, {}, {}, {}
         for p, record in enumerate(records):
             self.pulled[p], self.heard[p] = record.answered_at, record.update_step
@@ -131,7 +136,9 @@ class LearnerState(MethodState):
 
 
 class Learner(ABC):
-    """A learner's rounds, counters and messages, under either rule.
+    """The base class of workers that train and exchange model fragments with syncer processes.
+
+    It has the loop over rounds, the counters of unmerged work and the message handling.
 
     Attributes:
         lock: held while vectors and their counters are changed or read, as `ctx.compute` may wait.
@@ -158,7 +165,7 @@ class Learner(ABC):
             for p in state.sent:
                 state.residuals.pop(SENT + p, None)
             state.owed, state.sent, state.carried, state.lacking = {}, {}, {}, {}
-        if state.owner != ctx.worker:  # a donor's state: the donor reports that work
+        if state.owner != ctx.worker:  # state copied from another worker, which reports that work
             state.owner = ctx.worker
             state.steps.zero_()
             state.tokens.zero_()
@@ -174,17 +181,17 @@ class Learner(ABC):
 
     @abstractmethod
     async def train(self, round_index: int) -> None:
-        """Do a round's steps, and meanwhile answer pulls and apply updates."""
+        """Train for one round, while answering the syncers and applying their updates."""
 
     @abstractmethod
     async def receive(self) -> None:
-        """Apply the updates that have come and are due, between steps."""
+        """Apply the syncers' updates that have arrived and are due; call this between steps."""
 
     async def run(self) -> None:
-        """Do all rounds."""
+        """Train for all rounds, and record how many tokens remain unmerged at the end."""
         ctx = self.ctx
-        kept = "lost"  # what becomes of tokens that no merge has had
-        is_in_round = False  # at a boundary a learner is saved, and may resume with its work
+        unmerged_outcome = "lost"  # names the metric of the tokens that were never merged
+        is_in_round = False  # between rounds the learner is saved, so its work is not lost
         if not ctx.continues:
             await self.receive()  # updates may have been merged during the state transfer
             self.state.store(self.records)
@@ -198,11 +205,11 @@ class Learner(ABC):
                 is_in_round = False
             self.length.check()
             self._check_merges()
-            kept = "pending"  # they reach the final model from this replica
+            unmerged_outcome = "pending"  # they reach the final model from this replica
         finally:
             if is_in_round:
                 self._discard_unmerged()
-            ctx.record(f"{kept}_tokens", float(self.state.tokens.sum()))
+            ctx.record(f"{unmerged_outcome}_tokens", float(self.state.tokens.sum()))
 
     def _add_step_time(self, seconds: float) -> None:
         self.state.step_times = [*self.state.step_times, seconds][-_STEPS_KEPT:]
@@ -215,7 +222,10 @@ class Learner(ABC):
             send(self.ctx, syncer, report)
 
     def _show_speedup(self) -> None:
-        """Give the replica the newest speedup; between steps, so that a replay has the same."""
+        """Pass the syncer's newest speed-up to the replica, for learning-rate scaling.
+
+        Call this only between steps, so that a replay scales the same steps.
+        """
         if self.rule.tells_speedup:
             self.ctx.replica.speedup = max(1.0, self.state.speedup_percent / 100)
 
@@ -234,7 +244,7 @@ class Learner(ABC):
         return syncers if self.rule.beside else (syncers[part.index % len(syncers)],)
 
     def _check_merges(self) -> None:
-        """After the last round: mark the result as failed if merges ceased, or never began."""
+        """After the last round, mark the result as failed if merges stopped or never began."""
         has_merge = bool((self.state.versions > 0).any())
         third = self.ctx.num_rounds * self.rule.schedule.period // 3
         harmless = min(APART_STEPS, third) if self.rule.due_steps is None else 0
@@ -242,7 +252,7 @@ class Learner(ABC):
             self.merges.check(syncers, has_merge=has_merge, harmless_steps=harmless)
 
     def _discard_unmerged(self) -> None:
-        """Record the work that is lost with this learner: all that it has not sent."""
+        """Record the training time that is lost as this learner fails: all work not yet sent."""
         state = self.state
         for part, settled_s in zip(self.fragments, state.settled_s, strict=True):
             sent = self.records[part.index].sent
@@ -254,7 +264,7 @@ class Learner(ABC):
     # ---------------------------------------------------------------------------------------- pulls
 
     def _accept(self, request: Pull | PaperPull | RestoreRequest) -> bool:
-        """Return whether a request is for a fragment that exists, and take a pull's speed-up."""
+        """Return whether a syncer's request names a valid fragment; store its speed-up, if any."""
         p = request.part if isinstance(request, Pull) else request.fragment
         if p >= len(self.fragments):
             reject(self.ctx, request.sender, f"it asks for fragment {p} of {len(self.fragments)}")
@@ -264,7 +274,10 @@ class Learner(ABC):
         return True
 
     def _new_answer(self, p: int, step: int) -> Answer:
-        """Return the answer to a global step's pull, without payload; fragment p is read now."""
+        """Return the reply, still without payload, to the pull of fragment `p` at global `step`.
+
+        The fragment's record is updated to say that its weights are read at the current local step.
+        """
         state, record = self.state, self.records[p]
         record.answered_at = state.step
         # The steps of a syncer that is back from an old checkpoint begin there.
@@ -278,7 +291,7 @@ class Learner(ABC):
         return Work(int(self.state.steps[p]), int(self.state.tokens[p]), self.state.train_s)
 
     def _send_answer(self, syncer: int, answer: Answer, payload: Tensor) -> None:
-        """Send a `_new_answer` to a syncer, through the syncer at this site if there is one."""
+        """Send `answer` with `payload` to a syncer, relayed by this site's syncer if it has one."""
         home = in_charge(self.ctx, self.ctx.worker) if self.rule.beside else syncer
         answer = replace(answer, payload=payload)
         if home == syncer:
@@ -287,7 +300,10 @@ class Learner(ABC):
             send(self.ctx, home, AnswerToRelay(**vars(answer), puller=syncer))
 
     async def _payload_of(self, part: Fragment, values: Tensor) -> Tensor:
-        """Return the payload of an `Answer` with a fragment's copy, which stays as it is."""
+        """Return the payload that sends a fragment's weights, `values`, which are not modified.
+
+        Without a codec it is `values` itself; otherwise the encoded global weights minus `values`.
+        """
         encoding = self.ctx.encoding
 
         def encoded() -> Tensor:
@@ -312,7 +328,7 @@ class Learner(ABC):
     # -------------------------------------------------------------------------------------- updates
 
     async def _receive_updates(self, take: Take, *, waits: bool) -> None:
-        """Read the updates that are due, and ask for the weights of unusable ones."""
+        """Pass the due updates to `take`, and request full weights in place of unusable ones."""
         syncers = self._senders()
         await self._read_updates(syncers, take)
         if sends_steps(self.ctx):
@@ -324,14 +340,14 @@ class Learner(ABC):
         return [self._syncers_of(part)[0] if home is None else home for part in self.fragments]
 
     async def _read_updates(self, syncers: list[int], take: Take) -> None:
-        """Check and decode the updates that are due, and `take` each."""
+        """Validate and decode the syncers' updates that are due, and call `take` with each."""
         for syncer, kind, p in self._arrived(syncers):
             if kind in UPDATES and syncer in syncers[p : p + 1] and not self._is_early(p):
                 await self._read_update(syncer, kind, self.fragments[p], take)
 
     def _arrived(self, syncers: list[int]) -> list[tuple[int, str, int]]:
-        """Return sender, kind and part of the messages to look at, in their order."""
-        # Sorted, a fragment's exact values come before the step that may follow from them.
+        """Return (sender, kind, part) of each unread message, in the order for processing."""
+        # Sorting puts a fragment's exact weights before an encoded step that may build on them.
         return sorted(self.ctx.arrived())
 
     async def _read_update(self, syncer: int, kind: str, part: Fragment, take: Take) -> None:
@@ -339,21 +355,24 @@ class Learner(ABC):
             await take(part, update)
 
     def _merged_tokens(self, update: Update) -> int:
-        """Return this learner's tokens that an update has, and the one before it had not."""
+        """Return how many of this learner's tokens `update` includes for the first time."""
         # What was merged before the first pull came from an earlier process of this learner.
         is_mine = 0 <= self.records[update.part].first_pull_step <= update.merged_in
         is_new = update.merged_in > int(self.state.versions[update.part])
         return update.merged_tokens if is_mine and is_new else 0
 
     def _write_anchor(self, part: Fragment, values: Tensor) -> Tensor:
-        """Write an update to the anchor, and return its values."""
+        """Store `values` in the learner's copy of a fragment's global weights; return them."""
         anchor = self.state.anchor
         scatter(anchor, part.slices, values)
         # In a site each value is on its own rank now.
         return gather(anchor, part.slices) if isinstance(anchor, ShardedTensor) else values
 
     def _settle(self, part: Fragment, merged: int, replaced: Work) -> None:
-        """Take the work that an update has replaced off the counters; `merged` tokens are in it."""
+        """Subtract the work that an update has `replaced` from a fragment's unmerged counters.
+
+        The update includes `merged` of those tokens; the rest is recorded as discarded.
+        """
         state, p = self.state, part.index
         steps, tokens, until_s = replaced
         # Below zero where an update came between answer and merge: those counted as discarded.
@@ -374,4 +393,4 @@ class Learner(ABC):
 
     @abstractmethod
     def _is_early(self, p: int) -> bool:
-        """Return whether fragment p's update has to stay in the letterbox for now."""
+        """Return whether a received update of fragment `p` must stay unread for now."""

@@ -1,14 +1,13 @@
-"""Letters: messages that no receiver waits for, and of which only the newest counts.
+"""Ordinary messages expire with their round, but learners and syncers share no rounds.
 
-Ordinary messages expire with their round, so syncers and learners use letters. Rules that both
-runtimes keep (`gossamer.testing` has the checks):
+So they use *letters*: best-effort messages that nobody waits for, and of which only the newest
+counts. Both runtimes keep these rules (`gossamer.testing` has the checks):
 
-- A letter is known by (sender, kind, part) and has a step number. Of each the receiver keeps the
-  newest that has come and not been taken. It is taken once; what is as old or older never comes
-  after it.
-- A newer one replaces an older one whose bytes have not all left, so that a slow link does not
-  carry outdated letters. One that has left arrives. So letters arrive even where they are sent more
-  often than the latency is long.
+- A letter has a key, (sender, kind, part), and a step number. For each key the receiver keeps the
+  newest unread letter. A letter is read once, and none with an equal or lower step follows it.
+- A newer letter replaces an older one that is not completely sent, so that a slow link does not
+  carry outdated letters. A completely sent letter is never replaced in transit. So letters arrive
+  even if the interval between them is shorter than the latency.
 - Letters belong to no round: none is refused as late, none shows that its sender is in a later
   round, and nobody waits for one to be delivered.
 - The loss of a letter is not reported, nor that of `PAYLOAD` traffic with NaN or infinity. A
@@ -42,7 +41,7 @@ _DOUBLINGS_MAX = 10
 
 
 def next_doublings(doublings: int, answered_s: float | None, deadline_s: float) -> int:
-    """Return how often the deadline is doubled in the next wait for a connected peer.
+    """Return the backoff exponent: how often to double the timeout in the next wait for a peer.
 
     Args:
         doublings: the number of doublings in the wait that has ended.
@@ -50,7 +49,7 @@ def next_doublings(doublings: int, answered_s: float | None, deadline_s: float) 
     """
     if answered_s is None:
         return min(doublings + 1, _DOUBLINGS_MAX)
-    # As few as leave twice the time of this answer: the link may have been down before.
+    # Shrink the timeout towards twice this answer's time: the link may have been down before.
     while doublings and 2 * answered_s <= deadline_s * 2 ** (doublings - 1):
         doublings -= 1
     return doublings
@@ -58,13 +57,13 @@ def next_doublings(doublings: int, answered_s: float | None, deadline_s: float) 
 
 @dataclass(frozen=True, slots=True)
 class Letter:
-    """A received letter.
+    """A received best-effort message, which a newer one of the same sender and kind supersedes.
 
     Args:
         src: the sender's peer id.
         step: larger ones are newer.
         note: the header, whose numbers `gossamer.comm.syncers.messages` names.
-        payload: the receiver's own.
+        payload: a tensor that the receiver owns.
         process_id: the id of its sender's process; empty in the simulator.
     """
 
@@ -81,7 +80,7 @@ class Letter:
 
 
 class Mail(Protocol):
-    """The interface through which a worker or syncer sends and receives letters."""
+    """The interface for letters: best-effort messages, of which a newer replaces an older."""
 
     def post(
         self,
@@ -95,39 +94,44 @@ class Mail(Protocol):
         traffic: Traffic = PAYLOAD,
         exact: bool = False,
     ) -> None:
-        """Send a letter; see `Letter`, `Outgoing` and `traffic_of`."""
+        """Start sending a best-effort message to peer `dst`, with the header `note`.
+
+        It replaces an unsent one of the same `kind` and `part`. See `Letter`, `Outgoing` and
+        `traffic_of`.
+        """
         tag = Tag(kind, 0, step=step, part=part)
         note = tuple(note)  # without the names of its numbers, as it is received and traced
         self.dispatch_letter(Outgoing(dst, tag, payload, traffic_of(traffic, exact=exact), note))
 
     @abstractmethod
     def dispatch_letter(self, letter: Outgoing) -> None:
-        """Start sending a letter; callers use `post`."""
+        """Hand a best-effort message to the transport; runtimes implement this for `post`."""
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
-        """Take the newest letter, if one has come; does not wait."""
+        """Remove and return the newest message of this sender, kind and part; None if none came."""
 
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
-        """Return sender, kind and part of each letter that has come and was not taken."""
+        """Return (sender, kind, part) of each message that has been received but not yet read."""
 
     def arriving(self) -> tuple[tuple[int, str, int], ...]:
-        """Return sender, kind and part of each letter whose bytes are on their way; sorted."""
+        """Return (sender, kind, part) of each incoming message that is still in transit; sorted."""
         return ()
 
     def newest_step(self, key: tuple[int, str, int]) -> int:
-        """Return the step of the newest letter of a sender, kind and part that has come, or -1."""
+        """Return the step of the newest received message for (sender, kind, part), or -1."""
         return -1
 
     async def mail(self, seen: int, timeout: float | None = None) -> int:
-        """Wait at most `timeout` seconds until the count of news exceeds `seen`; return the count.
+        """Wait until the count of mailbox events exceeds `seen`, or for `timeout` seconds.
 
-        News are letters, and workers that come or go. The first call passes 0.
+        Return the count. Events are received messages, and workers that join or leave. The first
+        call passes 0.
         """
 
 
 @runtime_checkable
 class LetterContext(Context, Mail, Protocol):
-    """A context with letters, for runs that have syncers in addition to workers."""
+    """A method's interface to the runtime in runs with syncers, with best-effort messaging."""
 
     @property
     def syncers(self) -> tuple[int, ...]:
@@ -135,28 +139,33 @@ class LetterContext(Context, Mail, Protocol):
 
     @property
     def continues(self) -> bool:
-        """Return whether the run resumes at the very moment at which the state was saved.
+        """True if the run resumes exactly where its state was saved, with no message lost.
 
-        Then what the state says of letters still holds. Else this is the first process with its
-        peer id, or another one has died, and what that one had sent or received may be lost.
+        The saved state about messages is then still valid. Otherwise this is the first process with
+        its peer id, or an earlier one has died, whose sent and received messages may be lost.
         """
 
     def ends_at(self, boundary: int) -> bool:
-        """Return whether this worker ends after so many rounds: with the run, or gracefully."""
+        """Return whether this worker exits after `boundary` rounds: at the run's end, or a stop."""
 
     async def take_turn(self, turn: Turn) -> None:
-        """Train as `train(..., in_parts=True)` does; ask `is_suspect` of the turn's copies."""
+        """Apply the parameter writes of `turn`, copy its slices, and train up to its step limit.
+
+        Training is as in `train(..., in_parts=True)`. Check each copy with `is_suspect` before
+        sending it.
+        """
 
     def overhead_s(self) -> float:
         """Return a running total of the time that communication takes from training, or 0."""
 
     async def copy_parameters(self, slices: Sequence[slice], out: Tensor | None) -> Tensor:
-        """Return a copy of slices of the parameters, between trainings; ask `is_suspect` of it."""
+        """Copy slices of the parameters while no step runs; check the copy with `is_suspect`."""
 
     async def is_suspect(self, slices: Sequence[slice], values: Tensor) -> bool:
-        """Return whether such a copy must not be sent; training may go on meanwhile.
+        """Return whether copied parameters are not finite or may be an outlier, so unfit to send.
 
-        It is not finite, or may be an outlier. `refresh_parameters` then decides.
+        Training may continue during the check. After True, `refresh_parameters` decides whether the
+        parameters are restored.
         """
 
     def warn_once(self, topic: str, message: str) -> None:
@@ -166,20 +175,23 @@ class LetterContext(Context, Mail, Protocol):
         """Mark this worker's result as failed: it is written, and the run ends with this error."""
 
     def warn_of(self, src: int, error: PayloadCorrupt) -> None:
-        """Warn the user that a letter was invalid; once for each sender."""
+        """Warn the user that peer `src` has sent an invalid message; once for each sender."""
 
     def connected(self) -> tuple[int, ...]:
-        """Workers that are there now, as far as is known; sorted."""
+        """Return the sorted ids of the workers that are currently known to be connected."""
 
     def present_syncers(self) -> tuple[int, ...]:
-        """Syncers that are there now, as far as is known; sorted."""
+        """Return the sorted ids of the syncers that are currently known to be connected."""
 
     def joining(self) -> tuple[int, ...]:
-        """Workers that a donor's state is on its way to; they keep the letters that come."""
+        """Return the joining workers that are still receiving their initial state from a peer.
+
+        They keep the messages that arrive in the meantime.
+        """
 
 
 def with_letters(ctx: Context) -> LetterContext:
-    """Return `ctx` as a `LetterContext`. Raises `ConfigError` if its runtime has no letters."""
+    """Return `ctx` as a `LetterContext`; raises `ConfigError` if it cannot message syncers."""
     if not isinstance(ctx, LetterContext):
         raise ConfigError("methods with a syncer need a runtime that has letters")
     return ctx

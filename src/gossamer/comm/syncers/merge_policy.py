@@ -1,8 +1,11 @@
 """A merge should have every learner's work, but no slow or dead learner may hold the others up.
 
-`MergePolicy` decides when the default rule pulls a fragment, and when it stops waiting for answers.
-It has no clock and no network: `overlap` gives it events, and carries out its actions. Time is
-counted in global steps, which follow the fastest learner, so a pause of all makes nobody late.
+A syncer (the server) merges a fragment (a part of the parameters) by sending the learners (the
+workers) a request, the *pull*, and averaging their answers. `MergePolicy` decides when the default
+method opens a pull, and when it closes the pull, which ends the wait for answers.
+
+The policy has no clock and no network: `overlap` gives it events, and carries out its actions. Time
+is counted in global steps, which follow the fastest learner, so a pause of all makes nobody late.
 
 - A fragment is pulled when it is due and its last merge is done, even if others are under way. So
   neither latency nor a large fragment delays the rest, and overloaded links make merges rarer.
@@ -34,27 +37,28 @@ from gossamer.comm.syncers.rule import MergeRule
 from gossamer.mixing.schedule import Schedule
 
 OPEN_SHARE = 1 / 3  # of a syncer's values: enough for a merge in every third step
-_SMALL_BYTES = 2**29  # that open pulls may take in any process, however small the model
+_SMALL_BYTES = 2**29  # memory that open pulls may always use, however small the model
 _WINDOW_LEAST = 2  # one answer travels while the next pull waits for a step's end
 _TRANSFER_STEPS = 0.25  # on average, in ages that are rounded down to whole steps
-_ROUNDS_MOVING = 2  # for which an answer that has begun is awaited
-_ROUNDS_MOVING_MAX = 4  # the same, where earlier answers took long
-_ROUNDS_SILENT = 0.5  # for which a report, or the beginning of an answer, is awaited
+_ROUNDS_MOVING = 2  # timeout in rounds for an answer that has begun to arrive
+_ROUNDS_MOVING_MAX = 4  # that timeout's limit, if earlier answers were slow
+_ROUNDS_SILENT = 0.5  # timeout in rounds for a report, or for an answer to begin
 _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
-_OVERDUE_RATIO = 2  # to the usual steps in a merge
-_STRAGGLER_MISSES = 2  # one may be a lost message
-_UPDATE_EVERY_MAX = 16  # merges
+_OVERDUE_RATIO = 2  # a merge with over this many times the usual steps is overdue
+_STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
+_UPDATE_EVERY_MAX = 16  # a straggler is included at least once in this many merges
 
 
 def open_values_max(
     num_values: float, num_learners: int, width: float, *, is_former: bool = False
 ) -> float:
-    """Return how many of a syncer's values fit in open pulls, beyond those of one fragment.
+    """Return how many parameters a syncer may request at once, besides one fragment's.
 
-    The syncer holds all answers, of `width` bytes for each value, in at most half the memory of
-    its weights. Each learner holds a copy in fp32. A run from before 0.7.0 (`is_former`) keeps the
-    bound for which its machines and links were chosen.
+    The limit bounds the memory of the outstanding requests (pulls). The syncer holds all answers,
+    of `width` bytes for each value, in at most half the memory of its weights. Each learner holds
+    a copy in fp32. A run from before 0.7.0 (`is_former`) keeps the bound for which its machines and
+    links were chosen.
     """
     if is_former:
         return _SMALL_BYTES / 4 / num_learners
@@ -63,13 +67,13 @@ def open_values_max(
 
 
 class Tick(NamedTuple):
-    """Event: all reports and requests so far were handled, so the global step may advance."""
+    """Event: all received reports and requests are handled, so the global step may advance."""
 
     fragments: Container[int]  # that this syncer is in charge of
 
 
 class AnswersSeen(NamedTuple):
-    """Event: the answers of these learners to an open pull have begun to arrive, or arrived."""
+    """Event: lists the learners whose answers to a fragment's pull are in transit or complete."""
 
     fragment: int
     begun: Container[int]
@@ -78,7 +82,7 @@ class AnswersSeen(NamedTuple):
 
 
 class AnswersRead(NamedTuple):
-    """Event: the syncer has carried out a `ClosePull`."""
+    """Event: the syncer has stopped waiting for a fragment, and has read the learners' answers."""
 
     fragment: int
     steps: Mapping[int, int]  # in each valid answer, by learner
@@ -86,7 +90,7 @@ class AnswersRead(NamedTuple):
 
 
 class LateAnswer(NamedTuple):
-    """Event: a learner has answered the pull of `step` after it was closed."""
+    """Event: a learner has sent a fragment after the merge of `step` had stopped waiting for it."""
 
     fragment: int
     learner: int
@@ -94,13 +98,16 @@ class LateAnswer(NamedTuple):
 
 
 class Merged(NamedTuple):
-    """Event: the last merge was at `step`, which is ahead after a restart or a takeover."""
+    """Event: the syncer's latest merge was at global `step`.
+
+    After a restart, or a takeover from another syncer, that may be ahead of the policy's own count.
+    """
 
     step: int
 
 
 class Reason(StrEnum):
-    """Why a pull is closed without a learner's answer."""
+    """The reason why a merge goes ahead without one learner's answer."""
 
     LEFT = "has left the run"
     SILENT = "has stopped reporting"
@@ -110,7 +117,7 @@ class Reason(StrEnum):
 
 
 class OpenPull(NamedTuple):
-    """Action: send these learners a `Pull`."""
+    """Action: the syncer must request a fragment from these learners, with a `Pull` message."""
 
     fragment: int
     step: int
@@ -119,7 +126,7 @@ class OpenPull(NamedTuple):
 
 
 class ClosePull(NamedTuple):
-    """Action: wait no longer, and read these learners' answers to the pull of `step`."""
+    """Action: stop waiting for a fragment, and read the learners' answers to the pull of `step`."""
 
     fragment: int
     step: int
@@ -128,7 +135,7 @@ class ClosePull(NamedTuple):
 
     @property
     def reason(self) -> str:
-        """Why the wait has ended, in words for the log."""
+        """A log text that names the learners missing from the merge, and why each is missing."""
         reasons = (f"worker {learner} {why}" for learner, why in sorted(self.missing.items()))
         return "; ".join(reasons) or "all workers have answered"
 
@@ -144,7 +151,7 @@ Event = (
     | LateAnswer
     | Merged
 )
-Action = OpenPull | ClosePull | Occasion  # the last: merge the answers that were read, in this way
+Action = OpenPull | ClosePull | Occasion  # an `Occasion` says how to merge the answers just read
 
 
 class _Pace(NamedTuple):
@@ -156,7 +163,9 @@ class _Pace(NamedTuple):
 
 @dataclass
 class _Exchange:
-    """The pulls of one fragment; all times are in global steps.
+    """The status and timing history of a syncer's pulls (requests) of one fragment.
+
+    All times are in global steps.
 
     Args:
         pulled: when the open pull was sent; None if there is none.
@@ -169,7 +178,7 @@ class _Exchange:
         usual_delay: the steps for which all learners may hold their answers back after so long a
             merge.
         timeouts: pulls in a row that fewer than half have answered.
-        misses: merges in a row that each learner has missed, by its number as JSON has it.
+        misses: merges in a row that each learner has missed, keyed by its index as a string.
         is_last: a learner has asked for the next merge as its last.
         usual_steps: the most steps of a learner in the previous merge, unless that was overdue.
         answered: when the newest pull was sent that any learner has answered.
@@ -202,7 +211,10 @@ class _Exchange:
 
 
 class MergePolicy:
-    """The state machine that opens and closes one syncer's pulls.
+    """The state machine that decides when a syncer requests fragments, and when it stops waiting.
+
+    `handle` takes events, such as the learners' progress reports, and returns actions. It does no
+    I/O.
 
     Args:
         sizes: the number of values in each fragment.
@@ -233,13 +245,13 @@ class MergePolicy:
         self._reached: dict[int, int] = dict(saved.get("reached", ()))
         # Until then pulls wait for the learners that have yet to report for the first time.
         self._early_until: float | None = saved.get("early_until")
-        self._gap_ended: int = saved.get("gap_ended", 0)  # a time without anybody's reports
+        self._gap_ended: int = saved.get("gap_ended", 0)  # end of the last gap in all reports
         self._due: list[int] = list(saved.get("due", ()))  # fragments, the longest due first
         self._is_requested = False  # a last merge has fallen due since the last `Tick`
         self._exchanges = [_Exchange(**e) for e in saved.get("exchanges", [{}] * len(sizes))]
 
     def saved(self) -> dict[str, Any]:
-        """Return the state as plain values, but for the keys that `Reports.saved` has."""
+        """Return the policy's state for a checkpoint, except the keys that `Reports.saved` has."""
         return {
             "now": self._now,
             "window": self._window,
@@ -282,20 +294,23 @@ class MergePolicy:
         return []
 
     def open_fragments(self) -> dict[int, int]:
-        """Return the global step of each fragment's open pull, the oldest first."""
+        """Map each fragment whose answers are awaited to its pull's global step, oldest first."""
         pulls = [(e.pulled, p) for p, e in enumerate(self._exchanges) if e.pulled is not None]
         return {p: step for step, p in sorted(pulls)}
 
     def learners(self) -> list[int]:
-        """Return the learners that have reported since they joined."""
+        """Return the learners that have sent a progress report since they joined, sorted."""
         return sorted(self._reached)
 
     def reporting(self) -> list[int]:
-        """Return the learners whose reports keep coming."""
+        """Return the learners whose latest progress report is recent enough to count as alive."""
         return [learner for learner in self._reached if self._is_reporting(learner)]
 
     def skips(self, learner: int, fragment: int) -> bool:
-        """Return whether a straggler is left out of a fragment's next update and pull."""
+        """Return whether a slow learner is left out of a fragment's next update and pull.
+
+        After missed merges it is included with exponential backoff, and at least every 16th time.
+        """
         misses = self._exchanges[fragment].missed(learner)
         return misses.bit_count() > 1 and misses % _UPDATE_EVERY_MAX != 0
 
@@ -316,7 +331,7 @@ class MergePolicy:
         learner = report.sender
         if learner in self._reached:
             reached = self._reached[learner] + max(1, report.step - self._steps[learner])
-            # Slower learners are drawn along, to set the pace when the fastest has gone.
+            # Keep slower learners near the global step, so they advance it if the fastest leaves.
             self._reached[learner] = max(reached, self._now - _JITTER_STEPS)
         else:
             self._reached[learner] = max(report.step, self._now)
@@ -339,7 +354,7 @@ class MergePolicy:
             ]
 
     def _pace_of_all(self) -> _Pace:
-        """Return the learners' longest interval, furthest progress and lowest limits."""
+        """Combine the learners' reports: longest merge interval, most progress, lowest limits."""
         paces = [self._paces[m] for m in self._reached if m in self._paces]
         interval = max((pace.interval for pace in paces), default=0) or self._round_steps
         progress = max((pace.progress for pace in paces), default=0)
@@ -348,7 +363,7 @@ class MergePolicy:
         return _Pace(interval, progress, min(rates, default=None), min(gains, default=None))
 
     def _jitter(self, learner: int | None = None) -> float:
-        """Return the global steps by which a healthy learner may be late without a cause."""
+        """Return the delay, in global steps, that is tolerated as a healthy learner's jitter."""
         fastest_s = max(1e-6, min((self._step_s[m] for m in self._reached), default=_JITTER_S))
         slowness = 1.0 if learner is None else self._step_s[learner] / fastest_s
         steps = _JITTER_STEPS * slowness
@@ -365,11 +380,11 @@ class MergePolicy:
     # -------------------------------------------------------------------------------- opening pulls
 
     def _awaits_first_reports(self) -> bool:
-        """Return whether this syncer has just started, and has heard only the nearest learners."""
+        """Return whether a newly started syncer still waits for some learners' first reports."""
         if self._early_until is None:
             self._early_until = _ROUNDS_SILENT * self._round_steps
             if self._now > max(self._early_until, _JITTER_STEPS):
-                # The run is under way: who is not asked loses all work since the last merge.
+                # In mid-run, wait longer: a learner left out loses its work since the last merge.
                 self._early_until = self._now + self._round_steps + self._jitter()
         return self._now <= self._early_until and len(self._reached) < len(self._connected)
 
@@ -382,33 +397,38 @@ class MergePolicy:
             exchange = self._exchanges[p]
             exchange.pulled, exchange.answers, exchange.half_took = self._now, 0, None
             exchange.asked = tuple(m for m in self.learners() if not self.skips(m, p))
-            # Or a learner whose update alone was late would hold its answer back beyond the merge.
+            # Without a limit, a learner with a late update would delay its answer past the merge.
             delay_max = self._round_steps // 4 + exchange.usual_delay
             pulls.append(OpenPull(p, self._now, exchange.asked, delay_max))
         return pulls
 
     def _has_room_for(self, fragment: int, fragments: Container[int]) -> bool:
-        """Return whether memory and links allow one more open pull."""
+        """Return whether memory and bandwidth allow requesting `fragment` beside those pending."""
         pulled = self.open_fragments()
         open_sizes = [self._sizes[p] for p in pulled]
         sizes = [*open_sizes, self._sizes[fragment]]
         total = sum(size for p, size in enumerate(self._sizes) if p in fragments)
         is_former = self._rule.is_former or not self._rules.paces_pulls
-        most = open_values_max(total, len(self._reached), self._precise_width, is_former=is_former)
-        if sum(sizes) - max(sizes) > most:
+        values_max = open_values_max(
+            total, len(self._reached), self._precise_width, is_former=is_former
+        )
+        if sum(sizes) - max(sizes) > values_max:
             return False
         if not self._rule.is_frequent:
             return True
         # Answers that begin together also end together, which would leave the link idle.
-        together = sum(step == self._now for step in pulled.values())
-        if self._rules.paces_pulls and max(len(pulled), 2 * together) >= self._window:
+        opened_now = sum(step == self._now for step in pulled.values())
+        if self._rules.paces_pulls and max(len(pulled), 2 * opened_now) >= self._window:
             return False
         # Answers should go up while updates go down. Fragments that are always due would else
         # travel together, in one direction at a time, and the small would crowd out the large.
         return sum(open_sizes) <= OPEN_SHARE * total
 
     def _adapt_window(self, read: AnswersRead) -> None:
-        """Widen the window by up to half a pull after quick answers; narrow it after slow ones."""
+        """Adapt the limit on concurrent pulls: raise it after fast answers, lower it after slow.
+
+        Each merge changes the limit by at most half a pull.
+        """
         if step_s := [max(1e-6, self._step_s[m]) for m in read.steps]:
             # A pull waits for the end of the slowest learner's step, even on the fastest link.
             target = (max(step_s) + _JITTER_S) / min(step_s) + _TRANSFER_STEPS
@@ -419,20 +439,20 @@ class MergePolicy:
     # -------------------------------------------------------------------------------- closing pulls
 
     def _close_if_complete(self, seen: AnswersSeen) -> list[ClosePull]:
-        """Close a pull if it has all answers that are worth waiting for."""
+        """Return a `ClosePull` if no missing answer is worth waiting for, else an empty list."""
         exchange = self._exchanges[seen.fragment]
         assert exchange.pulled is not None
         age = self._now - exchange.pulled
-        came = [m for m in exchange.asked if m in seen.arrived]
-        if len(came) > exchange.answers:
+        answered = [m for m in exchange.asked if m in seen.arrived]
+        if len(answered) > exchange.answers:
             if 2 * exchange.answers <= len(exchange.asked):
                 exchange.most_took = age
-            exchange.answers, exchange.last_took = len(came), age
-        has_quorum = len(came) >= max(1, min(self._rule.quorum, len(self._connected)))
+            exchange.answers, exchange.last_took = len(answered), age
+        has_quorum = len(answered) >= max(1, min(self._rule.quorum, len(self._connected)))
         unasked = self._reached.keys() - exchange.asked
         missing = {m: Reason.STRAGGLER for m in unasked if exchange.missed(m)}
         awaited = []
-        for learner in (m for m in exchange.asked if m not in came):
+        for learner in (m for m in exchange.asked if m not in answered):
             if not self._is_reporting(learner):
                 missing[learner] = Reason.SILENT if learner in self._connected else Reason.LEFT
             elif has_quorum and exchange.missed(learner) >= _STRAGGLER_MISSES:
@@ -441,18 +461,18 @@ class MergePolicy:
                 awaited.append(learner)
         if exchange.half_took is None and has_quorum:
             # An answer from the syncer's own site says nothing about the links.
-            far = sum(m not in seen.local for m in came)
-            exchange.half_took = age if far >= len(awaited) else None
-        to_begin, to_end = self._timeouts(exchange)
+            num_remote = sum(m not in seen.local for m in answered)
+            exchange.half_took = age if num_remote >= len(awaited) else None
+        begin_timeout, end_timeout = self._timeouts(exchange)
         for learner in awaited:
             late = age - self._jitter(learner)
-            if late <= to_begin or (late <= to_end and learner in seen.begun):
+            if late <= begin_timeout or (late <= end_timeout and learner in seen.begun):
                 return []
-            missing[learner] = Reason.NOT_BEGUN if late <= to_end else Reason.UNFINISHED
+            missing[learner] = Reason.NOT_BEGUN if late <= end_timeout else Reason.UNFINISHED
         return [ClosePull(seen.fragment, exchange.pulled, tuple(exchange.asked), missing)]
 
     def _timeouts(self, exchange: _Exchange) -> tuple[float, float]:
-        """Return the steps after a pull by which an answer has to begin, and to have arrived."""
+        """Return two timeouts, in steps since a pull: for an answer to begin, and to complete."""
         round_steps = self._round_steps
         to_begin = _ROUNDS_SILENT * round_steps + 3 * exchange.took
         if exchange.half_took is None:
@@ -468,7 +488,7 @@ class MergePolicy:
         return exchange.half_took + min(to_begin, to_end), exchange.half_took + to_end
 
     def _count_misses(self, read: AnswersRead) -> None:
-        """End a pull: record how long it took, and which learners have missed it."""
+        """Finish a fragment's pull: record its duration, and count each learner's missed merges."""
         exchange, answered = self._exchanges[read.fragment], read.steps
         assert exchange.pulled is not None
         exchange.usual_delay = max(exchange.half_took or 0, (self._now - exchange.pulled) // 2)
@@ -488,7 +508,7 @@ class MergePolicy:
                     self._mark_straggler(learner, read.fragment)
 
     def _mark_straggler(self, learner: int, fragment: int) -> None:
-        """Wait no more for a learner's fragments of about this size or larger."""
+        """Stop waiting for a slow learner on all fragments of at least half this one's size."""
         for size, exchange in zip(self._sizes, self._exchanges, strict=True):
             if 2 * size >= self._sizes[fragment]:
                 exchange.misses[str(learner)] = max(exchange.missed(learner), _STRAGGLER_MISSES)
@@ -498,13 +518,13 @@ class MergePolicy:
 
     def _occasion(self, read: AnswersRead) -> Occasion:
         exchange, steps = self._exchanges[read.fragment], max(read.steps.values(), default=0)
-        most = self._overdue_steps(exchange)
+        overdue_steps = self._overdue_steps(exchange)
         # By doubling, so that overloaded links become usual, and a second outage does not.
-        exchange.usual_steps = min(steps, most) or exchange.usual_steps
+        exchange.usual_steps = min(steps, overdue_steps) or exchange.usual_steps
         is_last, exchange.is_last = exchange.is_last, False
-        # The learners have long since gone where momentum would take answers from before a pause.
+        # Answers from before a pause get no momentum: the learners have already moved that far.
         paused = self._gap_ended - (exchange.pulled or 0) if self._rules.averages_after_pause else 0
-        is_overdue = max(steps, paused) > most
+        is_overdue = max(steps, paused) > overdue_steps
         exchange.was_special = is_overdue or is_last
         kind = MergeKind.OVERDUE if is_overdue else MergeKind.LAST if is_last else MergeKind.USUAL
         _, progress, rate_percent, gain_percent_max = self._pace_of_all()

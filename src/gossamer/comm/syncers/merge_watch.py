@@ -1,4 +1,7 @@
-"""A learner trains on when its merges stop, so the user has to be told: these classes do that."""
+"""A learner keeps training when its merges stop, so the user would not notice the failure.
+
+`Unmerged` warns during the run, and `MergeWatch` checks the result at its end.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ _ROUNDS_WITHOUT_SYNCER = 2  # one passes between two merges in any case
 
 
 class _Merge(NamedTuple):
-    """A learner's steps and time when a merge came, and the time since the one before."""
+    """A learner's step count and time at a merge's arrival, and the time since the previous."""
 
     steps: int
     time_s: float
@@ -19,7 +22,7 @@ class _Merge(NamedTuple):
 
 
 class Unmerged:
-    """Warns once if a learner trains, but none of its work is merged, or none on a fragment."""
+    """Warns the user if a learner's training is not being merged, at all or for one fragment."""
 
     def __init__(self, ctx: LetterContext, *, has_due_steps: bool = True) -> None:
         self._ctx = ctx
@@ -31,13 +34,16 @@ class Unmerged:
         self._missed: dict[int, tuple[int, float]] = {}  # by fragment: merges in a row, since when
 
     def merged(self, part: int = 0) -> None:
-        """Note the arrival of a fragment's update that includes this learner's work."""
+        """Record that an update of fragment `part` has included this learner's work."""
         self._rounds = 0
         self._was_merged = True
         self._missed.pop(part, None)
 
     def missed(self, part: int) -> None:
-        """Note an update without this learner's work; warn if only some fragments have it."""
+        """Record that a fragment's update lacked this learner's work.
+
+        Warn if that keeps happening while other fragments are merged.
+        """
         ctx = self._ctx
         count, since_s = self._missed.get(part, (0, ctx.now()))
         self._missed[part] = (count + 1, since_s)
@@ -50,7 +56,11 @@ class Unmerged:
             )
 
     def end_round(self, round_index: int) -> None:
-        """Warn after some rounds and a deadline without a merge, or at the end without any."""
+        """Count a finished round, and warn if this learner's work has long gone unmerged.
+
+        The warning needs several rounds without a merge, and either a passed deadline or a run that
+        ends without any merge.
+        """
         ctx = self._ctx
         now_s = self._ctx.now()
         if not self._rounds and self._was_merged:
@@ -68,7 +78,7 @@ class Unmerged:
 
 
 class MergeWatch:
-    """Finds out whether a learner has ended with values that a syncer has stopped merging.
+    """Tracks a learner's merges, to detect at the run's end that a syncer had stopped merging.
 
     Args:
         steps_per_round: a round's length in the unit of `step`; H, or 1 where whole rounds are
@@ -83,11 +93,11 @@ class MergeWatch:
         self._last: dict[tuple[int, ...], _Merge] = {}
 
     def step(self, count: int = 1) -> None:
-        """Count steps of the learner."""
+        """Add `count` to the number of training steps that the learner has done."""
         self._steps += count
 
     def merged(self, syncers: tuple[int, ...]) -> None:
-        """Note a new merge from one of these syncers, which stand in for each other."""
+        """Record the arrival of a merge result from any of these interchangeable syncers."""
         now_s = self._ctx.now()
         before = self._last.get(syncers, self._first)
         if self._steps > before.steps:  # several that are taken at once say nothing of the pace
@@ -95,7 +105,7 @@ class MergeWatch:
 
     @property
     def longest_s(self) -> float:
-        """The longest time that any syncer has last taken from one merge to the next."""
+        """The seconds between a syncer's last two merges, for the slowest syncer."""
         return max((merge.took_s for merge in self._last.values()), default=0.0)
 
     def check(self, syncers: tuple[int, ...], *, has_merge: bool, harmless_steps: int = 0) -> None:

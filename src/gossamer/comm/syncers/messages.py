@@ -1,11 +1,12 @@
-"""Learners and syncers must agree on what each number that they send means: these are the messages.
+"""Learners (workers) and syncers (merging servers) must agree on the format of their messages.
 
-A message is a record whose own fields are its header. `send` turns it into a `Letter`, which is
-what transports carry, and `read` turns it back. Of each sender, kind and part only the newest
+Each message is a dataclass whose added fields are its header. `send` turns it into a `Letter`,
+which transports carry, and `read` turns it back. For each sender, kind and part only the newest
 message counts, and any may be lost (`gossamer.comm.syncers.letters`).
 
-A *global step* follows the fastest learner's steps. A fragment's *version* is the global step of
-its last merge. Kinds and the order of fields are in tapes and checkpoints, so they never change.
+A *fragment* is a part of the parameters that is merged on its own. The *global step* follows the
+fastest learner's steps. A fragment's *version* is the global step of its last merge. Kinds and the
+order of fields are stored in recorded runs and checkpoints, so they never change.
 """
 
 from __future__ import annotations
@@ -26,12 +27,12 @@ from gossamer.errors import PayloadCorrupt
 from gossamer.notices import notify
 
 WHOLE_RUN = 1_000_000
-"""The `progress` at a run's end."""
+"""The value of `Report.progress` at the end of a run: progress is counted in millionths."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Message:
-    """The base of all messages.
+    """The base class of messages between learners (workers) and syncers (merging servers).
 
     A subclass's fields are integers. The last ones may instead be optional (`int | None = None`),
     or tuples of one length (`tuple[int, ...] = ()`).
@@ -54,7 +55,7 @@ class Message:
         return fields(cls)[len(fields(Message)) :]
 
     def header(self) -> tuple[int, ...]:
-        """Return the subclass's fields as they are sent."""
+        """Return the fields that the subclass adds, as the flat tuple of integers that is sent."""
         numbers: list[int] = []
         for field in self._header_fields():
             if (value := getattr(self, field.name)) is not None:
@@ -63,7 +64,7 @@ class Message:
 
     @classmethod
     def of(cls, letter: Letter, part: int = 0) -> Self:
-        """Return the message in a letter. Raises `PayloadCorrupt` if the header does not fit."""
+        """Parse a received `Letter` as this class; an invalid header raises `PayloadCorrupt`."""
         declared, header = cls._header_fields(), letter.note
         singles = [field.name for field in declared if field.default != ()]
         values: dict[str, Any] = dict(zip(singles, header, strict=False))
@@ -81,7 +82,7 @@ M = TypeVar("M", bound=Message)
 
 
 def send(mail: Mail, receiver: int, message: Message) -> None:
-    """Start sending a message."""
+    """Start sending a message to the peer `receiver`, without waiting for delivery."""
     kind, step, part, header = message.kind, message.step, message.part, message.header()
     mail.post(
         receiver, kind, message.payload, step=step, part=part, note=header, traffic=message.traffic
@@ -89,7 +90,10 @@ def send(mail: Mail, receiver: int, message: Message) -> None:
 
 
 def read(mail: Mail, expected: type[M], sender: int, part: int = 0) -> M | None:
-    """Take a sender's newest message, if a valid one has come; `decode` checks its payload."""
+    """Take a sender's newest message of type `expected` from the mailbox, without waiting.
+
+    Return None if there is none, or its header is invalid. The payload is checked by `decode`.
+    """
     letter = mail.poll(sender, expected.kind, part)
     try:
         return None if letter is None else expected.of(letter, part)
@@ -99,14 +103,14 @@ def read(mail: Mail, expected: type[M], sender: int, part: int = 0) -> M | None:
 
 
 def read_all(mail: Mail, expected: type[M]) -> Iterator[M]:
-    """`read` the messages of one type from all senders and for all parts."""
+    """Take and yield all valid received messages of type `expected`, from any sender."""
     for sender, kind, part in mail.arrived():
         if kind == expected.kind and (message := read(mail, expected, sender, part)):
             yield message
 
 
 def encode(ctx: LetterContext, values: Tensor) -> Tensor:
-    """Return `values` as the payload of a message from this process."""
+    """Encode `values` as a message payload, with the codec that this process sends with."""
     return encoded(values, _codec_of(ctx, ctx.worker))
 
 
@@ -148,7 +152,7 @@ async def decode(
 
 
 def reject(mail: Mail, sender: int, why: str) -> None:
-    """Tell the user of a damaged message, which then counts as lost."""
+    """Warn the user of a damaged message, which is then treated as lost."""
     if isinstance(mail, LetterContext):
         mail.record("damaged_letters", 1.0)
         mail.warn_of(sender, PayloadCorrupt(why))
@@ -161,11 +165,11 @@ def reject(mail: Mail, sender: int, why: str) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class Report(Message):
-    """A learner tells the syncers that it has done `step` steps."""
+    """A learner's progress report to the syncers: it has done `step` training steps."""
 
     kind = "report"
     step_ns: int  # the median time of its recent steps
-    interval: int | None = None  # with frequent merges: the steps that it wants between two
+    interval: int | None = None  # with frequent merges: the steps that it wants between merges
     progress: int | None = None  # with frequent merges: from 0 to `WHOLE_RUN`
     rate_percent: int | None = None  # these two limit the outer step: see `Occasion`
     gain_percent_max: int | None = None
@@ -173,7 +177,10 @@ class Report(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class Pull(Message):
-    """A syncer asks a learner for its work on a version of a fragment."""
+    """A syncer's request that a learner send fragment `part` of its model, to be merged.
+
+    The learner's weights should be based on the global weights of `version`.
+    """
 
     kind = "pull"
     version: int
@@ -183,7 +190,10 @@ class Pull(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class PaperPull(Message):
-    """A pull under the paper's rule, which replaces the pull of any other fragment."""
+    """A syncer's request for a learner's fragment, in the Decoupled DiLoCo paper's protocol.
+
+    It replaces an unread request for any other fragment.
+    """
 
     kind = "pull"
     fragment: int
@@ -192,17 +202,17 @@ class PaperPull(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class Answer(Message):
-    """A learner answers the pull of `step` with its weights; under a codec, with their change."""
+    """A learner's reply to the `Pull` of `step`: a fragment's weights, or their encoded change."""
 
     kind, traffic = "fragment", PAYLOAD
-    version: int  # that it has last received
-    steps: int  # since then, and not merged yet, as are the tokens
+    version: int  # of the fragment, as the learner has last received it
+    steps: int  # trained since then and not merged yet; likewise `tokens`
     tokens: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Update(Message):
-    """A syncer sends a learner a fragment's merged weights."""
+    """A syncer's message to a learner with the merged weights of one fragment of the model."""
 
     kind, traffic = "update", PAYLOAD
     version: int
@@ -212,7 +222,7 @@ class Update(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class StepUpdate(Update):
-    """An update under `codec_down`, whose payload is the encoded outer step."""
+    """A syncer's compressed update: the encoded change of a fragment's weights in a merge."""
 
     minimum = LOST
     base_version: int  # that the step starts from
@@ -220,22 +230,28 @@ class StepUpdate(Update):
 
 
 class EmptyUpdate(Update):
-    """An update under `codec_down` that has no new step, as after a syncer's restart."""
+    """A syncer's update with a fragment's version but no weights, as after a syncer's restart.
+
+    It is sent under `codec_down`, when there is no new outer step to encode.
+    """
 
     kind, traffic = "version", CONTROL
 
 
 @dataclass(frozen=True, kw_only=True)
 class LastMergeRequest(Message):
-    """A learner that is about to end asks for a fragment's merge at once."""
+    """A request to merge a fragment immediately, from a learner that is about to exit."""
 
     kind = "last"
-    version: int  # that its unmerged steps are on
+    version: int  # of the fragment that the learner's unmerged steps are based on
 
 
 @dataclass(frozen=True, kw_only=True)
 class Activity(Message):
-    """A learner tells another whether it still trains; `step` is the time in nanoseconds."""
+    """A learner's message to another during a syncer outage, saying whether it still trains.
+
+    `step` is the time in nanoseconds.
+    """
 
     kind = "activity"
     gives_up: int = 0  # 1: it ends without its last merge
@@ -244,21 +260,21 @@ class Activity(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class Buffers(Message):
-    """A learner sends chunk `part` of its model's buffers, after its own `step`."""
+    """A learner's message to a syncer with chunk `part` of its model's buffers at local `step`."""
 
     kind = "buffers"
     is_current: int  # 0 if the values are too old to count
 
 
 class MergedBuffers(Message):
-    """A syncer answers the `Buffers` of `step` with the merge of all learners' chunks."""
+    """A syncer's reply to the `Buffers` of `step`: that chunk, merged over all learners."""
 
     kind = "buffers"
 
 
 @dataclass(frozen=True, kw_only=True)
 class TokensTrained(Message):
-    """A learner tells the syncers the tokens of the `step` steps since it has joined."""
+    """A learner's report of the tokens that it has trained on in its `step` steps since joining."""
 
     kind = "trained"
     tokens: int
@@ -266,7 +282,10 @@ class TokensTrained(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class TokensTotal(Message):
-    """A syncer tells a learner the tokens of all learners, which are also the `step`."""
+    """A syncer's message with the total tokens that all learners have trained on.
+
+    `step` holds the same number.
+    """
 
     kind = "total"
     tokens: int
@@ -277,21 +296,27 @@ class TokensTotal(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class WeightsRequest(Message):
-    """A learner cannot apply a `StepUpdate`, and asks for the weights after its own `step`."""
+    """A learner's request for a fragment's full weights, as it cannot apply a `StepUpdate`.
+
+    `step` is the learner's local step.
+    """
 
     kind = "lacks"
     update_step: int
 
 
 class ExactUpdate(Update):
-    """A syncer answers a `WeightsRequest` without a codec. No `StepUpdate` replaces this one."""
+    """A syncer's reply to a `WeightsRequest`: a fragment's uncompressed global weights.
+
+    It has a kind of its own, so that no later `StepUpdate` replaces it in transit.
+    """
 
     kind, is_exact = "exact", True
 
 
 @dataclass(frozen=True, kw_only=True)
 class RestoreRequest(Message):
-    """A syncer that has lost merges asks a learner for the weights that it has last received."""
+    """A request for a learner's copy of the global weights, from a syncer that has lost merges."""
 
     kind = "restore"
     fragment: int
@@ -299,7 +324,7 @@ class RestoreRequest(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class RestoredWeights(Message):
-    """A learner answers the `RestoreRequest` of `step`, without a codec."""
+    """A learner's reply to the `RestoreRequest` of `step`: uncompressed global weights."""
 
     kind, traffic, is_exact = "received", PAYLOAD, True
     version: int
@@ -311,7 +336,7 @@ class RestoredWeights(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class AnswerToRelay(Answer):
-    """A learner hands its answer to the syncer at its site, for another syncer."""
+    """A learner's `Answer`, sent to its own site's syncer to be forwarded to syncer `puller`."""
 
     kind = "relayed"
     puller: int
@@ -319,7 +344,10 @@ class AnswerToRelay(Answer):
 
 @dataclass(frozen=True, kw_only=True)
 class RelayedAnswer(Answer):
-    """A syncer passes an answer on, as the difference to its own copy of the fragment."""
+    """A learner's `Answer` as one syncer forwards it to another.
+
+    The payload is the difference from the forwarding syncer's copy of the fragment.
+    """
 
     kind = "share"
     copy_version: int
@@ -345,7 +373,10 @@ class CopyRequest(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class Copy(Message):
-    """A syncer answers a `CopyRequest` with the weights and momentum of version `step`."""
+    """A syncer's reply to another's `CopyRequest`: a fragment's weights and outer momentum.
+
+    `step` is their version.
+    """
 
     kind, traffic, is_exact = "whole", PAYLOAD, True
     merged_in: tuple[int, ...] = ()  # by learner, as in `Update`
@@ -365,21 +396,21 @@ class Fetch(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class Weights(Message):
-    """A peer answers the `Fetch` of `step`, without a codec."""
+    """A peer's reply to the `Fetch` of `step`: a fragment's uncompressed weights."""
 
     kind, traffic, minimum = "weights", PAYLOAD, LOST
     version: int
 
 
 class NoWeights(Weights):
-    """A peer answers with the version alone, as that is below the request's `min_version`."""
+    """A reply to a `Fetch` without weights, as the peer's version is below `min_version`."""
 
     kind, traffic = "no_weights", CONTROL
 
 
 @dataclass(frozen=True, kw_only=True)
 class FetchMetadata(Fetch):
-    """A process asks a peer for its `Metadata`."""
+    """A request for a peer's `Metadata`: the parameter layout, or state other than weights."""
 
     kind = "fetch_metadata"
     generation: int | None = None  # asks only for what a learner of this generation has sent
@@ -387,7 +418,7 @@ class FetchMetadata(Fetch):
 
 @dataclass(frozen=True, kw_only=True)
 class Metadata(Message):
-    """A peer answers with what goes with its weights: a layout, or a `Remainder`."""
+    """A reply to `FetchMetadata`: the parameter layout, or a worker's state other than weights."""
 
     kind, minimum = "metadata", LOST
     version: int = 0  # of a remainder: the rounds that its learner had completed
@@ -395,7 +426,10 @@ class Metadata(Message):
 
 
 class Remainder(Metadata):
-    """A worker sends its state without weights and inner optimizer; `step` is the time."""
+    """A message with a worker's training state, except its weights and inner optimizer.
+
+    `step` is the time of sending.
+    """
 
     kind = "remainder"
 
@@ -410,31 +444,40 @@ class RoundPassed(Message):
 
 @dataclass(frozen=True, kw_only=True)
 class Stopping(Message):
-    """A learner has got a signal, and keeps the syncers from ending before its last merge."""
+    """A learner's notice that a signal is stopping it: syncers must stay for its last merge."""
 
     kind = "ending"
     incarnation: int | None = None  # None: it needs no merge any more
 
 
 class Done(Message):
-    """A learner, in its incarnation `step`, has done its rounds and waits for the final model."""
+    """A learner's notice that it has finished training, and waits for the final model.
+
+    `step` is the learner's incarnation, which tells its restarted processes apart.
+    """
 
     kind = "done"
 
 
 class HasFinalModel(Message):
-    """A late site has fetched the model that goes with the `Remainder` of `step`."""
+    """A receipt from a site that came late: it has fetched the run's final model.
+
+    `step` is that of the `Remainder` message which belongs to that model.
+    """
 
     kind = "final_receipt"
 
 
 class HasLostZeros(Message):
-    """A site is ready to compare masks, as the final model lacks zeros that its loop holds."""
+    """A site's notice that the final model has nonzero weights where its loop keeps zeros.
+
+    The site is ready to compare its pruning masks with those of the other sites.
+    """
 
     kind = "has_lost_zeros"
 
 
 class HasConcluded(Message):
-    """A site's Trainer has done its last evaluation, and offers its best checkpoint."""
+    """A site's notice that its Trainer has done its last evaluation and offers its best model."""
 
     kind = "has_concluded"

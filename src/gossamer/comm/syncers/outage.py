@@ -14,7 +14,9 @@ _ASK_S = 1.0  # at most, between two questions
 
 
 class OutageWatch:
-    """One learner's knowledge of the others during an outage.
+    """Tracks whether other learners still train, while this one waits for an absent syncer.
+
+    A learner that has no data left uses it to decide how long to wait for its last merge.
 
     Attributes:
         shared_s: when another learner was last known to train without merges.
@@ -28,28 +30,35 @@ class OutageWatch:
         self.shared_s = self._ask_at_s = 0.0
 
     def ask(self) -> bool:
-        """Tell the other learners that this one waits; return whether any may still train."""
+        """Tell the other learners that this one is waiting; return whether any may still train."""
         if self._ctx.now() >= self._ask_at_s:
             self._ask_at_s = self._ctx.now() + min(_ASK_S, self._ctx.deadline / 8)
             self._send(self._others())
         return any(self._trains.get(learner, True) for learner in self._others())
 
     def gives_up(self, has_timed_out: bool) -> bool:
-        """Return whether this or another learner has waited for too long."""
+        """Return whether to stop waiting for the syncer, as this or another learner timed out.
+
+        If this learner has timed out, the others are told to stop too.
+        """
         if has_timed_out:
             self._send(self._others(), gives_up=1)
         return has_timed_out or self._has_given_up
 
     def read(self, version: int | None) -> None:
-        """Read the others' messages, and answer with this learner's `Activity.version`."""
+        """Process the other learners' `Activity` messages, and reply to those that wait.
+
+        `version` is this learner's oldest fragment version, or None if it is waiting too. Only a
+        learner that still trains replies.
+        """
         for message in read_all(self._ctx, Activity):
-            sender, theirs = message.sender, message.version
-            self._trains[sender] = theirs is not None
+            sender, peer_version = message.sender, message.version
+            self._trains[sender] = peer_version is not None
             self._has_given_up |= bool(message.gives_up)
-            if theirs is None:
+            if peer_version is None:
                 if version is not None:
                     self._send([sender], version)
-            elif theirs == self._first_versions.setdefault(sender, theirs):
+            elif peer_version == self._first_versions.setdefault(sender, peer_version):
                 self.shared_s = self._ctx.now()
                 text = "has no data left, and waits for a syncer while other sites train"
                 self._ctx.warn_once("outage", f"worker {self._ctx.worker} {text}")

@@ -1,4 +1,8 @@
-"""No one outer optimizer suits frequent, rare and last merges, so a syncer chooses its step."""
+"""No single outer optimizer suits all merges, so the syncer chooses the update rule for each.
+
+Frequent merges add a slow EMA of the pseudo-gradient, and rare ones use Nesterov momentum. A
+worker's last merge, and one after an outage, is a plain average.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ _FREQUENT_STEPS, _RARE_STEPS = 15, 30
 
 
 class MergeKind(IntEnum):
-    """The occasion of a merge. Momentum suits only the usual interval, so the others average."""
+    """The kind of a merge: usual, a worker's last, or overdue. Only usual merges use momentum."""
 
     USUAL = 0
     LAST = 1  # of a learner that ends
@@ -31,14 +35,15 @@ class MergeKind(IntEnum):
 
 
 class Occasion(NamedTuple):
-    """The circumstances of a merge, which decide its outer step.
+    """The facts about a merge from which the outer optimizer chooses its update rule.
 
     Args:
         kind: a `MergeKind`.
         steps: the most steps of a learner in the merge.
         progress: of the run, from 0 to `WHOLE_RUN`.
-        rate_percent: the inner learning rate, of its peak; None in a run from before 0.7.0.
-        gain_percent_max: the part of the speed-up that the step factor leaves; None: no limit.
+        rate_percent: the inner learning rate in percent of its peak; None in runs before 0.7.0.
+        gain_percent_max: the limit on the outer step's amplification, in percent: the part of the
+            speed-up that learning-rate scaling leaves. None: no limit.
     """
 
     kind: int = 0
@@ -50,7 +55,7 @@ class Occasion(NamedTuple):
 
 @dataclass
 class OuterStep:
-    """Takes the step of the merge under way, on slices of the vectors.
+    """The outer optimizer: applies a merged pseudo-gradient to slices of the global weights.
 
     Frequent merges arrive late by most of their interval, and Nesterov's momentum then overshoots.
     They add the *trend* instead, a slow EMA of the pseudo-gradient per step, and ever more of it as
@@ -101,7 +106,10 @@ class OuterStep:
                 self.momentum[piece].zero_()
 
     def _allowed_share(self, gain: float) -> float:
-        """Return the share of a step with this gain, in a blend with plain averaging."""
+        """Return the weight, from 0 to 1, of the momentum step in a blend with plain averaging.
+
+        The step amplifies the pseudo-gradient by `gain`; the blend stays within the merge's limit.
+        """
         gain_max = max(1.0, (self.occasion.gain_percent_max or math.inf) / 100)
         return 1.0 if gain <= gain_max else (gain_max - 1) / (gain - 1)
 
@@ -127,7 +135,10 @@ class OuterStep:
         average: tuple[float, float],
         step: tuple[float, float],
     ) -> None:
-        """Do `v <- a v + b Delta` by `average`, then `Theta -= c Delta + d v` by `step`."""
+        """Update momentum and weights in place: `v = a v + b delta`, `weights -= c delta + d v`.
+
+        `average` is (a, b), and `step` is (c, d).
+        """
         (a, b), (c, d) = average, step
         for piece, part in pieces_in(slices, delta):
             for weights, v, block in blocks_of(self.weights[piece], self.momentum[piece], part):

@@ -1,7 +1,8 @@
-"""The default rule's `MergePolicy` has no network: this module reads and sends its messages.
+"""The syncer's `MergePolicy` does no I/O, so this module reads and sends its messages.
 
-Pulls overlap with training and with each other. Answers stay in the letterbox until their merge,
-so that a checkpoint needs only plain values.
+Pulls (requests for a fragment of the learners' parameters) overlap with training and with each
+other. Answers stay unread in the mailbox until their merge, so that a checkpoint needs only plain
+values.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _log = logging.getLogger(__name__)
 
 @dataclass
 class _LazySet:
-    """A set whose members are looked up on demand, as tapes count each look at the network."""
+    """A set that calls `has` for each membership test, so that only needed lookups happen.
+
+    The recording for replays counts every query of the network.
+    """
 
     has: Callable[[int], bool]
 
@@ -35,7 +39,10 @@ class _LazySet:
 
 @dataclass
 class OverlappedPulls:
-    """The loop that gives a syncer's policy its events, and carries out the actions."""
+    """A syncer's loop that requests model fragments from the learners and collects the answers.
+
+    It turns messages into events for `MergePolicy`, and carries out the policy's actions.
+    """
 
     ctx: LetterContext
     policy: MergePolicy
@@ -44,7 +51,10 @@ class OverlappedPulls:
     fragments: Sequence[Fragment]
 
     async def next(self, merged_step: int) -> Pulled:
-        """Pull the fragments that fall due after the last merge, until one has its answers."""
+        """Request fragments as they become due, and return the first that is ready to be merged.
+
+        `merged_step` is the global step of the previous merge.
+        """
         self.policy.handle(merge_policy.Merged(merged_step))
         while True:
             await self.reports.meanwhile()  # even if one merge follows the other without a wait
@@ -53,7 +63,7 @@ class OverlappedPulls:
             arrived = set(self.ctx.arrived()) if waiting else set()
             for p, step in waiting.items():
                 pulled = await self._close_if_complete(self.fragments[p], step, arrived)
-                if pulled and (pulled.answers or self.policy.learners()):  # else all have ended
+                if pulled and (pulled.answers or self.policy.learners()):  # else no learner is left
                     return pulled
             await self.reports.wait()
 

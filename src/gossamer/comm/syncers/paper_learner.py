@@ -1,4 +1,7 @@
-"""The learner of Decoupled DiLoCo's paper: an update overwrites, tau steps after its pull."""
+"""Reproducing the Decoupled DiLoCo paper needs its exact timing, which this learner follows.
+
+A merged fragment overwrites the local weights a fixed number of steps (tau) after it was pulled.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +19,11 @@ from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, scatter, subtract_from_
 from gossamer.training.replica import TrainReport
 
-_REPEAT_S, _REPEATS_MAX = 5.0, 32  # of a waiting learner's report: least pause; in a deadline
+_REPEAT_S, _REPEATS_MAX = 5.0, 32  # repeats of a report: shortest pause, most in one deadline
 
 
 class PaperLearner(Learner):
-    """The paper's Algorithm 1.
+    """The worker of the Decoupled DiLoCo paper (Algorithm 1), which applies merges at a set delay.
 
     Args:
         copy: a snapshot of the parameters [P], kept as they were after the last whole step, to
@@ -50,7 +53,7 @@ class PaperLearner(Learner):
                 await self._end_round()
 
     async def _step(self) -> None:
-        """Train, report, and take the updates that are due."""
+        """Do one training step, report it to the syncers, and apply the updates that are due."""
         if self.copy is None:
             async with self.lock:
                 report = await self._train()
@@ -81,7 +84,7 @@ class PaperLearner(Learner):
     # ---------------------------------------------------------------------------------------- pulls
 
     async def _serve(self) -> None:
-        """Answer pulls with the parameters as of the last whole step."""
+        """Keep answering the syncers' requests with the parameters of the last completed step."""
         seen = 0
         while True:
             async with self.lock:
@@ -89,7 +92,7 @@ class PaperLearner(Learner):
             seen = await self.ctx.mail(seen)
 
     async def _end_round(self) -> None:
-        """Send the answers that would else wait for the next round; call it with the `lock`."""
+        """Send the answers that are still pending at a round's end; the caller holds `lock`."""
 
     async def _answer_requests(self) -> None:
         for syncer in self.ctx.syncers:
@@ -135,7 +138,7 @@ class PaperLearner(Learner):
         return [(s, Update.kind, p) for p, s in enumerate(syncers) if came is None or p in came]
 
     async def _apply(self, part: Fragment, update: Update) -> None:
-        """Note an update, and adopt its values if they are newer."""
+        """Record a syncer's update, and write its weights to the model if they are newer."""
         ctx, state, p = self.ctx, self.state, part.index
         # A syncer that is back from an old checkpoint repeats steps that nobody waits for.
         is_monotonic = self.rule.in_step and ctx.rules.restores_any_merge
@@ -149,7 +152,7 @@ class PaperLearner(Learner):
         state.versions[p] = update.version
 
     async def _update(self, part: Fragment, values: Tensor, merged: int) -> None:
-        """Apply an update that has `merged` tokens of this learner."""
+        """Write merged weights to a fragment, which include `merged` of this learner's tokens."""
         await self.ctx.compute(self._write, part, values)
         self._settle(part, merged, self._unmerged_work(part.index))
 
@@ -172,7 +175,7 @@ class PaperLearner(Learner):
         return pulled >= 0 and step < pulled + due_steps
 
     async def _await_due(self) -> None:
-        """Wait, within the deadline, for the update of what was due tau steps ago."""
+        """Block until the update that is due at this step has arrived, or the deadline passes."""
         ctx = self.ctx
         state = self.state
         seen = 0

@@ -1,4 +1,4 @@
-"""Few bits suffice only if later merges soon make up for the rounding, so some merges take more.
+"""Coarse quantisation works only if later merges correct its error, so some merges use more bits.
 
 With `Encoding.keeps_error` and `keeps_error_down`, no rounding error is lost:
 
@@ -23,12 +23,17 @@ _LONGER_RATIO = 2  # from which an interval is clearly longer than another
 
 
 def is_overdue(steps: int, *, usual_steps: int, round_steps: int) -> bool:
-    """Return whether a merge has far more steps than the one before, if that is known (not 0)."""
+    """Return whether a merge has over twice the `steps` of both a round and the usual merge.
+
+    False if `usual_steps` is 0, which means unknown.
+    """
     return usual_steps > 0 and steps > _LONGER_RATIO * max(round_steps, usual_steps)
 
 
 def deserves_precision(steps: int, *, usual_steps: int, wanted_steps: int, run_steps: int) -> bool:
-    """Return whether a last or overdue merge has much of the run, or the link has time to spare.
+    """Return whether a last or overdue merge of `steps` steps should be sent with more bits.
+
+    It should if it covers a large share of the run, or if the link has bandwidth to spare.
 
     Args:
         usual_steps: the interval between the fragment's previous merges.
@@ -38,21 +43,24 @@ def deserves_precision(steps: int, *, usual_steps: int, wanted_steps: int, run_s
 
 
 def precise_codec(usual: str, numel: int) -> str:
-    """Return the codec of a precise merge: the usual one, if its payload is no smaller."""
+    """Return the higher-precision codec for `numel` values: int8, unless `usual` is as large."""
     if usual == PLAIN:
         return usual
     return max(usual, PRECISE_CODEC, key=lambda name: codec_of(name).num_bytes(numel))
 
 
 def answer_widths(encoding: Encoding) -> tuple[float, float]:
-    """Return the bytes for each value in a usual answer, and in a precise one."""
+    """Return the bytes per parameter that a learner sends: usually, and at higher precision."""
     numel, usual = 2**20, "fp32" if encoding.codec == PLAIN else encoding.codec
     precise = precise_codec(usual, numel) if encoding.keeps_error else usual
     return codec_of(usual).num_bytes(numel) / numel, codec_of(precise).num_bytes(numel) / numel
 
 
 def codec_of_payload(payload: Tensor, usual: str, numel: int) -> str:
-    """Return the codec of a payload of `numel` values, which may be of a precise merge."""
+    """Infer from its size whether a payload has the `usual` codec or the higher-precision one.
+
+    Return that codec's name. `numel` is the number of encoded values.
+    """
     precise = precise_codec(usual, numel)
     is_precise = precise != usual and payload.numel() == codec_of(precise).num_bytes(numel)
     return precise if is_precise else usual

@@ -1,4 +1,4 @@
-"""Decides how long a request waits for contributors: for a minimum quorum, then for a grace window.
+"""A merge should include many workers without being late, so its wait has a quorum and a limit.
 
 A request waits for K contributors, however long that takes. Then it waits for more as long as this
 delays nothing. The result is due `due_steps` steps after the request. The time that is not needed
@@ -38,14 +38,16 @@ class Estimate:
 
 
 class QuorumEvent(NamedTuple):
-    """A contributor has a result, is lost, or has joined since the request was made."""
+    """An event in the wait for a quorum: a worker is ready, has left, or has joined."""
 
     kind: Literal["ready", "left", "joined"]
     contributor: int
 
 
 class Quorum:
-    """One request, from when it is made until it closes.
+    """The state of one wait for workers: first for a minimum number, then briefly for more.
+
+    The extra wait, the grace window, uses the time left until the result is due.
 
     Args:
         requested_s: when it was made.
@@ -87,7 +89,7 @@ class Quorum:
 
     @property
     def contributors(self) -> tuple[int, ...]:
-        """Return the contributors so far, in the order of their index."""
+        """The sorted ids of the workers that have reported in time so far."""
         return tuple(sorted(self._reported))
 
     @property
@@ -102,7 +104,7 @@ class Quorum:
 
     @property
     def closes_s(self) -> float | None:
-        """Return when the request closes as things stand; None while the minimum is not reached."""
+        """The time at which the wait ends by current estimates; None without a quorum yet."""
         if self._closed_s is not None or self.quorum_s is None:
             return self._closed_s
         estimate = self._estimate
@@ -111,14 +113,14 @@ class Quorum:
         return self.quorum_s + self._safety * max(0.0, slack_s)
 
     def is_closed(self, now_s: float) -> bool:
-        """Return whether the request has closed by `now_s`."""
+        """Return whether the wait for workers has ended by the time `now_s`."""
         closes_s = self.closes_s
         return closes_s is not None and closes_s <= now_s
 
     def report(self, contributor: int, at_s: float, estimate: Estimate | None = None) -> bool:
-        """Note a contributor's report; return whether it is in time, and its first.
+        """Record that a worker is ready; return whether this is its first report, and in time.
 
-        The window is computed again with `estimate`. If it is over by that, the request closes now.
+        The grace window is recomputed with `estimate`. If it has then passed, the wait ends now.
         """
         if not self._is_open(at_s) or contributor in self._reported:
             return False
@@ -145,7 +147,7 @@ class Quorum:
             self._missing = dict.fromkeys(sorted([*self._missing, contributor]))
 
     def lower(self, minimum: int, at_s: float) -> None:
-        """Reduce the minimum to `minimum` if it is larger."""
+        """Reduce the number of workers needed for the quorum to `minimum`, unless it is lower."""
         if self._is_open(at_s) and 1 <= minimum < self.minimum:
             self.minimum = minimum
             if self.quorum_s is None and len(self._reported) >= minimum:
@@ -153,7 +155,7 @@ class Quorum:
             self._renew(at_s, None)
 
     def take(self, event: QuorumEvent, at_s: float, estimate: Estimate | None = None) -> None:
-        """Apply an event by the method for its kind."""
+        """Apply an event to the quorum, by calling `report`, `leave` or `join`."""
         if event.kind == "ready":
             self.report(event.contributor, at_s, estimate)
         elif event.kind == "left":

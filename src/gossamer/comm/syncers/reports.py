@@ -1,7 +1,8 @@
-"""A syncer has to know which learners train, and how fast, before it asks them for anything.
+"""A syncer must know which learners are training, and how fast, before it requests anything.
 
-`Reports` keeps that knowledge, and makes the requests that are awaited one at a time: the pulls of
-the paper's rule, and under either rule those for lost weights.
+`Reports` tracks this from the learners' progress reports. It also makes the requests that are
+awaited one at a time: the pulls of the paper's protocol, and requests for weights that the syncer
+has lost.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ _Reader = Callable[[int], Awaitable[M | None]]  # takes a learner's newest answe
 
 
 class Pulled(NamedTuple):
-    """The answers to the pull of a fragment at a global step, and the learners that were asked."""
+    """The input of one merge: the learners asked for a fragment at a step, and their answers."""
 
     part: Fragment
     step: int
@@ -62,7 +63,7 @@ def warn_of_restoring(ctx: LetterContext, learner: int) -> None:
 
 
 class Reports:
-    """A syncer's knowledge of learners from their reports.
+    """A syncer's view of its learners' presence and speed, and its blocking requests to them.
 
     Args:
         minimum: K, learners to wait for; as many as there are where they are fewer.
@@ -106,7 +107,7 @@ class Reports:
         self._sent: dict[int, tuple[float, int]] = {p: (s, n) for p, s, n in saved.get("told", ())}
 
     def saved(self) -> dict[str, Any]:
-        """Return the state between two requests as plain values, for a checkpoint."""
+        """Return this object's state as plain values for a checkpoint; call it between requests."""
         return {
             "connected": list(self._connected),
             "steps": [list(item) for item in self._steps.items()],
@@ -120,10 +121,11 @@ class Reports:
         }
 
     def may_send_update(self, part: int, *, repeats: bool) -> bool:
-        """Return whether to send a fragment's update now, and note it if so.
+        """Return whether a fragment's update may be sent now; if so, record the time of sending.
 
-        A message replaces one that has not all left. So an update that learners lack is repeated
-        only when it has had the time to reach all of them, and each repetition doubles that time.
+        A new message replaces one that is still being sent. So an update that learners lack is
+        repeated only after it has had time to reach all of them, and each repetition doubles that
+        time.
 
         Args:
             repeats: nothing was merged, and a learner has answered without the last update.
@@ -139,14 +141,17 @@ class Reports:
         return True
 
     def speedup_percent(self, learners: Iterable[int]) -> int | None:
-        """Return these learners' total throughput divided by the fastest one's, for a pull."""
+        """Return these learners' total throughput in percent of the fastest one's.
+
+        Return None if the run does not send this speed-up for learning-rate scaling.
+        """
         if not self._tells_speedup:
             return None
         speeds = [1 / max(1e-9, self._step_s[learner]) for learner in learners] or [1.0]
         return round(100 * sum(speeds) / max(speeds))
 
     def estimate(self) -> Estimate:
-        """Return an estimate from the slowest learner's step and the last transfer's time."""
+        """Return the slowest learner's step time and the duration of the last exchange."""
         step_s = max((self._step_s.get(m, 0.0) for m in self._connected), default=0.0)
         return Estimate(step_s, self._sync_s)
 
@@ -163,7 +168,7 @@ class Reports:
             )
 
     def collect(self) -> list[Joined | Left | Report]:
-        """Return the reports, and the learners that came or left, since the last call."""
+        """Return the learners' progress reports, joins and exits since the last call."""
         before, self._connected = self._connected, self._ctx.connected()
         events: list[Joined | Left | Report] = [Left(m) for m in before if m not in self._connected]
         for learner in self._connected:
@@ -181,7 +186,7 @@ class Reports:
         return done >= (step if self._in_step else self._counted.get(learner, 0) + 1)
 
     async def gather(self, step: int, *, grace: float) -> tuple[int, ...]:
-        """Wait for a global step's quorum and grace window; return the learners in time.
+        """Wait for a quorum of learners to report for `step`, then briefly for more; return them.
 
         Args:
             step: t, counted from 1.
@@ -220,7 +225,7 @@ class Reports:
         return tuple(learner for learner in learners if learner in self._connected)
 
     async def _pace(self) -> None:
-        """Wait until a step of the fastest learner has passed since the last request."""
+        """Sleep until the fastest learner's step time has passed since the previous request."""
         ctx = self._ctx
         # One that has just joined may be long in its first step.
         known_s = [self._step_s[m] for m in self._connected if m in self._step_s]
@@ -234,7 +239,7 @@ class Reports:
         return await self.wait(timeout_s)
 
     async def wait(self, timeout_s: float | None = None) -> bool:
-        """Wait for messages, or workers that come or go; return whether there are any."""
+        """Wait for a message, or for a worker to join or leave; return False after a timeout."""
         before, self._news = self._news, await self._ctx.mail(self._news, timeout_s)
         return self._news > before
 
@@ -242,7 +247,10 @@ class Reports:
         return max(1, min(self._minimum, len(self._connected)))
 
     async def restore(self, learner: int, step: int, part: int, answer: _Reader[M]) -> list[M]:
-        """Ask a learner for the weights of a fragment that it has last received."""
+        """Request a learner's copy of a fragment's global weights, and wait for the reply.
+
+        Return a list of the replies in time. If that learner is lost, another is asked.
+        """
         if self._ctx.rules.syncers_catch_up:
             # Fragments are pulled at one step and close in any order, but only newer steps count.
             step = self._restore_step = max(step, self._restore_step + 1)
@@ -251,7 +259,7 @@ class Reports:
     async def pull(
         self, learners: Iterable[int], step: int, part: int, answer: _Reader[M]
     ) -> list[M]:
-        """Ask learners for their work on a fragment, by the paper's rule."""
+        """Request a fragment from learners, in the paper's protocol; return the answers in time."""
         speedup = self.speedup_percent(m for m in self._connected if m in self._steps)
         request = PaperPull(step=step, fragment=part, speedup_percent=speedup)
         return await self._ask(learners, request, answer)
@@ -301,7 +309,7 @@ class Reports:
         return [answers[learner] for learner in sorted(answers)]
 
     def _timeout_s(self, num_answers: int, needed: int, due_s: float) -> float:
-        """Return how long after a pull another answer is waited for."""
+        """Return the timeout for one more answer, in seconds since the request was sent."""
         if not num_answers:
             return self._ctx.deadline * float(2**self._doublings)
         return due_s if num_answers >= needed else max(due_s, self._ctx.deadline)

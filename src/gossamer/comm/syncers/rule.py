@@ -1,4 +1,4 @@
-"""The settings of Decoupled DiLoCo that its learners and syncers exchange fragments by."""
+"""Learners and syncers must follow the same schedule of merges, so they share these settings."""
 
 from __future__ import annotations
 
@@ -9,15 +9,18 @@ from gossamer.mixing.schedule import Schedule
 
 @dataclass(frozen=True, kw_only=True)
 class MergeRule:
-    """The timing of pulls, merges and updates; see `gossamer.methods.decoupled_diloco`.
+    """The settings that time Decoupled DiLoCo's merges between learners (workers) and syncers.
+
+    See `gossamer.methods.decoupled_diloco`.
 
     Args:
-        due_steps: tau; None: as long as the transfers take (`gossamer.comm.syncers.merge_policy`).
+        due_steps: the steps from a pull to its update (the paper's tau). None: as many as the
+            transfers take (`gossamer.comm.syncers.merge_policy`).
         in_step: learners wait for an update that is late.
         beside: each syncer is at the site of its own learners.
         is_frequent: merges come by `merge_interval`, and not once in the period of `schedule`.
         tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
-        tells_rates: reports carry what the inner learning rate allows the outer step.
+        tells_rates: reports carry the limits that the inner learning rate sets on the outer step.
         has_data_weights: each learner has a fixed share in a merge, however slow it is.
         is_former: the run was begun before 0.7.0.
     """
@@ -36,10 +39,13 @@ class MergeRule:
     is_former: bool = False
 
     def answer_part(self, fragment: int, learner: int = 0) -> int:
-        """Return the `part` of an `Answer`, such that no awaited one replaces another.
+        """Return the message key (`part`) under which a learner's answer for `fragment` is sent.
+
+        A message replaces an older one with its key, so answers awaited together need different
+        keys.
 
         Args:
-            learner: whose answer it is, where a syncer relays it.
+            learner: the answer's author, if a syncer forwards the answer.
         """
         if self.due_steps is not None:
             return learner

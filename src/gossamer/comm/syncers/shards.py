@@ -52,13 +52,16 @@ from gossamer.mixing.fragments import Fragment
 from gossamer.training.layout import gather, scatter, subtract_from_
 
 LEARNERS_MAX = 127
-"""Learners of syncers that divide them: the header of a `Copy` has two numbers for each."""
+"""The most learners that `ByLearner` supports: a `Copy` header has two numbers for each."""
 
 _CHECKSUMS = 2**62  # a header's numbers have 64 bits with their sign
 
 
 class Merging(Protocol):
-    """The part of a syncer's state that is merged; see `gossamer.methods.decoupled_diloco`."""
+    """The fields of a syncer's state that a merge changes: weights, momentum and counters.
+
+    See `gossamer.methods.decoupled_diloco`.
+    """
 
     point: Tensor
     momentum: Tensor
@@ -68,7 +71,10 @@ class Merging(Protocol):
 
 
 def in_charge(ctx: LetterContext, index: int) -> int:
-    """Return the syncer in charge of learner or fragment `index`: its own, or the next present."""
+    """Return the syncer that serves learner or fragment `index`.
+
+    Syncers are assigned round-robin; if the assigned one is away, the next present one stands in.
+    """
     first = index % len(ctx.syncers)
     present = {ctx.worker, *ctx.present_syncers()}
     order = ctx.syncers[first:] + ctx.syncers[:first]
@@ -76,17 +82,17 @@ def in_charge(ctx: LetterContext, index: int) -> int:
 
 
 def _latest_received(answers: Sequence[Answer]) -> int:
-    """Return the version of the latest merge that the learners of these answers have."""
+    """Return the newest fragment version that any of the answering learners has received."""
     return max((answer.version for answer in answers), default=0)
 
 
 def _copy_versions(answers: Sequence[Answer]) -> list[int]:
-    """Return the versions that the syncers have which have relayed any of these answers."""
+    """Return the fragment's version at each syncer that has forwarded one of these answers."""
     return [answer.copy_version for answer in answers if isinstance(answer, RelayedAnswer)]
 
 
 class ByFragment:
-    """A syncer that has fragments of its own, and all learners."""
+    """Sharding of syncers by fragment: each merges its own part of the model, for all learners."""
 
     def __init__(self, ctx: LetterContext, state: Merging, rule: MergeRule) -> None:
         self._rule = rule
@@ -94,7 +100,7 @@ class ByFragment:
         self._state = state
 
     def merges(self, part: Fragment) -> bool:
-        """Return whether this syncer merges the fragment now."""
+        """Return whether this syncer is currently responsible for merging the fragment `part`."""
         syncers = self._ctx.syncers
         return syncers[part.index % len(syncers)] == self._ctx.worker
 
@@ -111,11 +117,11 @@ class ByFragment:
         return False
 
     def answer_key(self, learner: int, part: Fragment) -> tuple[int, str, int]:
-        """Return sender, kind and part of the message that brings a learner's answer."""
+        """Return the mailbox key (sender, kind, part) of a learner's answer for a fragment."""
         return learner, Answer.kind, self._rule.answer_part(part.index)
 
     async def answer(self, learner: int, part: Fragment, step: int) -> Answer | None:
-        """Take a learner's answer to the pull of a global step, if it has come."""
+        """Read a learner's answer to the request for a fragment at `step`; None if missing."""
         sender, kind, key = self.answer_key(learner, part)
         is_relayed = kind == RelayedAnswer.kind
         answer = read(self._ctx, RelayedAnswer if is_relayed else Answer, sender, key)
@@ -129,7 +135,7 @@ class ByFragment:
         return self._state.point[: part.numel]
 
     async def outer_gradients(self, part: Fragment, answers: Sequence[Answer]) -> list[Answer]:
-        """Return answers with outer gradients: the syncer's own value minus the learner's."""
+        """Return the answers with pseudo-gradients as payloads: global minus learner's weights."""
         return [
             replace(answer, payload=await self._outer_gradient(part, answer.payload))
             for answer in answers
@@ -141,7 +147,7 @@ class ByFragment:
         return await self._ctx.compute(subtract_from_, self._state.point, part.slices, given)
 
     def is_outdated(self, part: Fragment, answers: Sequence[Answer], cycle: int) -> bool:
-        """Return whether a fragment is lost, or a learner has a later merge of it.
+        """Return whether this syncer has lost a fragment, or a learner has a newer version of it.
 
         Args:
             cycle: steps between two merges of it. Up to 0.4.0 a single lost merge was made again.
@@ -151,16 +157,19 @@ class ByFragment:
         return version == LOST or _latest_received(answers) > version + tolerated
 
     def awaits_copy(self, part: Fragment) -> bool:
-        """Return whether to leave another syncer one more cycle to send a lost fragment."""
+        """Return whether to wait one more merge interval for another syncer's copy of a fragment.
+
+        This applies to a fragment whose weights this syncer has lost.
+        """
         return False
 
     async def received(self, learner: int, part: Fragment) -> RestoredWeights | None:
-        """Take a learner's newest answer to a `RestoreRequest`, if one has come."""
+        """Read a learner's reply to a `RestoreRequest`: its copy of the global weights, or None."""
         weights = read(self._ctx, RestoredWeights, learner, part.index)
         return await decode(self._ctx, weights, self._like(part))
 
     def restore(self, part: Fragment, received: RestoredWeights) -> None:
-        """Take a learner's values of a fragment if they are newer; the momentum begins at zero."""
+        """Replace a fragment's global weights by a learner's copy if newer; zero its momentum."""
         state = self._state
         version = received.version
         if version > int(state.versions[part.index]):
@@ -173,23 +182,26 @@ class ByFragment:
                 state.merged_tokens[part.index] = 0
 
     def agree(self, part: Fragment, delta: Tensor) -> Tensor:
-        """Return a merged outer gradient as all syncers will have it."""
+        """Return the merged pseudo-gradient `delta` as other syncers will decode it.
+
+        Here it is unchanged, as no other syncer holds the fragment.
+        """
         return delta
 
     async def hand_on(self, part: Fragment, step: int) -> None:
-        """Send the result of a global step to the other syncers."""
+        """Send a merge's result to the other syncers that hold the fragment; none do here."""
 
     async def serve(self) -> None:
-        """Handle the messages that other syncers wait for; called before each wait."""
+        """Handle the messages that other syncers depend on; called before each wait."""
 
 
 class ByLearner(ByFragment):
-    """A syncer that has learners of its own, and a copy of all fragments.
+    """Sharding of syncers by learner: each serves its site's learners, and holds the whole model.
 
     Only the syncer's one task calls it, so a state that is being saved does not change.
 
     Args:
-        take_step: takes `outer` on a fragment of the state.
+        take_step: applies the outer optimizer to a fragment of the state.
         tell: sends a fragment to this syncer's learners, as of a global step.
     """
 
@@ -246,7 +258,7 @@ class ByLearner(ByFragment):
         return home, RelayedAnswer.kind, self._rule.answer_part(part.index, learner)
 
     def _content(self, part: Fragment) -> Tensor:
-        """Return a fragment's values and momentum."""
+        """Return a fragment's global weights and outer momentum, concatenated."""
         state = self._state
         return torch.cat([gather(state.point, part.slices), gather(state.momentum, part.slices)])
 
@@ -258,17 +270,18 @@ class ByLearner(ByFragment):
         return self._checksums[part.index]
 
     async def _computed_checksum(self, part: Fragment) -> int:
-        """Return `_checksum`, by `ctx.compute` where it is not known."""
+        """Return a fragment's cached checksum, or compute it through `ctx.compute`."""
         known = self._checksums.get(part.index)
         return await self._ctx.compute(self._checksum, part) if known is None else known
 
     # ------------------------------------------------------------------------ what it merges itself
 
     async def outer_gradients(self, part: Fragment, answers: Sequence[Answer]) -> list[Answer]:
-        """Return outer gradients from this copy's values; those from others have no weight.
+        """Return the answers as pseudo-gradients relative to this syncer's global weights.
 
-        None are returned where a learner or syncer has a later merge than this copy. This syncer
-        then asks for that merge; see `is_outdated` if no syncer has it.
+        An answer forwarded by a syncer with different weights counts with weight zero. The list is
+        empty if a learner or syncer has a newer version of the fragment. This syncer then requests
+        that version; see `is_outdated` if no syncer has it.
         """
         p, restores = part.index, self._ctx.rules.restores_any_merge
         copies = _copy_versions(answers)
@@ -293,7 +306,10 @@ class ByLearner(ByFragment):
         return given
 
     def is_outdated(self, part: Fragment, answers: Sequence[Answer], cycle: int) -> bool:
-        """Count a learner's later merge only if no syncer has it: a copy has the momentum too."""
+        """Return whether a fragment must be restored from a learner, as all syncers are behind.
+
+        Another syncer's copy is preferred, as it includes the outer momentum.
+        """
         latest = _latest_received(answers)
         copies = _copy_versions(answers)
         if self._ctx.rules.restores_any_merge and latest > max([self.version(part), *copies]):
@@ -332,7 +348,7 @@ class ByLearner(ByFragment):
     async def hand_on(self, part: Fragment, step: int) -> None:
         state = self._state
         p = part.index
-        if self._result is None:  # nobody was in it; learners in step wait for just that news
+        if self._result is None:  # an empty merge; learners that wait for it must still be told
             self._result = await self._ctx.compute(self._empty_result, part)
         else:
             self._checksums.pop(p, None)
@@ -381,7 +397,10 @@ class ByLearner(ByFragment):
         send(ctx, given.puller, relayed)
 
     async def _follow(self, syncer: int, part: Fragment) -> None:
-        """Take the outer step that another syncer has merged, or ask for the whole fragment."""
+        """Apply the pseudo-gradient that another syncer has merged to this copy of a fragment.
+
+        If the two syncers' copies differ, request the whole fragment instead.
+        """
         state = self._state
         p = part.index
         merged = read(self._ctx, MergedGradient, syncer, p)
@@ -406,37 +425,45 @@ class ByLearner(ByFragment):
         await self._broadcast(part, merged.step)
 
     def _is_usable(self, message: Copy | MergedGradient, by_learner: Sequence[int]) -> bool:
-        """Return whether a message is newer than this copy, and has a number for each learner."""
+        """Return whether another syncer's message is newer than this copy, with a valid header.
+
+        `by_learner` must have one number for each learner.
+        """
         if len(by_learner) != self._state.merged_in.shape[1]:
             reject(self._ctx, message.sender, f"its header is for {len(by_learner)} workers")
             return False
         return message.step > self.version(self._fragments[message.part])
 
     def _ask(self, part: Fragment, syncers: Sequence[int]) -> None:
-        """Send syncers the version of this copy of a fragment; see `_compare`."""
+        """Tell syncers this one's version of a fragment, so that those with a newer one send it."""
         step = round(self._ctx.now() * 1e9)  # the newest counts, also after a restart
         request = CopyRequest(step=step, part=part.index, version=self.version(part))
         for syncer in syncers:
             send(self._ctx, syncer, request)
 
     async def _compare(self, syncer: int, part: Fragment) -> None:
-        """Send another syncer a fragment of which it has an older merge; ask for a newer one."""
+        """Answer another syncer's `CopyRequest`: compare the two versions of a fragment.
+
+        Send the fragment if this syncer's is newer, and request it if the other's is.
+        """
         state = self._state
         p = part.index
-        mine = self.version(part)
-        asked = read(self._ctx, CopyRequest, syncer, p)
-        if asked is None or asked.version == mine:
+        local_version = self.version(part)
+        request = read(self._ctx, CopyRequest, syncer, p)
+        if request is None or request.version == local_version:
             return
-        if asked.version > mine:
+        if request.version > local_version:
             self._ask(part, [syncer])
             return
         merges, tokens = tuple(state.merged_in[p].tolist()), tuple(state.merged_tokens[p].tolist())
         content = await self._ctx.compute(self._content, part)
-        copy = Copy(step=mine, part=p, payload=content, merged_in=merges, merged_tokens=tokens)
+        copy = Copy(
+            step=local_version, part=p, payload=content, merged_in=merges, merged_tokens=tokens
+        )
         send(self._ctx, syncer, copy)
 
     async def _adopt(self, syncer: int, part: Fragment) -> None:
-        """Take another syncer's copy of a fragment where it has a later merge."""
+        """Replace a fragment's weights and momentum by another syncer's `Copy`, if newer."""
         state = self._state
         p = part.index
         like = state.point.new_empty(2 * part.numel)

@@ -1,4 +1,7 @@
-"""The part of the flat vector that one syncer process holds."""
+"""A syncer that merges only some fragments should not need memory for the whole model.
+
+`SyncerShare` maps positions in the model's flat parameter vector to the syncer's shorter vectors.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from gossamer.training.layout import cut_slices, merge
 
 
 class SyncerShare:
-    """Slices of the flat vector [P], which lie one behind the other in a syncer's own vectors.
+    """The slices of the flat parameter vector [P] that one syncer stores, packed end to end.
 
     Attributes:
         slices: ascending, with neighbours joined.
@@ -29,11 +32,11 @@ class SyncerShare:
 
     @classmethod
     def whole(cls, model_numel: int) -> SyncerShare:
-        """Return the share of a syncer that holds everything."""
+        """Return the share of a syncer that stores all of the model's parameters."""
         return cls([slice(0, model_numel)], model_numel)
 
     def local(self, piece: slice) -> slice | None:
-        """Return where a slice of the flat vector is in the syncer's; None if it is not there."""
+        """Map a slice of the model's flat vector to the syncer's packed one; None if not stored."""
         index = bisect.bisect_right(self.slices, piece.start, key=lambda s: s.start) - 1
         if index < 0 or piece.stop > self.slices[index].stop:
             return None
@@ -41,13 +44,16 @@ class SyncerShare:
         return slice(piece.start + shift, piece.stop + shift)
 
     def holds(self, slices: Iterable[slice]) -> bool:
-        """Return whether all these slices of the flat vector are in the share."""
+        """Return whether this syncer stores all these slices of the flat parameter vector."""
         return all(self.local(piece) is not None for piece in slices)
 
     def placed(self, part: Fragment) -> Fragment:
-        """Return a fragment with slices of the syncer's vectors; none if it is another's."""
+        """Return a fragment with its slices mapped into the syncer's packed vectors.
+
+        Slices that this syncer does not store are dropped.
+        """
         return replace(part, slices=merge(filter(None, map(self.local, part.slices))))
 
     def pieces(self, size: int) -> list[tuple[slice, ...]]:
-        """Return the slices of the flat vector for each `size` values of the syncer's vectors."""
+        """Split the syncer's values into chunks of `size`; return their slices of the model."""
         return cut_slices(self.slices, [size] * -(-self.numel // size))

@@ -1,4 +1,8 @@
-"""Learners never wait for each other, so a syncer pulls, merges and broadcasts their fragments."""
+"""Learners (workers) must not wait for each other, so a server, the syncer, merges their work.
+
+The syncer holds the global weights. For each fragment (a part of the parameters) it pulls the
+learners' changes, averages them, takes the outer optimizer's step, and broadcasts the result.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,9 @@ _KEPT_BYTES_MAX = 1 << 29
 
 @dataclass(kw_only=True)
 class SyncerState(MethodState):
-    """A syncer's checkpoint, which is saved after a merge and before its broadcast.
+    """The checkpointed state of a syncer, the server that holds the global weights.
+
+    It is saved after each merge, before the result is broadcast.
 
     Args:
         point, momentum: the global weights and the outer momentum [P], or a `SyncerShare` of them.
@@ -56,7 +62,7 @@ class SyncerState(MethodState):
         reports, trained: the saved state of `Reports` and `MergePolicy`, and that of `Tally`.
         step, newest: the global step and the fragment of the last merge.
         unsent: the `base_version` and `checksum` of that merge's `StepUpdate`.
-        has_trend: the momentum is the trend of `OuterStep`.
+        has_trend: `momentum` holds the slow EMA of `OuterStep`, and not Nesterov's momentum.
     """
 
     by_learner: ClassVar[tuple[str, ...]] = ("merged_in", "merged_tokens")
@@ -80,10 +86,10 @@ class SyncerState(MethodState):
 
 
 class SyncerFragments:
-    """One syncer's fragments, and its messages about them.
+    """A syncer's operations on its model fragments: pull from learners, merge, save, broadcast.
 
     Args:
-        values: of the outer step.
+        values: the outer optimizer's learning rate and momentum.
     """
 
     def __init__(
@@ -107,7 +113,7 @@ class SyncerFragments:
         outer = self._outer = OuterStep(
             state.point, state.momentum, values, run_steps, rare, portable=rule.beside
         )
-        self._may_be_apart = self._are_apart = False  # its replicas; see `weights_if_apart`
+        self._may_be_apart = self._are_apart = False  # the replicas; see `weights_if_apart`
         self._share = 1.0  # of the merge under way; see `_share_of`
         self._updates = UpdateSender(ctx, state, fragments, outer)
         follow = self._updates.take_step
@@ -146,15 +152,19 @@ class SyncerFragments:
             await merge_buffers(self._ctx, self._pulls.policy.reporting)
 
     async def repeat_broadcasts(self) -> None:
-        """At the start: send the merge that was saved last; after a crash, all that may be lost."""
+        """At start-up, resend the merge results that the learners may not have received.
+
+        After an exact resume that is the last saved merge; after a crash, all of this syncer's
+        fragments.
+        """
         state = self._state
-        untold = state.newest if self._ctx.continues else None
+        unsent_index = state.newest if self._ctx.continues else None
         for part in self._fragments if state.step else ():
-            if self.shards.merges(part) and untold in (None, part.index):
+            if self.shards.merges(part) and unsent_index in (None, part.index):
                 await self._send_update(part, state.step)
 
     async def gather_and_pull(self) -> Pulled:
-        """Return the answers for the next merge, and advance the state to its global step."""
+        """Wait for the learners' answers for the next merge, and advance the global step to it."""
         state = self._state
         while True:
             pulled = await (self._pulls.next(state.step) if self._pulls else self._pull_quorum())
@@ -169,13 +179,13 @@ class SyncerFragments:
                 state.step = max(pulled.step, version - self._rule.schedule.period)
                 await self._send_update(part, version)
                 continue
-            # Later than its last merge, even if another syncer has made that, and counts ahead.
+            # Versions must rise, even if the last merge was by a syncer whose step is ahead.
             state.step = max(pulled.step, version + 1)
             make_room(state, pulled.learners)
             return pulled
 
     async def _pull_quorum(self) -> Pulled:
-        """Gather each step's reports until a fragment is due; pull it from those in time."""
+        """Follow progress reports until a fragment is due; request it from punctual learners."""
         while True:
             step = self._state.step + 1
             due = self._rule.schedule.due(step)
@@ -188,15 +198,18 @@ class SyncerFragments:
             self._state.step = step
 
     async def _restore(self, part: Fragment, answers: list[Answer]) -> bool:
-        """Restore a fragment from the learner with its latest merge; return whether it came."""
+        """Recover a fragment's global weights from the learner with the newest version of them.
+
+        Return whether that succeeded.
+        """
         if not answers or self.shards.awaits_copy(part):
             return False
         ahead = max(answers, key=lambda answer: answer.version)
         take = partial(self.shards.received, part=part)
-        came = await self._reports.restore(ahead.sender, ahead.step, part.index, take)
-        if not came:
+        replies = await self._reports.restore(ahead.sender, ahead.step, part.index, take)
+        if not replies:
             return False
-        received = max(came, key=lambda weights: weights.version)
+        received = max(replies, key=lambda weights: weights.version)
         if self._ctx.rules.restores_any_merge:
             make_room(self._state, self.shards.learners())
         await self._ctx.compute(self.shards.restore, part, received)
@@ -208,38 +221,45 @@ class SyncerFragments:
         return is_newest or not self._ctx.rules.restores_any_merge
 
     async def outer_gradients(self, pulled: Pulled) -> list[Answer]:
-        """Return the answers that may be merged, with the payloads that `merge` takes."""
-        given = list(pulled.answers)
+        """Return the learners' answers that can be merged, with payloads prepared for `merge`.
+
+        The default method drops answers that are based on an outdated version of the fragment, and
+        configures the coming outer step here.
+        """
+        answers = list(pulled.answers)
         if not self._subtracts_in_merge(pulled.part):
-            given = await self.shards.outer_gradients(pulled.part, given)
+            answers = await self.shards.outer_gradients(pulled.part, answers)
         if self._rule.due_steps is not None:
-            return given
+            return answers
         # Work on an older version would undo the merges since.
-        given = [answer for answer in given if not self._is_behind(answer, pulled.part)]
+        answers = [answer for answer in answers if not self._is_behind(answer, pulled.part)]
         kind, steps, *_ = self._outer.occasion = pulled.occasion
         has_shared_data = self._ctx.data_weights is None
         self._may_be_apart = steps > APART_STEPS and has_shared_data and kind == MergeKind.OVERDUE
-        self._share = self._share_of(given, pulled.part) if kind == MergeKind.LAST else 1.0
+        self._share = self._share_of(answers, pulled.part) if kind == MergeKind.LAST else 1.0
         # Learners that round their answers have weighed the cost of precision already.
         self._updates.is_precise = (
-            any(answer.is_precise for answer in given)
+            any(answer.is_precise for answer in answers)
             if self._ctx.encoding.keeps_error
             else kind != MergeKind.USUAL
         )
-        return given
+        return answers
 
     def _share_of(self, answers: Sequence[Answer], part: Fragment) -> float:
-        """Return the share of the recent learners that have steps in a last merge.
+        """Return the weighted share of the recently active learners that take part in a merge.
 
-        Learners end one after the other, and the last must count no more than it has so far.
+        It scales a merge that an exiting learner has requested. Learners finish one after the
+        other, and the last one must not get more weight than it had in earlier merges.
         """
         state, shares = self._state, self._ctx.data_weights
         since = int(state.versions[part.index]) - self._rule.schedule.period
-        here = {answer.sender for answer in answers if answer.tokens}
+        contributors = {answer.sender for answer in answers if answer.tokens}
         merged_in = enumerate(state.merged_in[part.index].tolist())
-        recent = here | {m for m, at in merged_in if at >= since and m not in self._ctx.syncers}
+        recent = contributors | {
+            m for m, at in merged_in if at >= since and m not in self._ctx.syncers
+        }
         weights = {m: shares[m] if shares else 1 for m in sorted(recent)}
-        merged = sum(weights[m] for m in sorted(here))
+        merged = sum(weights[m] for m in sorted(contributors))
         return merged / sum(weights.values()) if merged else 1.0
 
     def _is_behind(self, answer: Answer, part: Fragment) -> bool:
@@ -249,11 +269,14 @@ class SyncerFragments:
         return self._ctx.rules.merges_by_blocks and has_blocks(self._state.point[: part.numel])
 
     def _subtracts_in_merge(self, part: Fragment) -> bool:
-        """Return whether all answers are weights, of which each block is subtracted when read."""
+        """Return whether answers are raw weights, turned into pseudo-gradients block by block."""
         return self._ctx.encoding.is_exact and not self._rule.beside and self._goes_by_blocks(part)
 
     def reusing_memory(self) -> AbstractContextManager[None]:
-        """Keep the memory of a usual merge for the next: fresh pages cost more than a copy."""
+        """Return a context in which each merge reuses the previous merge's host memory.
+
+        Page faults on fresh memory cost more than a copy.
+        """
         usual = self._state.point[: median_high(part.numel for part in self._fragments)]
         codec = block_codec_of(self._codec)
         answer = usual.nbytes if codec is None else codec.num_bytes(usual.numel())
@@ -269,7 +292,10 @@ class SyncerFragments:
         is_direct: Sequence[bool],
         rows: Sequence[int] | None,
     ) -> None:
-        """Merge payloads of `outer_gradients` as `merge_fragment` does, and take the outer step."""
+        """Average the learners' pseudo-gradients for a fragment, and take the outer step.
+
+        `payloads` come from `outer_gradients`; the other arguments are those of `merge_fragment`.
+        """
         like = self._state.point[: part.numel]
         if self._may_be_apart and not like.is_meta:
             given = list(weights)
@@ -293,9 +319,12 @@ class SyncerFragments:
         self._updates.take_step(part, self.shards.agree(part, delta))
 
     def _common_codec(self, part: Fragment, payloads: Sequence[Tensor]) -> BlockCodec | None:
-        """Return the run's codec if all payloads are still in it, and learners keep its errors."""
+        """Return the block codec in which all payloads are encoded, to average them directly.
+
+        Return None if they differ, or if the learners do not use error feedback.
+        """
         codec = block_codec_of(self._codec)
-        if codec is None or not self._ctx.encoding.keeps_error:  # others have the released bits
+        if codec is None or not self._ctx.encoding.keeps_error:  # else match earlier releases
             return None
         are_encoded = all(payload.nbytes == codec.num_bytes(part.numel) for payload in payloads)
         return codec if are_encoded and self._goes_by_blocks(part) else None
@@ -311,7 +340,10 @@ class SyncerFragments:
         return Coding(codec).of(like).values_of(payload)
 
     def conclude(self, pulled: Pulled, merged: list[tuple[int, int]]) -> bool:
-        """Record a merge of these tokens and steps; return whether its result is to be sent now."""
+        """Record a finished merge's metrics, and return whether to broadcast its result now.
+
+        `merged` has the tokens and steps of each merged learner. The answers in `pulled` are freed.
+        """
         self._ctx.record("merged_learners", float(len(merged)))
         for tokens, steps in merged:
             self._ctx.record("merged_tokens", float(tokens))
@@ -327,7 +359,7 @@ class SyncerFragments:
         return self._reports.may_send_update(pulled.part.index, repeats=lacks and not merged)
 
     async def save(self, part: Fragment) -> None:
-        """Save the state after a merge of this fragment."""
+        """Checkpoint the syncer's state after a merge of the fragment `part`."""
         self._state.reports = self._reports.saved()
         if self._pulls:
             self._state.reports |= self._pulls.policy.saved()
@@ -335,12 +367,12 @@ class SyncerFragments:
         await self._ctx.checkpoint(self._state)
 
     async def broadcast(self, part: Fragment) -> None:
-        """Send a merge to the other syncers that hold the fragment, and to the learners."""
+        """Send a fragment's merge result to the learners, and to other syncers that hold it."""
         await self.shards.hand_on(part, self._state.step)
         await self._send_update(part, self._state.step)
 
     async def _send_update(self, part: Fragment, step: int) -> None:
-        """Send a fragment to this syncer's learners, as of a global step."""
+        """Send a fragment's update to this syncer's learners, labelled with global `step`."""
         state = self._state
         p = part.index
         version = int(state.versions[p])

@@ -24,18 +24,21 @@ _ROUNDS_WITHOUT_TOTAL = 2
 _ANY_STEPS = 1 << 30
 
 ROUND_UNITS = 1 << 30
-"""The count for H steps where steps are counted, so that a run can resume with another H."""
+"""Units that one round adds to a budget of steps, so a run can resume with another round length."""
 
 
 def budget_of(ctx: LetterContext, *, in_step: bool) -> float | None:
-    """Return the count at which all learners end; None if each does its own rounds."""
+    """Return the learners' shared budget of work, in tokens or `ROUND_UNITS`, that ends the run.
+
+    Return None if each learner simply does its own rounds.
+    """
     if ctx.tokens is not None or ctx.data_weights is None or in_step:
         return ctx.tokens
     return ctx.num_workers * ctx.num_rounds * ROUND_UNITS
 
 
 class _Reported(NamedTuple):
-    """A learner's reports since it joined, and as they stood when the last total came."""
+    """A learner's token and step counts: now, and when the syncer's last total arrived."""
 
     tokens: int
     steps: int
@@ -51,7 +54,10 @@ class _Counting(Protocol):
 
 
 class RoundLength:
-    """The end of a learner's round: by the run's count, a program's data order, or H own steps.
+    """Decides when a learner's round of training ends.
+
+    That is set by all learners' shared count of tokens or steps, by the position in the dataset, or
+    by a fixed number of local steps.
 
     Attributes:
         is_counted: the syncers' count of tokens or steps decides.
@@ -72,18 +78,18 @@ class RoundLength:
         self.is_counted = self._shared is not None
 
     def begin_round(self, index: int) -> None:
-        """Count for this round from now on."""
+        """Start counting the steps of round `index`, from zero."""
         self._round, self._steps = index, 0
 
     def add(self, steps: int, tokens: int) -> None:
-        """Count the learner's steps."""
+        """Count finished steps and their tokens towards the current round and the run's budget."""
         self._steps += steps
         if self._shared is not None:
             self._shared.add(steps, tokens)
             self._state.trained = self._shared.trained
 
     def steps_left(self) -> int:
-        """Return the most steps that the round may still have; 0 if it is over."""
+        """Return an upper bound on the steps left in the current round; 0 if the round is over."""
         if self._shared is not None:
             return 0 if self._shared.is_over(self._round) else _ANY_STEPS
         if (passed := self._replica.rounds_passed) is not None:
@@ -91,13 +97,13 @@ class RoundLength:
         return max(0, self._inner_steps - self._steps)
 
     def check(self) -> None:
-        """See `SharedRounds.check`."""
+        """Mark the result as failed if the run ended on a token count that no syncer confirmed."""
         if self._shared is not None:
             self._shared.check()
 
 
 class SharedRounds:
-    """A learner's side of the run's token count, which decides when its rounds end.
+    """Reports a learner's tokens to the syncers, and ends its rounds by all learners' total.
 
     Args:
         tokens: the count of the whole run, from `budget_of`.
@@ -150,7 +156,7 @@ class SharedRounds:
             )
 
     def _estimate(self) -> int:
-        """Return the last total received; if it is old, plus an estimate of the tokens since."""
+        """Return all learners' total tokens as last received, extrapolated if that is long ago."""
         ctx = self._ctx
         if not ctx.rules.estimates_tokens:
             return self.trained
@@ -163,15 +169,15 @@ class SharedRounds:
         return self.trained
 
     def _update_schedule(self) -> None:
-        """Advance the learning rate's schedule by the run's tokens, as they decide when it ends."""
+        """Set the learning-rate schedule's progress to the used share of the run's token budget."""
         self._ctx.replica.share_of_run = min(1.0, self._estimate() / self._tokens)
 
     def is_over(self, round_index: int) -> bool:
-        """Return whether all have done their part of a round and of those before it."""
+        """Return whether all learners together have used up the token budget through this round."""
         return self._estimate() * self._ctx.num_rounds >= (round_index + 1) * self._tokens
 
     def check(self) -> None:
-        """After the last round: mark the result as failed if the run has ended by an estimate."""
+        """Mark the result as failed if the run ended on a token count that no syncer confirmed."""
         if self.trained < self._tokens <= self._estimate():
             done = f"{self.trained} of {self._tokens:g} tokens"
             if self._ctx.tokens is None:
@@ -184,7 +190,7 @@ class SharedRounds:
 
 
 class Tally:
-    """A syncer's count of the tokens of all learners.
+    """A syncer's running total of the tokens that all learners have trained on.
 
     Args:
         trained: tokens by learner, those of learners that are gone under a name of their own. Kept
@@ -206,11 +212,11 @@ class Tally:
         self._stale = set(trained if ctx.rules.restores_any_merge and not ctx.continues else ())
 
     def raise_to(self, total: int) -> None:
-        """Count at least `total`, which a learner received before this syncer lost its state."""
+        """Set a lower bound on the token total, from a learner, after the syncer lost its state."""
         self._at_least = max(self._at_least, total)
 
     def update(self) -> None:
-        """Read the learners' reports, and send the total if it has grown."""
+        """Read the learners' token counts, and send them the new total if it has grown."""
         ctx = self._ctx
         trained = self._trained
         connected = {str(learner): learner for learner in ctx.connected()}  # JSON has no numbers
