@@ -552,7 +552,7 @@ class WorkerProcess(Process, Worker):
         await self._evaluator.finish()
 
     def _note_start(self, state: MethodState) -> None:
-        """When training starts, start the timers since the last exchange and checkpoint.
+        """Start the timers since the last exchange and checkpoint, as training begins.
 
         If the worker resumes, also tell the user from which round and source.
         """
