@@ -5,10 +5,11 @@ from __future__ import annotations
 import logging
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
-from gossamer.notices import NOTICES_KEPT, TEXTS_SHOWN, Channel, NoticeRecord, notify
+from gossamer.notices import NOTICES_KEPT, TEXTS_SHOWN, Channel, NoticeRecord, details_to, notify
 from harnesses.notices import Notices
 
 
@@ -64,3 +65,17 @@ def test_a_foreign_thread_speaks_for_the_only_worker_and_not_for_one_of_two() ->
         with Channel().connected(received.append):
             thread.submit(notify, "unclear", "").result()
     assert [notice.code for notice in received] == ["alone"]
+
+
+def test_only_details_are_hidden_and_none_is_lost(notices: Notices, tmp_path: Path) -> None:
+    channel, received = Channel(), list[NoticeRecord]()
+    with channel.entered(), channel.connected(received.append):
+        with details_to(tmp_path / "log"):
+            for severity in "detail", "info", "warning", "error":
+                notify(severity, "text", severity=severity)
+        notify("verbose", "text", severity="detail")
+        with details_to(tmp_path / "no folder" / "log"):
+            notify("unwritten", "text", severity="detail")
+    assert notices.codes == ["info", "warning", "error", "verbose", "unwritten"]
+    assert (tmp_path / "log").read_text().count(" text\n") == 1
+    assert received[0] == NoticeRecord("detail", "text", "info")

@@ -3,12 +3,16 @@
 `notify` logs a notice at once, and hands it to the `Channel` of the worker, syncer or coordinator
 for which the calling code runs. From there it reaches the journal and the run's history.
 `warnings.warn` is only for a misuse of the API, as scripts switch Python's warnings off.
+
+The severity alone decides what a console shows. Under `gossamer launch` and `gossamer start`, a
+"detail" goes to the process's log file instead, unless the user has given `--verbose`.
 """
 
 from __future__ import annotations
 
 import functools
 import logging
+import os
 import sys
 import threading
 import time
@@ -16,19 +20,22 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from gossamer.printing import bars_cleared, printable
 
 Severity = Literal["info", "warning", "error"]
+Level = Literal["detail", Severity]  # outside its process, a detail has the severity "info"
 Notify = Callable[[str, str], None]  # takes a code and a text
 
+DETAILS_VARIABLE = "GOSSAMER_DETAILS"  # the file for details; without one they are shown
 QUIET_S = 60.0  # for so long after a problem was shown, its repeats are only counted
 TEXTS_SHOWN = 20  # of one code in that time; further texts count as repeats
 FLUSH_EVERY_S = 10.0
 CODE_MAX, TEXT_MAX = 64, 1000  # characters that the coordinator takes
 NOTICES_KEPT = 200  # for a receiver that comes later
-_LEVELS = {"info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+_LEVELS = {"warning": logging.WARNING, "error": logging.ERROR}
 
 _log = logging.getLogger(__name__)
 _current: ContextVar[Channel | None] = ContextVar("notices", default=None)
@@ -60,15 +67,16 @@ class NoticeRecord(NamedTuple):
         return "note" if self.severity == "info" else "warning", fields
 
 
-def notify(code: str, text: str, *, severity: Severity = "warning") -> None:
+def notify(code: str, text: str, *, severity: Level = "warning") -> None:
     """Tell the user something, from any thread.
 
     Args:
         code: the kind of notice in snake_case, without values: problems are counted by it.
-        severity: "info" needs no action; with "error" work or results are being lost.
+        severity: a "detail" is routine in a healthy run; "info" needs no action, as with a wait;
+            with "error" work or results are being lost.
     """
     if (channel := current_channel()) is None:
-        log_notice(NoticeRecord(code, text, severity))
+        log_notice(code, text, severity)
     else:
         channel.notify(code, text, severity=severity)
 
@@ -141,20 +149,20 @@ class Channel:
             _connected.remove(self)
             self._receiver = None
 
-    def notify(self, code: str, text: str, *, severity: Severity = "warning") -> None:
+    def notify(self, code: str, text: str, *, severity: Level = "warning") -> None:
         """Log a notice and pass it on, or count it as a repeat."""
-        notice = NoticeRecord(code, text, severity)
+        notice = NoticeRecord(code, text, "info" if severity == "detail" else severity)
         with self._lock:
-            if severity != "info" and self._is_repeat(notice):
+            if notice.severity != "info" and self._is_repeat(notice):
                 repeats = self._repeats.get(code, notice).repeats + 1
                 self._repeats[code] = notice._replace(repeats=repeats)
                 return
             if (receiver := self._receiver) is None:
                 self._kept.append(notice)
-        log_notice(notice)
+        log_notice(code, text, severity)
         if receiver is not None:
             receiver(notice)
-        if severity != "info":
+        if notice.severity != "info":
             self.listener(*notice.event())
 
     def flush_if_due(self) -> None:
@@ -199,13 +207,45 @@ class StderrHandler(logging.Handler):
 _STDERR = StderrHandler()
 
 
-def log_notice(notice: NoticeRecord) -> None:
+def hides_details() -> bool:
+    """Return whether this process's details go to a file, and not to its console."""
+    return bool(os.environ.get(DETAILS_VARIABLE))
+
+
+@contextmanager
+def details_to(log: Path | None) -> Iterator[None]:
+    """Write the details of a block to `log`; with None, show them.
+
+    The `Program`s that the block starts do the same, each with its own log.
+    """
+    earlier = os.environ.get(DETAILS_VARIABLE, "")
+    os.environ[DETAILS_VARIABLE] = str(log.absolute()) if log else ""
+    try:
+        yield
+    finally:
+        os.environ[DETAILS_VARIABLE] = earlier
+
+
+def show_detail(text: str, show: Callable[[str], object]) -> None:
+    """Append a routine line to the file for details; without such a file, pass it to `show`."""
+    if path := os.environ.get(DETAILS_VARIABLE):
+        # A container or another node may lack the file's folder.
+        with suppress(OSError), Path(path).open("a", encoding="utf-8") as file:
+            file.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {printable(text)}\n")
+            return
+    show(text)
+
+
+def log_notice(code: str, text: str, severity: Level = "warning") -> None:
     """Only log a notice: for what reaches the journal as an event of its own kind."""
-    level = _LEVELS[notice.severity]
+    if severity == "detail":
+        show_detail(text, functools.partial(log_notice, code, severity="info"))
+        return
+    level = _LEVELS.get(severity, logging.INFO)
     if _log.isEnabledFor(max(level, logging.WARNING)):  # the default level must hide no wait
-        label = "" if notice.severity == "info" else f"{notice.severity}: "
-        extra = {"notice_code": notice.code, "notice_label": label}
-        text = printable(notice.text, keep="\n\t")
+        label = "" if severity == "info" else f"{severity}: "
+        extra = {"notice_code": code, "notice_label": label}
+        text = printable(text, keep="\n\t")
         record = _log.makeRecord(_log.name, level, __file__, 0, text, (), None, extra=extra)
         with bars_cleared():
             (_log if _log.hasHandlers() else _STDERR).handle(record)

@@ -74,6 +74,10 @@ AttachOption = Annotated[
     bool,
     typer.Option("--attach", help="Join the Hugging Face Trainer of an unedited PROGRAM."),
 ]
+VerboseOption = Annotated[
+    bool,
+    typer.Option("--verbose", help="Also show the routine lines that otherwise go to log files."),
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 MethodOption = Annotated[
     list[str] | None,

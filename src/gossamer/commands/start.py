@@ -17,6 +17,7 @@ from gossamer.commands.options import (
     JsonOption,
     OptionalRecipeArgument,
     SetOption,
+    VerboseOption,
     print_json,
 )
 from gossamer.commands.processes import (
@@ -118,6 +119,7 @@ def start(
     take_over: TakeOverOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
+    verbose: VerboseOption = False,
 ) -> None:
     """Start a site, or the coordinator, from the file that `gossamer prepare` has written.
 
@@ -159,6 +161,7 @@ def start(
         attach=attach,
         take_over=take_over,
         only_syncer=only_syncer,
+        verbose=verbose,
     )
     with redirect_stdout(sys.stderr if json else sys.stdout):
         site, outcome = start_site(file, options)

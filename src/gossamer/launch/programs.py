@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar
 
@@ -12,6 +12,7 @@ from gossamer.cluster.environment import REAPER, SITE_MARK, WorkerEnvironment
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.outcome import OUTCOME_VARIABLE
 from gossamer.launch.rank_launchers import with_free_port
+from gossamer.notices import DETAILS_VARIABLE, hides_details
 from gossamer.utils.signals import GRACE_VARIABLE, UNLIMITED
 
 if TYPE_CHECKING:
@@ -54,7 +55,8 @@ class RecipeProgram:
 
     def variables(self, host: str | None) -> dict[str, str]:
         """Return the variables to add to this machine's environment."""
-        return {"OMP_NUM_THREADS": str(self.threads), **_visible(self.devices), **_grace(self)}
+        settings = {"OMP_NUM_THREADS": str(self.threads), DETAILS_VARIABLE: ""}  # stderr is its log
+        return {**settings, **_visible(self.devices), **_grace(self)}
 
 
 @dataclass(frozen=True)
@@ -69,6 +71,7 @@ class SiteProgram:
         outcome: the file in which it says how it has ended; see `cluster.outcome`.
         is_awaited: see `RecipeProgram`.
         attaches: its Hugging Face Trainer joins without an edit.
+        is_quiet: its routine notices go only to `log`; by default as in the launching process.
     """
 
     is_own: ClassVar[bool] = True  # the user's program: its output is text, not events
@@ -81,6 +84,7 @@ class SiteProgram:
     outcome: Path | None = None
     is_awaited: bool = False
     attaches: bool = False
+    is_quiet: bool = field(default_factory=hides_details)
 
     def command(self, host: str | None) -> list[str]:
         words = with_free_port(self.words, is_one_node=self.outcome is None)  # as under `launch`
@@ -92,6 +96,7 @@ class SiteProgram:
         search = os.pathsep.join([tools, *filter(None, [os.environ.get("PATH")])])
         settings = placed.variables() | _visible(self.devices) | _grace(self) | {SITE_MARK: "1"}
         settings |= {} if self.outcome is None else {OUTCOME_VARIABLE: str(self.outcome)}
+        settings[DETAILS_VARIABLE] = str(self.log) if self.is_quiet else ""
         if self.attaches:
             folders = [str(Path(__file__).with_name("attached")), os.environ.get("PYTHONPATH")]
             settings["PYTHONPATH"] = os.pathsep.join(filter(None, folders))

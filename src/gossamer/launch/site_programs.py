@@ -57,6 +57,7 @@ class SiteOptions(LinkOptions):
     attach: bool = False
     take_over: str | None = None
     only_syncer: bool = False
+    verbose: bool = False
 
 
 class SitePrograms:

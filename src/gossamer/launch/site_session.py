@@ -52,7 +52,7 @@ from gossamer.launch.supervisor import (
 )
 from gossamer.membership.drain import DRAINED_AWAY
 from gossamer.membership.protocol import Status
-from gossamer.notices import notify
+from gossamer.notices import details_to, notify
 from gossamer.printing import printable
 from gossamer.utils.checkpoint_folders import FolderLock, complete
 from gossamer.utils.files import write_atomically
@@ -93,7 +93,8 @@ def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]
 
 
 async def _run_site(path: Path, site: SitePrograms) -> Outcome:
-    with _claimed(site), site.file.unpacked(site.certificates):
+    log = None if site.options.verbose else site.own_folder / "start.log"
+    with _claimed(site), site.file.unpacked(site.certificates), details_to(log):
         return await SiteSession(path, site).run()
 
 

@@ -11,7 +11,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any
 
-from gossamer.notices import Channel, NoticeRecord, log_notice
+from gossamer.notices import Channel, log_notice
 from gossamer.runtime.guard.alarms import GUARD_EVENTS, alarm_line
 
 
@@ -33,9 +33,9 @@ class ListenerThread:
     def __call__(self, kind: str, fields: dict[str, Any]) -> None:
         """Queue an event for the user's callback; after `close` the event is dropped."""
         if kind == "disk":
-            log_notice(NoticeRecord(kind, fields["message"], "info"))
+            log_notice(kind, fields["message"], "info")
         elif kind in GUARD_EVENTS:
-            log_notice(NoticeRecord(kind, alarm_line(kind, fields)))
+            log_notice(kind, alarm_line(kind, fields))
         with suppress(RuntimeError):
             self._thread.submit(self._listener, kind, fields).add_done_callback(self._log_error)
 
