@@ -79,6 +79,7 @@ ClickException: type[Exception] = next(
 
 app = typer.Typer(
     name="gossamer",
+    cls=GroupWithExamples,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},

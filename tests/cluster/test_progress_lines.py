@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 import pytest
 
 from gossamer.cluster.progress_lines import ProgressLines, ProgressPoint, print_progress
-from gossamer.notices import notify
+from gossamer.notices import details_to, notify
 from gossamer.utils.units import format_duration
 
 
@@ -26,6 +27,11 @@ def test_short_rounds_of_a_resumed_run_get_a_line_in_five_seconds() -> None:
     assert list(lines) == [1, 6, 11, 16]
     left = f"about {format_duration(54)} left"
     assert lines[6] == f"round 230 done (of 500) · step 460 · loss 2.5 · goodput 90% · {left}"
+
+
+def test_a_quiet_console_gets_lines_more_and_more_rarely(tmp_path: Path) -> None:
+    with details_to(tmp_path / "log"):
+        assert list(shown([at(10 * second) for second in range(99)])) == [1, 11, 31, 61, 91]
 
 
 def test_a_long_round_shows_its_steps_and_a_standstill_nothing_new() -> None:

@@ -96,7 +96,7 @@ def test_closed_sites_give_their_model_at_any_time(
 
         start()
         logs = [machines.end(file, 0) for file in (*SITES, COORDINATOR)]
-    assert "the final model will be in" in logs[-1]
+    assert "delivered has the model of round" in logs[-1]
     assert not any("not delivered" in log or "Traceback" in log for log in logs)
     for index in range(2):
         shutil.rmtree(f"disk-{index}")

@@ -509,7 +509,7 @@ def test_the_view_shows_who_is_there_and_how_far() -> None:
     text = rendered(status(), {})
     assert "4 of 8 rounds, about 10 s left" in text and "waiting for the others" in text
     row = next(line for line in text.splitlines() if line.startswith("0"))
-    assert " ".join(row.split()) == "0 running yes 4 2.500 75% 60% 1.0 min 3 MB"
+    assert " ".join(row.split()) == "0 running 4 2.500 60% 1.0 min 3 MB"
     assert "starting" in text.splitlines()[-1]  # worker 1 has not joined yet
 
 

@@ -66,6 +66,38 @@ def test_programs_find_their_run_and_go_on_after_a_stop(
     assert "has finished" in capsys.readouterr().err
 
 
+HEALTHY = """
+import torch, gossamer as gm
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.Adam(model.parameters())
+run = gm.join(model=model, optimizer=optimizer)
+loader = run.prepare(torch.utils.data.DataLoader(torch.arange(120.0)[:, None]))
+for _ in run.epochs(1):
+    for batch in loader:
+        model(batch).square().sum().backward()
+        optimizer.step()
+        run.step(1.0)
+"""
+
+
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize("verbose", [False, True])
+def test_routine_lines_go_to_the_logs_unless_verbose(tmp_path: Path, *, verbose: bool) -> None:
+    (tmp_path / "loop.py").write_text(HEALTHY)
+    command = [sys.executable, "-m", "gossamer", "launch", "--workers", "2", "--out", "run"]
+    command += [*["--verbose"] * verbose, "--", "python", "loop.py"]
+    console = subprocess.check_output(
+        command, cwd=tmp_path, stderr=subprocess.STDOUT, text=True, timeout=PATIENCE_S
+    )
+    opening, method = "60 steps for each of 2 sites", "method: decoupled_diloco:"
+    assert (console.count(opening), console.count(method)) == (1 + verbose, verbose)
+    assert opening in (tmp_path / "run/worker-001/log.txt").read_text()
+    assert "the trained model is in run/worker-000/model" in console
+    if not verbose:
+        assert method in (tmp_path / "run/log.txt").read_text()
+        assert len([line for line in console.splitlines() if " · step " not in line]) <= 12
+
+
 UNSAVED = """
 import os, signal, sys, time, torch, gossamer as gm
 number, at = map(int, sys.argv[1:])

@@ -134,7 +134,8 @@ def test_a_recipe_with_a_syncer_finishes_and_trains_on(
         assert "cannot connect" not in log and f"round {rounds} done" in log
         assert ("resumes after round 2" in log) == (rounds != 2)
         assert "overrides the recipe: method.name=decoupled_diloco" in log
-        assert "syncer 0 is done" in machines.end(COORDINATOR, 0)
+        assert "syncer 0 is done" not in machines.end(COORDINATOR, 0)
+    assert "syncer 0 is done" in next(Path().rglob("syncer-0.log")).read_text()
     monkeypatch.setattr(site_session, "ASK_S", 0.1)
     again = gossamer("start", SITE, "recipe.toml", "--json").json
     assert again["outcome"] == "finished"

@@ -39,9 +39,14 @@ def is_supervised() -> bool:
     return bool(os.environ.get(OUTCOME_VARIABLE))
 
 
+def is_launched() -> bool:
+    """Return whether `gossamer launch` has started this process."""
+    return bool(os.environ.get(LAUNCHED_VARIABLE))
+
+
 def resuming_command() -> str:
     """Return the words for the command that continues this process's run after a stop."""
-    return "`gossamer launch --resume`" if os.environ.get(LAUNCHED_VARIABLE) else "the same command"
+    return "`gossamer launch --resume`" if is_launched() else "the same command"
 
 
 def _own_file() -> str | None:

@@ -16,6 +16,7 @@ from gossamer.measure.pooled import missing_note
 from gossamer.membership.protocol import Status, Trouble
 from gossamer.metrics import mean
 from gossamer.migrations.modules import former_names
+from gossamer.notices import hides_details
 from gossamer.printing import bars_cleared
 from gossamer.utils.units import format_duration
 
@@ -87,9 +88,13 @@ def position_of(status: Status) -> ProgressPoint | None:
 
 
 class ProgressLines:
-    """Decides when a position is worth a line, and estimates the time left from the recent pace."""
+    """Decides when a position is worth a line, and estimates the time left from the recent pace.
+
+    Where details are hidden, the pause doubles with each line, up to `WITHIN_ROUND_EVERY_S`.
+    """
 
     def __init__(self) -> None:
+        self._every_s = LINE_EVERY_S
         self._seen: deque[tuple[float, float]] = deque(maxlen=LOOKS_TIMED)  # share, time
         self._shown: ProgressPoint | None = None
         self._shown_s = -math.inf
@@ -135,11 +140,13 @@ class ProgressLines:
         is_timed = left_s or (left_s is None and now_s - first_s >= LINE_EVERY_S)
         if not is_last and not (is_timed and now_s - self._shown_s >= self._pause_s(position)):
             return ""
+        if hides_details():
+            self._every_s = min(2 * self._every_s, WITHIN_ROUND_EVERY_S)
         return position.line(left_s)
 
     def _pause_s(self, position: ProgressPoint) -> float:
         if self._shown is None or position.rounds_completed != self._shown.rounds_completed:
-            return LINE_EVERY_S
+            return self._every_s
         return math.inf if position.step == self._shown.step else WITHIN_ROUND_EVERY_S
 
 

@@ -24,7 +24,12 @@ def _write_help(command: Any, kind: Any, ctx: Any, formatter: Any) -> None:
     """
     about = copy(command)
     about.help, _, examples = (command.help or "").partition("Examples:\n\n")
+    for option in about.get_params(ctx):
+        if getattr(option, "is_flag", False):  # newer typers would show `--attach <bool>`
+            option.metavar = ""
     kind.format_help(about, ctx, formatter)
+    if not examples:
+        return
     formatter.write("Examples:\n\n")
     for line in examples.split("\n\n"):
         name, space, arguments = line.strip().partition(" ")
@@ -41,7 +46,7 @@ class CommandWithExamples(TyperCommand):
 
 
 class GroupWithExamples(TyperGroup):
-    """A group of commands that is a command itself, with examples in its help."""
+    """A group of commands whose help ends with the examples of its docstring, if any."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Write the help page and the examples."""

@@ -16,6 +16,7 @@ from gossamer.commands.options import (
     OptionalRecipeArgument,
     OutOption,
     SetOption,
+    VerboseOption,
     print_files,
     print_json,
 )
@@ -116,6 +117,7 @@ def launch(
     metrics: MetricsOption = None,
     changes: SetOption = None,
     json: JsonOption = False,
+    verbose: VerboseOption = False,
 ) -> None:
     """Run a coordinator and all workers, and restart workers that fail.
 
@@ -124,7 +126,7 @@ def launch(
 
     A restarted worker copies the state of another one. Ctrl-C stops the run within seconds.
     --resume continues it from the newest checkpoints, optionally with different rounds, inner
-    steps, outer settings, codec or learning rate; without a syncer also with different workers.
+    steps, outer settings, codec or learning rate, and for most methods another number of workers.
 
     Examples:
 
@@ -158,15 +160,14 @@ def launch(
             "cpus": cpus,
             "attach": attach or None,
         }
-        _launch_program(asked, changes, out, resume, json=json, metrics=metrics)
+        _launch_program(asked, changes, out, resume, json=json, metrics=metrics, verbose=verbose)
         return
     _refuse_program_options(cpus, method if resume else None, attach=attach)
     asked_of_train = {"workers": workers, "rounds": rounds}
     changes += [f"train.{key}={n}" for key, n in asked_of_train.items() if n is not None]
     where: On = on or "local"
-    _launch_recipe(
-        _plan(recipe, changes, out, resume, where), where, gpus, json=json, metrics=metrics
-    )
+    plan = _plan(recipe, changes, out, resume, where)
+    _launch_recipe(plan, where, gpus, json=json, metrics=metrics, verbose=verbose)
 
 
 def _refuse_recipe(recipe: Path | None, resumed: Path | None) -> None:
@@ -198,9 +199,10 @@ def _launch_program(
     *,
     json: bool,
     metrics: str | None,
+    verbose: bool,
 ) -> None:
     from gossamer.launch import program_session
-    from gossamer.report.cluster_view import worker_table
+    from gossamer.report.cluster_view import final_view
     from gossamer.report.tables import stdout_console
 
     given = {key: value for key, value in asked.items() if value not in (None, ())}
@@ -208,11 +210,11 @@ def _launch_program(
         plan = program_session.stopped_run(resume, given, changes)
     else:
         plan = program_session.new_run(given, changes, out)
-    summary = program_session.run_program(plan, metrics)
+    summary = program_session.run_program(plan, metrics, verbose=verbose)
     if json:
         print_json(summary)
     else:
-        stdout_console().print(worker_table(summary["status"], {}))
+        stdout_console().print(final_view(summary["status"], verbose=verbose), crop=False)
     print_files(plan.folder)
     finished = (row["worker"] for row in summary["status"]["workers"] if row["phase"] == "finished")
     folders = (worker_folder(plan.folder, worker) for worker in finished)
@@ -240,7 +242,7 @@ def _plan(
 
 
 def _launch_recipe(
-    plan: LaunchPlan, on: On, gpus: int | None, *, json: bool, metrics: str | None
+    plan: LaunchPlan, on: On, gpus: int | None, *, json: bool, metrics: str | None, verbose: bool
 ) -> None:
     from gossamer.cluster.storage.best_record import BestRecord
     from gossamer.measure.overshoot import overshoot_warning
@@ -255,7 +257,7 @@ def _launch_recipe(
             "this run ignores cluster.listen: on Ray each process takes a free port",
             severity="info",
         )
-    summary = _run(plan, on, gpus, metrics)
+    summary = _run(plan, on, gpus, metrics, verbose=verbose)
     verdict = BestRecord.read(plan.folder.path, None).verdict
     kept = verdict.best.round if verdict and verdict.best else None
     if warning := overshoot_warning(plan.folder.events(), plan.recipe.method.identity(), kept):
@@ -330,7 +332,9 @@ def _as_launched(recipe: Recipe) -> Recipe:
     return recipe.model_copy(update={"run": run})
 
 
-def _run(plan: LaunchPlan, on: On, gpus: int | None, metrics: str | None) -> dict[str, Any]:
+def _run(
+    plan: LaunchPlan, on: On, gpus: int | None, metrics: str | None, *, verbose: bool
+) -> dict[str, Any]:
     """Run a launch plan. Errors get notes: where the files are, and how to continue."""
     import torch
 
@@ -361,6 +365,7 @@ def _run(plan: LaunchPlan, on: On, gpus: int | None, metrics: str | None) -> dic
             resources_of(on, needs, recipe.cluster, folder.path),
             lambda resources, view: RecipeSession(plan, resources, view),
             metrics,
+            verbose=verbose,
         )
     except ConfigError:
         if plan.run_id is None and not any(folder.path.glob(WORKER_GLOB)):

@@ -12,7 +12,6 @@ import socket
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -30,12 +29,12 @@ from gossamer.commands.options import (
 )
 from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed, TooLate
 from gossamer.launch.program_recipe import of_user_loops, program_settings
-from gossamer.notices import NoticeRecord, notify
+from gossamer.notices import NoticeRecord, notify, show_detail
 from gossamer.recipe.runtime_support import of_the_coordinator, unlaunched, unmeasured, unplayed
-from gossamer.report.event_lines import event_line
+from gossamer.report.event_lines import event_line, is_routine
 from gossamer.utils.debug_log import PrintableFormatter
 from gossamer.utils.files import refuse_url
-from gossamer.utils.shell import gossamer_command, needs_extra, print_note
+from gossamer.utils.shell import gossamer_command, needs_extra, print_note, printable
 from gossamer.utils.signals import grace_period_s, signals_call
 
 if TYPE_CHECKING:
@@ -48,7 +47,7 @@ if TYPE_CHECKING:
 
 LOG_TIME = "%Y-%m-%d %H:%M:%S"
 # Events that come all the time. The progress lines and `gossamer status` have their figures.
-ROUTINE = ("boundary", "merged", "rates", "held_out", "disagreement")
+PERIODIC = ("boundary", "merged", "rates", "held_out", "disagreement")
 
 CertsOption = Annotated[
     Path | None,
@@ -347,6 +346,7 @@ def _coordinated(
             method = stored_method(stored_configuration(store))
         if workers is not None:
             method, changes = method_to_store(method, changes)
+            notify("default_method", f"method: {method}", severity="detail")
         return user_loops_of(method, workers, rounds, changes)
     if method is not None or workers is not None or rounds is not None:
         raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
@@ -568,7 +568,7 @@ def run_process(process: Process, coordinator: str, *, tied: bool, json: bool) -
     if not (tied or is_supervised()):  # else another process may have the same console
         process.show_progress = print_progress
     if not tied:
-        print_note(f"joining the run of the coordinator at {coordinator}")
+        show_detail(f"joining the run of the coordinator at {coordinator}", print_note)
     try:
         summary = asyncio.run(take_part(process, tied=tied))
     except TooLate as error:
@@ -595,7 +595,7 @@ def _report_result(process: Process, summary: dict[str, Any], *, tied: bool, jso
     elif json:
         print_json(summary)
     else:
-        print_note(f"{process.role} {process.index} is done; files: {process.root}")
+        show_detail(f"{process.role} {process.index} is done; files: {process.root}", print_note)
 
 
 async def take_part(process: Process, *, tied: bool) -> dict[str, Any]:
@@ -650,12 +650,15 @@ def emit_to_launcher(kind: str, fields: dict[str, Any]) -> None:
 
 def print_event(kind: str, fields: dict[str, Any], *, name: Callable[[int], str]) -> None:
     """Write an event as one line to stderr, with the time; `name` as in `event_line`."""
-    if kind == "warning":
-        return  # it was logged as a notice
-    if kind in ROUTINE:
+    from gossamer.cluster.progress_lines import print_progress
+
+    if kind == "warning" or kind in PERIODIC:  # a warning was logged as a notice
         return
-    with contextlib.suppress(BrokenPipeError):  # the end of `| tee log` must not end a run
-        print_note(f"{datetime.now():{LOG_TIME}} {event_line(kind, fields, name=name)}")
+    line = printable(event_line(kind, fields, name=name), keep="\n\t")
+    if is_routine(kind, fields):
+        show_detail(line, print_progress)
+    else:
+        print_progress(line)
 
 
 def log_with_times() -> None:

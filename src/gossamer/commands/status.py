@@ -84,7 +84,7 @@ def _print_status(answer: dict[str, Any]) -> None:
         newest_events,
         worker_table,
     )
-    from gossamer.report.event_lines import event_line
+    from gossamer.report.event_lines import event_line, is_routine
     from gossamer.report.pair_rates import pairs_of_status, rate_table
     from gossamer.report.share_table import share_table
     from gossamer.report.site_table import SITE_HEADINGS, site_rows, trouble_lines
@@ -115,6 +115,8 @@ def _print_status(answer: dict[str, Any]) -> None:
     for line in (line for line in answer["advice"] if line not in recent):
         console.print(f"warning: {line}", markup=False, highlight=False, soft_wrap=True)
     for event in newest_events(answer):
+        if is_routine(event["kind"], event["fields"]):
+            continue
         at = datetime.now() - timedelta(seconds=event["age_s"])
         line = event_line(event["kind"], event["fields"], name=name)
         day = "" if at.date() == datetime.now().date() else f"{at:%Y-%m-%d} "

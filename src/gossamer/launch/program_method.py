@@ -8,7 +8,6 @@ from typing import Any
 
 from gossamer.errors import ConfigError
 from gossamer.methods import PRESETS, RECOMMENDED, find_method
-from gossamer.notices import notify
 from gossamer.recipe.loading import split_method
 from gossamer.recipe.outer_settings import without_replaced_outer
 from gossamer.recipe.overrides import apply_overrides, parse_value
@@ -31,8 +30,6 @@ def method_to_store(method: str | None, changes: Sequence[str]) -> tuple[str, li
     if name == RECOMMENDED:
         name, preset = PRESETS[name]
         method = _as_text(name, without_replaced_outer(preset, values) | values)
-        origin = f"the preset `{RECOMMENDED}`" + " with your settings" * bool(values)
-        notify("default_method", f"method: {method} ({origin})", severity="info")
     elif changed:
         method = _as_text(name, values)
     return method, others

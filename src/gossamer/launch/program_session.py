@@ -26,7 +26,7 @@ from gossamer.launch.programs import NOT_ATTACHED, Program, RecipeProgram, SiteP
 from gossamer.launch.recipe_session import STORE, clear, first_round, step_offsets
 from gossamer.launch.resources import Needs, On, Resources, resources_of
 from gossamer.launch.rollback import set_results_aside
-from gossamer.launch.session import Session, follow
+from gossamer.launch.session import LAUNCH_LOG, Session, follow
 from gossamer.measure.pooled import measure_fields
 from gossamer.membership.protocol import Status, WorkerStatus
 from gossamer.methods.auto_outer import is_auto
@@ -198,7 +198,9 @@ def _write_settings(folder: Path, asked: LaunchedProgram) -> None:
     write_atomically(folder / PROGRAM_JSON, to_json(asked.model_dump(mode="json"), indent=2) + "\n")
 
 
-def run_program(plan: ProgramPlan, metrics: str | None = None) -> dict[str, Any]:
+def run_program(
+    plan: ProgramPlan, metrics: str | None = None, *, verbose: bool = False
+) -> dict[str, Any]:
     """Run and return the summary. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
     asked = plan.asked
     folder = plan.folder
@@ -216,6 +218,7 @@ def run_program(plan: ProgramPlan, metrics: str | None = None) -> dict[str, Any]
             ),
             lambda resources, view: ProgramSession(plan, resources, view),
             metrics,
+            verbose=verbose,
         )
     except ConfigError:
         if not any(complete(worker) for worker in folder.glob(WORKER_GLOB)):
@@ -228,7 +231,7 @@ def run_program(plan: ProgramPlan, metrics: str | None = None) -> dict[str, Any]
 def _discard(folder: Path) -> None:
     """Remove what was written for a run that was refused, and nothing that its programs wrote."""
     written: tuple[str, ...] = (PROGRAM_JSON, f"{STORE}*", "certs/*.pem", f"{WORKER_GLOB}/log.txt")
-    written += (f"{SYNCER_GLOB}/log.txt", f"{SYNCER_GLOB}/{LOCK}", METRICS)
+    written += (f"{SYNCER_GLOB}/log.txt", f"{SYNCER_GLOB}/{LOCK}", METRICS, LAUNCH_LOG)
     for pattern in (*written, LOCK, f"{WORKER_GLOB}/{LOCK}"):
         for file in folder.glob(pattern):
             file.unlink()
@@ -342,6 +345,7 @@ class ProgramSession(Session):
             super()._on_worker_event(worker, kind, fields)
 
     async def _supervise(self) -> None:
+        notify("default_method", f"method: {self._plan.asked.method}", severity="detail")
         await super()._supervise()
         self._read_status()
 

@@ -26,7 +26,7 @@ from gossamer.launch.supervisor import DEATH_LINES, StartedProcess, Supervisor, 
 from gossamer.membership.persistence import take_accounts
 from gossamer.membership.protocol import SiteTime
 from gossamer.membership.views import note_of
-from gossamer.notices import notify
+from gossamer.notices import details_to, notify
 from gossamer.report.cluster_view import ClusterView
 from gossamer.report.event_lines import event_line
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
@@ -35,16 +35,11 @@ from gossamer.utils.run_files import WORKER_GLOB
 from gossamer.utils.shell import gossamer_command
 from gossamer.utils.signals import signals_call
 
+LAUNCH_LOG = "log.txt"  # in the run's folder: the details of the launcher and its coordinator
 REFRESH_S = 0.25
 STOP_GRACE_S = 3.0  # Ctrl-C ends everything within 5 s, what comes after included
 QUIET_STATES = ("starting", "alive", "finished")
-SHOWN_EVENTS = (
-    "leaving",
-    "lost",
-    "busy",
-    "waiting",
-    "rollback",
-)  # the coordinator's
+SHOWN_EVENTS = ("leaving", "lost", "busy", "waiting", "rollback")  # the coordinator's
 
 _LINES = {
     "started": "is started again ({place})",
@@ -360,6 +355,8 @@ def follow(
     resources: AbstractContextManager[Resources],
     session_of: Callable[[Resources, ClusterView], Session],
     metrics: str | None = None,
+    *,
+    verbose: bool = False,
 ) -> dict[str, Any]:
     """Run a session with its files in `folder`, and return its summary.
 
@@ -375,8 +372,9 @@ def follow(
     async def work(entered: Resources, view: ClusterView) -> dict[str, Any]:
         return await session_of(entered, view).run(metrics)  # created inside its event loop
 
+    log = None if verbose else folder / LAUNCH_LOG
     try:
-        with resources as entered, ClusterView(title) as view:
+        with resources as entered, ClusterView(title) as view, details_to(log):
             return asyncio.run(work(entered, view))
     except Interrupted as error:
         error.add_note(resume_advice("continue with"))

@@ -111,22 +111,9 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
         states: a launcher's state of each process that is not running normally.
     """
     workers = {row["worker"]: row for row in status["workers"]}
-    headings: tuple[str, ...] = (
-        "worker",
-        "phase",
-        "member",
-        "rounds",
-        "loss",
-        "utilisation",
-        "goodput",
-    )
-    headings += ("blocked", "sent", "note")
-    drop = [
-        headings.index(heading)
-        for heading in ("blocked", "sent", "member", "utilisation", "goodput")
-    ]
-    table = plain_table(None, headings, (), texts=(0, 1, 9), drop=drop)
-    members = status["members"]
+    headings = "worker", "phase", "rounds", "loss", "goodput", "waited", "sent", "note"
+    drop = [headings.index(heading) for heading in ("waited", "sent", "goodput")]
+    table = plain_table(None, headings, (), texts=(0, 1, 7), drop=drop)
     for index in sorted({*range(status["num_workers"]), *workers}):
         row = workers.get(index)
         if row is not None and row["role"] == "syncer":
@@ -134,16 +121,14 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
             continue
         state = states.get(index, "")
         if row is None:
-            table.add_row(str(index), Text("starting", "dim"), *[""] * 7, state)
+            table.add_row(str(index), Text("starting", "dim"), *[""] * 5, state)
             continue
         phase = _phase(row)
         table.add_row(
             str(index),
             phase,
-            "yes" if index in members and row["alive"] else "no",
             str(row["rounds_completed"]),
             "-" if row["loss"] is None else f"{row['loss']:.3f}",
-            f"{row['utilization']:.0%}",
             "-" if row.get("goodput") is None else f"{row['goodput']:.0%}",
             format_duration(row["blocked_s"]),
             format_bytes(row["bytes_sent"]),
@@ -154,13 +139,19 @@ def worker_table(status: Status, states: Mapping[int, str]) -> Table:
     return table
 
 
+def final_view(status: Status, *, verbose: bool) -> RenderableType:
+    """Return one line on a finished run; the workers' table if `verbose`, or if one had trouble."""
+    if verbose or any(row["phase"] != "finished" or _failures(row) for row in status["workers"]):
+        return worker_table(status, {})
+    sent = format_bytes(sum(row["bytes_sent"] for row in status["workers"]))
+    parts = f"the run has finished, and sent {sent}", goodput_line(status)
+    return Group(Text("; ".join(filter(None, parts)), no_wrap=True, overflow="ignore"))
+
+
 def goodput_line(status: Status) -> str:
-    """Return the run's utilisation and goodput as a line; empty if nobody has trained."""
-    if status["goodput"] is None:
-        return ""
-    shares = [w["utilization"] for w in status["workers"] if _trains(w) and w["utilization"]]
-    used = f"utilisation {sum(shares) / len(shares):.0%}, " if shares else ""
-    return f"{used}goodput {status['goodput']:.0%} (the sites' time whose work reaches the model)"
+    """Return the run's goodput and its meaning as a line; empty if nobody has trained."""
+    meaning = "the share of the sites' time spent on training that reached the model"
+    return "" if status["goodput"] is None else f"goodput {status['goodput']:.0%} ({meaning})"
 
 
 def held_out_line(status: Status) -> str:
@@ -195,10 +186,10 @@ def _failures(row: Mapping[str, Any]) -> str:
 
 
 def _syncer_row(row: Mapping[str, Any], index: int, state: str) -> list[Text | str]:
-    """Return the row of a syncer, which is no member of rounds and counts no rounds."""
+    """Return the row of a syncer, which counts no rounds."""
     phase = _phase(row)
     sent = format_bytes(row["bytes_sent"])
-    return [f"syncer {index}", phase, *[""] * 6, sent, state or _note(row)]
+    return [f"syncer {index}", phase, *[""] * 4, sent, state or _note(row)]
 
 
 def _phase(row: Mapping[str, Any]) -> Text:

@@ -20,10 +20,15 @@ _STARTS = {
     "lent": "resumes after round {round}, from a newer state than its own (syncers or bucket)",
     "donor": "joins after round {round} and copies the state of {donor}",
     "rollback": "goes back to its checkpoint of round {round}",
-    "learners": "has no checkpoint of the run, and starts again from the learners' values",
+    "learners": "has no checkpoint of the run, and starts again from the workers' weights",
     "wait": "waits for its turn",
     "over": "came after the last round",
 }
+
+
+def is_routine(kind: str, fields: Mapping[str, Any]) -> bool:
+    """Return whether an event is a part of every healthy run, so that a console can omit it."""
+    return kind == "entry" and fields["start"] == "seed"
 
 
 def event_line(
@@ -102,8 +107,8 @@ def _sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
 def _run_sentence(kind: str, fields: Mapping[str, Any], who: str) -> str | None:
     match kind, fields:
         case "disagreement", {"round": index, "l2": l2, "js": js}:
-            also = "" if js is None else f", JS distance {js:.3g}"
-            return f"round {index}: the replicas differ by squared L2 distance {l2:.3g}{also}"
+            also = "" if js is None else f", their predictions by {js:.3g} (Jensen-Shannon)"
+            return f"round {index}: the workers' weights differ by {l2:.3g} (squared L2){also}"
         case "rollback", {"from_round": reached, "to_round": index, **rest}:
             skips = ", and asks its workers to skip the data since" if rest.get("skip_data") else ""
             return f"the run goes back from round {reached} to round {index}{skips}"

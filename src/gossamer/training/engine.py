@@ -530,7 +530,7 @@ class Engine:
     def factor_note(self, *, always: bool) -> str:
         """Return the line about the step factor, for a method that has it."""
         if (cut := self._cut(self.training.workers)) <= 1:
-            return "no step factor: workers take fewer steps only if they divide train.tokens"
+            return "no learning-rate scaling, which applies only to workers that share train.tokens"
         return describe_factor(
             cut=cut, peak=self.training.learning_rate, safe=self._safe_rates[True], always=always
         )

@@ -142,11 +142,21 @@ def _magnitude(matrix: Tensor, assumed: float) -> float:
     return size if math.isfinite(size) else assumed
 
 
-def describe_factor(*, cut: float, peak: float, safe: float, always: bool) -> str:
-    """Return the factor in words, for a schedule with this peak."""
-    if peak >= safe and not always:
-        why = f"only rates below {safe:g} are raised" if safe else "no safe rate is known"
-        return f"no step factor, as {why} for this model and optimizer"
-    factor = scaled_rate(peak, peak, cut=cut, peak=peak, safe=safe) / peak if peak else cut
-    later = f" at the peak rate, and up to {cut:.3g} as the rate falls" * (factor < 0.99 * cut)
-    return f"step factor {factor:.3g}{later} (method.step_factor=off for none)"
+def describe_factor(*, cut: float, peak: float | None, safe: float, always: bool) -> str:
+    """Return the learning-rate scaling in words.
+
+    Args:
+        peak: the schedule's. None without a scheduler, as the loop may then set any rate.
+    """
+    if peak is None and safe:
+        how = f"up to x{cut:.3g} below lr={safe:g}" + ", or as the rate decays" * always
+    elif peak is not None and peak < safe:
+        factor = min(cut, safe / peak) if peak else cut
+        later = f" at the peak, and up to x{cut:.3g} as the rate decays" * (factor < 0.99 * cut)
+        how = f"x{factor:.3g}{later}"
+    elif always:
+        how = f"up to x{cut:.3g} as the rate decays"
+    else:
+        scope = f"applies only below lr={safe:g} for" if safe else "does not apply to"
+        return f"no learning-rate scaling, which {scope} this model and optimizer"
+    return f"learning-rate scaling: {how} (method.step_factor=off disables it)"

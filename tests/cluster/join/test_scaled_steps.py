@@ -124,7 +124,15 @@ def test_a_stored_run_raises_only_adams_rate():
 def test_the_opening_line_names_the_groups_whose_peak_stays():
     adam = torch.optim.Adam([{"params": [weight()]}, {"params": [weight()], "lr": 1.0}], RATE)
     line = scaled(adam, torch.optim.SGD([weight()], RATE)).describe(3.0)
-    assert line.startswith("step factor 3 ") and line.endswith("for Adam group 1, SGD group 0")
+    assert line.endswith(f"none for Adam group 1 at lr=1, SGD group 0 at lr={RATE:g}")
+
+
+def test_the_opening_line_names_a_factor_only_for_a_schedulers_peak():
+    adam = torch.optim.Adam([weight()], RATE)
+    by_hand = scaled(adam)
+    assert f"scaling: up to x3 below lr={by_hand.safe:g}" in by_hand.describe(3.0)
+    torch.optim.lr_scheduler.LinearLR(adam)
+    assert "scaling: x3 (" in scaled(adam).describe(3.0)
 
 
 def test_a_base_rate_that_a_scheduler_never_reaches_does_not_count():
@@ -224,7 +232,7 @@ def test_sites_that_divide_an_epoch_double_their_steps_until_one_is_lost(tmp_pat
     assert set(factors[: 2 * H]) == {2} and set(factors[-H:]) == {1}
     assert notices.texts("steps_and_batch")[0].startswith(
         "20 steps for each of 2 sites, with a global batch of 8 (the program alone: 40 steps, with "
-        "a batch of 4); step factor 2 "
+        "a batch of 4); learning-rate scaling: "
     )
     _, newest = max(complete(worker_folder(tmp_path / "run", 0)).items())
     assert read_label(newest)["schedule"]["step_factor"]["safe_rate"] == 0.005
@@ -236,7 +244,7 @@ def test_sites_that_divide_an_epoch_double_their_steps_until_one_is_lost(tmp_pat
 )
 def test_no_factor_without_a_cut_or_the_setting(tmp_path, notices, method, given):
     assert set(factors_of(tmp_path, method, examples=80, **given)[0]) == {1}
-    assert "no step factor" in notices.texts("steps_and_batch")[0]
+    assert "no learning-rate scaling" in notices.texts("steps_and_batch")[0]
 
 
 @pytest.mark.parametrize(("setting", "later"), [("auto", 1), ("always", 2)])

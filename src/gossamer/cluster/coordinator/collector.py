@@ -192,7 +192,7 @@ class ModelCollector:
             text = f"the final model will stay at the sites unless you make room: it {lack}"
             notify("no_room_for_model", text)
             return
-        notify("model_destination", f"the final model will {where}", severity="info")
+        notify("model_destination", f"the final model will {where}", severity="detail")
 
     def _holders(self) -> list[int]:
         """Return the workers whose models are wanted: finished ones, and those of a stop."""

@@ -857,7 +857,9 @@ class Coordinator:
                 notify("auto_outer", note, severity="info")
         self._replan(self.settings.with_rounds(rounds, reached.outer if reached else None))
         notify(
-            "rounds_derived", f"the programs' training loops take {rounds} rounds", severity="info"
+            "rounds_derived",
+            f"the programs' training loops take {rounds} rounds",
+            severity="detail",
         )
 
     def _replan(self, settings: CoordinatorSettings) -> None:
@@ -1011,7 +1013,9 @@ class Coordinator:
         is_told = told / 1.5 <= plan.every <= 1.5 * told and plan.upload_lag_s == self._told_lag_s
         if plan.round_s and not is_told:
             self._told_interval, self._told_lag_s = plan.every, plan.upload_lag_s
-            notify("checkpoint_interval", interval_line(plan), severity="info")
+            risks_little = 0 < plan.every * plan.round_s < 60 and not plan.upload_lag_s
+            line = interval_line(plan)
+            notify("checkpoint_interval", line, severity="detail" if risks_little else "info")
 
     async def _sketch(self, request: Sketch, context: Any) -> Accepted:
         self._certified(context, request.worker)

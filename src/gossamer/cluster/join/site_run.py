@@ -317,7 +317,7 @@ class SiteRun(Registration):
             self._watchdog.watch_ranks()
             if self._site.is_leader:
                 if note := self._engine.values.device_note:
-                    notify("state_device", note, severity="info")
+                    notify("state_device", note, severity="detail")
                 if gathers_statistics(self._engine.values.model):
                     notify("stale_statistics", STALE, severity="info")
                 has_folder = self._options.folder is not None

@@ -90,7 +90,7 @@ class UserSyncerProcess(SyncerProcess):
         """
         if not (rounds := (await self._client.settings()).rounds):
             text = "this syncer waits until the programs have said how long they train"
-            notify("waits_for_length", text, severity="info")
+            notify("waits_for_length", text, severity="detail")  # the coordinator shows this wait
         while not rounds:
             await asyncio.sleep(ASK_EVERY_S)
             rounds = (await self._client.settings()).rounds

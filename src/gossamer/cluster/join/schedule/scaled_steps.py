@@ -151,13 +151,15 @@ class ScaledSteps:
         It gives the largest factor, and names the groups whose peak learning rate is not raised.
         """
         if not (limits := self._limits()):
-            return "no step factor, as the run has no `optimizer=` of PyTorch with a learning rate"
+            return "no learning-rate scaling, which needs a PyTorch `optimizer=` with an `lr`"
         _, peak, safe = max(limits, key=lambda limit: limit[1] and limit[2] / limit[1])
-        text = describe_factor(cut=cut, peak=peak, safe=safe, always=self.always)
-        if not (names := [name for name, peak, safe in limits if peak >= safe]):
+        is_known = all(group.is_scheduled for groups in self._groups for group in groups)
+        known_peak = peak if is_known else None
+        text = describe_factor(cut=cut, peak=known_peak, safe=safe, always=self.always)
+        if not (names := [f"{name} at lr={peak:g}" for name, peak, safe in limits if peak >= safe]):
             return text
         more = f" and {len(names) - _NAMES_MAX} more" * (len(names) > _NAMES_MAX)
-        return f"{text}; the peak rate stays as written for {', '.join(names[:_NAMES_MAX])}{more}"
+        return f"{text}; none for {', '.join(names[:_NAMES_MAX])}{more}"
 
     def state(self) -> dict[str, Any]:
         """Return the safe, peak and highest learning rates as JSON data, for checkpoints.

@@ -16,6 +16,7 @@ from gossamer.cluster.join.ranks.commands import SiteCommand
 from gossamer.cluster.join.ranks.site import Site, notify_of_site
 from gossamer.cluster.join.schedule.scaled_steps import ScaledSteps
 from gossamer.cluster.join.state.optimizer import UserOptimizer
+from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.process.position import ENDLESS, DataPlan, Position
 from gossamer.notices import notify
 from gossamer.training.step_factor import safe_rate, safe_rate_of_tables
@@ -85,7 +86,9 @@ class StepCut:
             self._steps.begin()
         parts = self._describe_steps(), self._describe_factor(is_on=command.speedup is not None)
         if self._site.is_leader and any(parts):
-            notify("steps_and_batch", "; ".join(filter(None, parts)), severity="info")
+            is_repeat = is_launched() and command.worker > 0  # all sites have one console
+            text = "; ".join(filter(None, parts))
+            notify("steps_and_batch", text, severity="detail" if is_repeat else "info")
 
     def prepare_step(self) -> None:
         """Set the speed-up for scaling the next step's learning rate, once that step is queued."""
@@ -110,8 +113,8 @@ class StepCut:
             notify_of_site(
                 self._site,
                 "steps_not_scaled",
-                "the step factor is not applied, as the optimizer's step is compiled or in a CUDA "
-                "graph. Give a compiled one `lr=torch.tensor(...)`; or raise the "
+                "the learning rate is not scaled, as `optimizer.step` is compiled or in a CUDA "
+                "graph. Give a compiled optimizer `lr=torch.tensor(...)`; or raise the learning "
                 "rate yourself, and set method.step_factor=off",
             )
         return self._steps.factor, self._steps.outer_gain_max
@@ -144,11 +147,11 @@ class StepCut:
 
     def _describe_factor(self, *, is_on: bool) -> str | None:
         if not is_on:
-            return "no step factor" if self._data_plan else None
+            return "no learning-rate scaling" if self._data_plan else None
         if self._data_plan is None:
-            return "no step factor, as --rounds or train.tokens give the run's length"
+            return "no learning-rate scaling, as --rounds or train.tokens give the run's length"
         if self.steps_alone <= 1:
-            return "no step factor, as these sites take no steps away"
+            return "no learning-rate scaling, as each site takes all of the program's steps"
         return self._steps.describe(self.steps_alone)
 
 
