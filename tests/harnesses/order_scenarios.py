@@ -342,7 +342,7 @@ def other_batch(folder: Path, method: str) -> str:
         sites.kill(1)
         sites.add(1, "smaller")
         sites.end()
-        assert "have 3 examples, and its shard is cut for 4" in sites.output()
+        assert "have 3 examples, and its share of the data was planned for 4" in sites.output()
         return sites.check(repeats_max=2 * BATCH * H)
 
 

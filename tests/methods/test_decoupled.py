@@ -339,6 +339,6 @@ def test_a_learner_of_which_nothing_is_merged_says_so_once() -> None:
         heard.said = [line for line in heard.said if line not in advice + at_end]
         said = [line for line in heard.said if "without a merge from" not in line]
         assert len(said) == warnings
-        assert not warnings or "nothing of worker 1 was merged" in said[-1]
+        assert not warnings or "no update of worker 1 was merged" in said[-1]
         # Only where no learner is merged at all is the result spoilt.
         assert len(heard.said) - len(said) == (2 if fragment_s == 300 else 0)

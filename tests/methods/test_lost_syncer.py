@@ -98,7 +98,7 @@ def test_it_ends_near_the_model_of_a_syncer_that_has_kept_its_disk(
     )
     moved = (kept.parameters - start.parameters).norm()
     assert (lost.parameters - kept.parameters).norm() < 0.2 * moved
-    assert sum("starts again from the values of worker" in w for w in warnings) == len(crashing)
+    assert sum("starts again from the weights of worker" in w for w in warnings) == len(crashing)
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ def test_syncers_recover_the_merges_since_their_checkpoints(
     )
     accounts = method.accounts
     accounts.check(result)
-    assert sum("from the values of worker" in line for line in heard.said) == method.syncers
+    assert sum("from the weights of worker" in line for line in heard.said) == method.syncers
     last = {p: shares for (p, _), shares in sorted(accounts.contents.items())}
     assert set().union(*last.values()) == set(accounts.shares) and not accounts.undone
     late = {(share.learner, share.fragment) for share in accounts.shares if share.at_s > 32}
@@ -263,7 +263,7 @@ def test_a_run_by_tokens_ends_without_its_syncer(faults: Faults, is_spoilt: bool
         numerics="none",
         listener=heard,
     )
-    assert sum("waits for a syncer's count" in line for line in heard.said) == WORKERS
+    assert sum("waited for a syncer's count" in line for line in heard.said) == WORKERS
     assert sum("without a merge" in line for line in heard.said) == WORKERS * is_spoilt
     assert tokens <= result.summary["samples"] <= 1.3 * tokens
 

@@ -35,6 +35,7 @@ from gossamer.printing import printable
 from gossamer.settings import explain
 
 PROTOCOL = 10  # raised with each release that changes a message
+_RELEASES = {"6": "0.3", "7": "0.4", "8": "0.5", "9": "0.6", "10": "0.7"}  # by protocol
 MAX_MESSAGE_BYTES = 1 << 20
 LONGEST_BUSY_S = 86400.0  # of work between two steps, however it is divided
 PEERS_SHOWN = 128  # of each worker in a status, which has to fit into one message
@@ -1057,10 +1058,11 @@ def decode(data: bytes, kind: type[M]) -> M | Refusal:
     if envelope["kind"] == "refused":
         return _validated(body, Refusal)
     if envelope["protocol"] != PROTOCOL:
+        theirs = _RELEASES.get(repr(envelope["protocol"]), "of another version")
         raise MalformedMessage(
             "protocol",
-            f"a message of protocol {envelope['protocol']!r:.32} has come to a process of protocol "
-            f"{PROTOCOL}; install the same version of gossamer on all machines",
+            f"gossamer {theirs} cannot work with gossamer {_RELEASES[str(PROTOCOL)]}; "
+            f"install the same version of gossamer on all machines",
         )
     if KINDS.get(envelope["kind"]) is not kind:
         raise MalformedMessage(

@@ -6,7 +6,7 @@ Best for    most runs, as the preset `recommended`, which is the default. No lea
 Source:     "Decoupled DiLoCo", 2026, arXiv:2604.21428v1, Algorithms 1 and 2.
 
 Update      The default rule, without `due_steps` (`gossamer.comm.syncers.merge_policy`):
-            learner, each step:   theta <- InnerOpt(theta);  report t, tokens to the syncer
+            learner, each step:   theta <- InnerOpt(theta);  now and then, report t to the syncer
                                   when Theta_p arrives, keep the steps that it lacks:
                                   theta_p <- Theta_p + (theta_p - theta_p as pulled)
             syncer, step t with t mod H = t_p, once the last merge of fragment p is done:

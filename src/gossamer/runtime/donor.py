@@ -83,9 +83,7 @@ class Donor:
                     donation = await self._pack(state)
                 except PACKING_ERRORS as error:
                     reason = f"worker {self._worker} cannot copy its state: {error!r:.200}"
-                    notify(
-                        "donor_failed", f"{reason}; it trains on, and the joiner waits for a donor"
-                    )
+                    notify("donor_failed", f"{reason}; it trains on, and the joining worker waits")
                     for entry in due:
                         self._start(entry, self._decline(entry, reason))
                 continue  # look again for joiners assigned meanwhile

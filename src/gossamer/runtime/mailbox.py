@@ -126,7 +126,7 @@ class Mailbox(Generic[P]):
     def refusal(self, src: int, tag: Tag) -> CommError | None:
         """Return why a message must be refused; None if it is accepted."""
         if src in self._lost:
-            return PeerLost(f"worker {self._worker} takes worker {src} for gone")
+            return PeerLost(f"worker {self._worker} considers worker {src} gone")
         if self._splits.is_split(src, tag):
             return self._split_from(src)
         if (src, tag) in self._closed or tag.round_index < self._round_index:

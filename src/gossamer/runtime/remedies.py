@@ -141,7 +141,7 @@ def traffic_line(
     # A limit on the bandwidth keeps the codec and the outer step; a fixed interval would not.
     advice = ". To send less, which can raise the loss, give `gossamer start` a --rate"
     return (
-        f"the run merges about every {interval:.0f} steps. Expected to send in the whole run: "
+        f"the run merges about every {interval:.0f} steps. Expected to send in total, as updates: "
         f"{sent}{advice if num_workers * syncers * (up + down) >= _NOTABLE_BYTES else ''}"
     )
 

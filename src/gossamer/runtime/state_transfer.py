@@ -192,7 +192,7 @@ async def accept(
     if end is None:
         return None
     if bytes(end.tolist()) != (hasher.digest() or "").encode():
-        raise PayloadCorrupt(f"the state of worker {donor} arrived with another digest")
+        raise PayloadCorrupt(f"the state of worker {donor} arrived with a wrong checksum")
     for name in blank.equals_parameters:
         await ctx.compute(getattr(blank, name).copy_, replica.parameters)
     replica.steps_completed = header["steps_completed"]
@@ -284,7 +284,7 @@ async def share_start(ctx: Context, workers: Sequence[int]) -> None:
         given = json.loads(bytes(received.tolist()))
         model, theirs = given["model"], list(given["digest"])
     except (KeyError, TypeError, ValueError) as error:
-        raise PayloadCorrupt(f"worker {first} has sent no start: {error!r}") from None
+        raise PayloadCorrupt(f"worker {first} has sent no initial weights: {error!r}") from None
     wants = [False] * len(own)
     try:
         check_model(model, replica.model, f"worker {first}")
@@ -319,13 +319,14 @@ async def _take_start(ctx: Context, first: int, part: int, tensor: Tensor) -> No
     if received.shape != tensor.shape or received.dtype != tensor.dtype:
         raise ConfigError(
             f"worker {first} has a model with {received.numel()} values of {received.dtype} where "
-            f"this one has {tensor.numel()} of {tensor.dtype}; all build the same model"
+            f"this one has {tensor.numel()} of {tensor.dtype}; all workers must build the same "
+            f"model"
         )
     await ctx.compute(tensor.copy_, received)
 
 
 def _no_start(first: int) -> OutOfSync:
-    return OutOfSync(f"the start that all have in common did not come from worker {first}")
+    return OutOfSync(f"the initial weights did not come from worker {first}")
 
 
 def digest(tensors: Sequence[Tensor]) -> str | None:

@@ -102,7 +102,7 @@ class SyncerLink:
     async def fetch_saved(self, ctx: WorkerContext, fetcher: Fetcher, syncer: int) -> MethodState:
         """Return the state with which the syncers resume. Raises `PeerLost`."""
         if (remainder := await fetcher.metadata(syncer)).version == LOST:
-            raise PeerLost("the syncer no longer has a learner's state")
+            raise PeerLost("the syncer no longer has a worker's state")
         await self._fetch_weights(ctx, fetcher, syncer)
         return await self._state_from(ctx, with_remainder, remainder.payload)
 

@@ -47,9 +47,9 @@ def decode_layout(payload: Tensor) -> ParameterLayout:
             slots.append(Slot(**fields))
         is_contiguous = [s.offset for s in slots] == [0, *(s.end for s in slots[:-1])]
     except (AttributeError, KeyError, TypeError, ValueError) as error:
-        raise PayloadCorrupt(f"a learner has sent no valid layout: {error!r}") from None
+        raise PayloadCorrupt(f"a worker has sent no valid layout: {error!r}") from None
     if not is_contiguous:
-        raise PayloadCorrupt("a learner has sent a layout that is empty or has gaps")
+        raise PayloadCorrupt("a worker has sent a layout that is empty or has gaps")
     return ParameterLayout(tuple(slots))
 
 

@@ -171,7 +171,7 @@ def test_versions_can_tell_each_other_what_is_wrong(monkeypatch: pytest.MonkeyPa
     monkeypatch.undo()
     with pytest.raises(
         MalformedMessage,
-        match=f"of protocol 99 has come to a process of protocol {protocol.PROTOCOL};",
+        match="gossamer of another version cannot work with gossamer 0",
     ) as caught:
         decode(newer, Report)
     assert caught.value.code == "protocol"

@@ -751,8 +751,8 @@ async def test_a_worker_of_another_version_is_refused_and_both_sides_say_so(
 ) -> None:
     monkeypatch.setattr(control, "encode", of_another_version)
     said = (
-        f"a message of protocol {PROTOCOL - 1} has come to a process of protocol {PROTOCOL}; "
-        f"install the same version of gossamer on all machines"
+        "gossamer 0.6 cannot work with gossamer 0.7; "
+        "install the same version of gossamer on all machines"
     )
 
     async with running(tmp_path) as (_, address):

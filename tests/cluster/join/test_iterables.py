@@ -224,7 +224,7 @@ def test_what_cannot_go_on_names_its_cause():
     for make, words in [
         (lambda prepare: itertools.cycle(prepare(shuffling())), r"itertools\.cycle"),
         (lambda prepare: prepare(batch for batch in shuffling()), "ended after 12 items"),
-        (lambda prepare: iter(prepare(Forever())), "begins again by itself"),
+        (lambda prepare: iter(prepare(Forever())), "repeats endlessly"),
     ]:
         with pytest.raises(gm.ConfigError, match=words):
             alone(make, 24)

@@ -612,7 +612,7 @@ def test_a_loop_that_does_not_end_with_the_run_is_told(tmp_path: Path) -> None:
                 optimizer.zero_grad()
                 model(torch.ones(1, 2)).sum().backward()
                 optimizer.step()
-                too_many = pytest.warns(UserWarning, match="this loop continues for nothing")
+                too_many = pytest.warns(UserWarning, match="this loop continues, though")
                 with too_many if run.over else nullcontext():
                     if not run.step():
                         results.append(model.weight.detach().clone())

@@ -52,7 +52,7 @@ def test_a_started_run_is_finished_and_freed(tmp_path: Path) -> None:
         finally:
             run.finish()
         run.finish()
-        with pytest.raises(gm.ConfigError, match="has been entered"):
+        with pytest.raises(gm.ConfigError, match="has already started"):
             run.start()
     assert run.rounds_completed == 2
     held = weakref.ref(run)

@@ -151,7 +151,7 @@ async def test_peers_neither_take_from_nor_send_to_a_revoked_certificate(made: P
         here.revoke({"worker-1": edition_of(made)})
         with pytest.raises(LinkFailed, match="was revoked"):
             await lost.send(0, Tag("after", 0), values).delivered()
-        with pytest.raises(LinkFailed, match="not whom our certificates expect"):
+        with pytest.raises(LinkFailed, match="has an unexpected certificate"):
             await here.send(1, Tag("after", 0), values).delivered()
         own = Credentials.load(made, "worker-1")
         new = GrpcTransport(1, here.run_id, listen="127.0.0.1:0", credentials=own)

@@ -177,7 +177,7 @@ def test_a_syncer_that_has_lost_its_disk_goes_on_from_a_learners_values(cluster:
     # Its merges follow those that were lost, and none is of the seed's values.
     versions = {version for saved in syncer.find("durable") for version in saved["versions"]}
     assert min(versions - {LOST}) > 10
-    assert "from the values of worker 0" in syncer.wait("warning", code="restored")["message"]
+    assert "from the weights of worker 0" in syncer.wait("warning", code="restored")["message"]
 
 
 @pytest.mark.parametrize("syncers", [2, *scheduled(1)])

@@ -189,7 +189,7 @@ def test_a_crime_is_refused_and_said_once(crime: str, caplog: pytest.LogCaptureF
 
     with caplog.at_level(logging.WARNING):
         run(scene())
-    expected = 0 if reason is Reason.LIFE else 1  # which honest workers meet as well
+    expected = 0 if reason in (Reason.LIFE, Reason.TRUNCATED) else 1  # as after a peer's crash
     assert len(warnings(caplog)) == expected, warnings(caplog)
 
 
@@ -306,7 +306,7 @@ async def test_a_server_cannot_pass_for_another(certs: Path) -> None:
             credentials=Credentials.load(certs, "worker-2"),
         )  # fmt: skip
         there.honest.set_peer(1, await other.start())
-        with pytest.raises(LinkFailed, match="is not whom our certificates expect"):
+        with pytest.raises(LinkFailed, match="has an unexpected certificate"):
             await there.honest.send(1, Tag("mix1", 0), PAYLOAD).delivered()
         assert other.counters.taken_in == 0
         await other.close(0.0)

@@ -236,7 +236,7 @@ class AloneRun(Run):
         """Return the queue of training steps. Raises `ConfigError` if training has not started."""
         if self._step_queue is None:
             raise ConfigError(
-                f"{NEEDS_ADDRESS}. To train alone it needs a length of its own: `run.epochs(n)` or "
+                f"{NEEDS_ADDRESS}. To train alone the program must loop over `run.epochs(n)` or "
                 f"`run.steps(n)`"
             )
         return self._step_queue
@@ -244,8 +244,8 @@ class AloneRun(Run):
     def _check_new(self) -> None:
         if self._step_queue is not None:
             raise ConfigError(
-                "this run has been entered: `run.prepare` and `run.use` go before `run.steps` and "
-                "`run.epochs`. For another run, call `gm.join` again"
+                "this run has already started: call `run.prepare` and `run.use` before "
+                "`run.steps` and `run.epochs`. For another run, call `gm.join` again"
             )
 
     def _data_rank(self) -> tuple[int, int]:

@@ -101,7 +101,7 @@ def _check_closure(method: Method, *, is_given: bool) -> None:
     """Raise `ConfigError` if `Run.step` lacks a closure that the method needs, or vice versa."""
     if method.makes_own_steps and not is_given:
         raise ConfigError(
-            f"run.step: {method.name} takes gradients at points of its own; in place of "
+            f"run.step: {method.name} computes gradients at weights that it chooses; in place of "
             f"`optimizer.step()` call `run.step(closure)`, with a function that zeroes the "
             f"gradients, computes the batch's loss, calls `backward` and returns the loss"
         )
@@ -276,9 +276,9 @@ class SiteRun(Registration):
     def _check_new(self) -> None:
         if self._phase.has_started:
             raise ConfigError(
-                "this run has been entered: `run.prepare` and `run.use` go before `run.steps`, "
-                "`run.epochs` and `with`. For another run, call `gm.join` again, and use what it "
-                "returns (with a Trainer: in a new callback)"
+                "this run has already started: call `run.prepare` and `run.use` before "
+                "`run.steps`, `run.epochs` and `with`. For another run, call `gm.join` again, "
+                "and use what it returns (with a Trainer: in a new callback)"
             )
 
     def _check_has_length(self) -> None:
@@ -456,7 +456,7 @@ class SiteRun(Registration):
         counts = (self.steps_completed, self._engine.steps_here)
         has_counted_steps = is_early and self.tokens is not None and self.num_steps in counts
         if isinstance(error, torch.OutOfMemoryError) and self._engine.values.device.type != "cpu":
-            error.add_note('`gm.join(..., state_on="host")` takes the outer state off the device')
+            error.add_note('`gm.join(..., state_on="host")` leaves more GPU memory to training')
         self._leave(error)
         if is_early and self._has_asked_to_end:
             raise ConfigError(
@@ -505,8 +505,8 @@ class SiteRun(Registration):
             note_loop(self)
         if self._has_reported_end:
             warnings.warn(
-                "the run is over, and this loop continues for nothing: end it when `run.step` "
-                "returns False",
+                "the run is over, and this loop continues, though its steps are not saved: end "
+                "it when `run.step` returns False",
                 stacklevel=3,
             )
         self._options.events.notices.enter()  # the loop may have moved to another thread
@@ -542,7 +542,7 @@ class SiteRun(Registration):
             return
         if self.over and not self._has_logged_late:
             self._has_logged_late = True
-            text = "run.log: values after the last `run.step` are in no round, and get no curve"
+            text = "run.log: values after the last `run.step` are not plotted"
             notify("metric_too_late", text, severity="info")
         for name, number in numbers.items():
             self._process.logged.add(name, number)
@@ -715,8 +715,8 @@ class SiteRun(Registration):
         if self.num_workers > (planned := self._reservation().num_workers) and self._site.is_leader:
             notify(
                 "shards_overlap",
-                f"this added site is worker {self.worker} of {self.num_workers}, and the planned "
-                f"sites count {planned}: shards by `run.num_workers` overlap. "
+                f"this added site is worker {self.worker} of {self.num_workers}, but the original "
+                f"sites have `run.num_workers` = {planned}, so shards by that number overlap. "
                 f"`run.prepare(loader)` gives an added site examples of its own",
             )
 

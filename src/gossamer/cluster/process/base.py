@@ -796,8 +796,8 @@ class Process(Participant):
                 notify(
                     "stalled",
                     f"this {self.role} has made no progress for {deadline_s:g} s in "
-                    f"{work.reason}; check its disk and its device. The calls that its threads "
-                    f"are in were printed to stderr",
+                    f"{work.reason}; check its disk and its device. Its threads' stack traces "
+                    f"were printed to stderr",
                 )
 
     async def _log_rates(self) -> None:
@@ -856,9 +856,9 @@ class Process(Participant):
             print_stacks()
             notify(
                 "step_hangs",
-                "the step that was under way when the others evicted this worker has not ended; "
-                "it joins again when it has. If it hangs, stop this process and start it again. "
-                "The calls that its threads are in were printed to stderr",
+                "this worker was evicted during a training step that has not ended; it joins "
+                "again after that step. If the step hangs, stop this process and start it again. "
+                "Its threads' stack traces were printed to stderr",
             )
             await free
 

@@ -144,7 +144,7 @@ class FinalModel:
         """
         ctx = self._ctx
         if not await self._meet(HasConcluded):
-            text = "another site has finished with the last model, so this one keeps no best either"
+            text = "another site has kept its last weights, not its best, so this site does too"
             notify("best_not_shared", f"{text}; give all sites the same settings")
             return None
         ctx.end_method()

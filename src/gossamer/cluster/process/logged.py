@@ -62,8 +62,8 @@ class LoggedValues:
             self._has_dropped = True
             notify(
                 "metric_dropped",
-                f"the metric {reprlib.repr(name)} gets no curve, nor do further ones like it: use "
-                f"at most {NAMES_MAX} names, each {_NAME_RULE}",
+                f"the metric {reprlib.repr(name)} is not plotted, nor are further ones like it: "
+                f"use at most {NAMES_MAX} names, each {_NAME_RULE}",
             )
 
     def take(self) -> dict[str, float | None]:

@@ -183,8 +183,8 @@ class Position:
         if replica.steps_completed and plan.shares_data and not is_same:
             notify(
                 "data_changed",
-                f"the run was not trained on a prepared dataset of {plan.batching.examples} "
-                f"examples so far, so this epoch may skip and repeat some",
+                f"the prepared dataset ({plan.batching.examples} examples) is new or has changed "
+                f"its size since the checkpoint, so this epoch may skip and repeat some examples",
             )
         self._check_stream(old, done)
         claim = Claim(
@@ -258,9 +258,9 @@ class Position:
             how = f" with --workers {worker + 1}" * is_newcomer
             notify(
                 "batch_differs",
-                f"this site's steps have {plan.size} examples, and its shard is cut for "
-                f"{planned}, so it gets {effect}; stop and resume the run{how} to divide the data "
-                f"again",
+                f"this site's steps have {plan.size} examples, and its share of the data was "
+                f"planned for {planned}, so it gets {effect}; stop and resume the run{how} to "
+                f"divide the data again",
             )
         is_fixed = batching.drops_last or sum(batching.sizes) < (worker + 1) * batching.least
         if is_newcomer and plan.shares_data and plan.keeps_steps and is_fixed:

@@ -375,7 +375,7 @@ class SyncerProcess(Process):
                 notify(
                     "syncer_without_checkpoint",
                     f"{self.root} has no checkpoint of the run: this syncer starts again from the "
-                    f"values that the others have",
+                    f"other processes' weights",
                 )
             self._checkpoints.forget()
             self._checkpoints.remainder = None

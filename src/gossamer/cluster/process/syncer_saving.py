@@ -96,7 +96,7 @@ class MergeSaver:
             await self._in_thread("saving a merge", self._write, state, number)
             await self.keep(due)
         except OSError as error:
-            text = f"{error}; after a restart this syncer takes the weights from its learners"
+            text = f"{error}; after a restart this syncer takes the weights from the workers"
             notify("checkpoint_failed", text, severity="error")
 
     async def finish(self, timeout_s: float | None = None) -> bool:

@@ -199,7 +199,7 @@ class WorkerProcess(Process, Worker):
     def stop_note(self) -> str:
         if self._home is None:
             completed = self.progress.rounds_completed
-            return f"stopped after {completed} rounds; without a folder it keeps nothing"
+            return f"stopped after {completed} rounds; without `folder=` nothing is saved"
         return self.shutdown.stop_note(super().stop_note(), self.root)
 
     def cause_of(self, error: BaseException) -> LeaveCause:

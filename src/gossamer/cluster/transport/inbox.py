@@ -129,7 +129,7 @@ class Inbox(Mailbox[IncomingMessage]):
             raise Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
         if header.sender in self._lost:
             raise Refused(
-                Reason.GONE, f"worker {self._worker} takes worker {header.sender} for gone"
+                Reason.GONE, f"worker {self._worker} considers worker {header.sender} gone"
             )
         entry = self._incoming.get(key)
         if entry is not None and entry.header.message_id == header.message_id:

@@ -50,7 +50,7 @@ class LetterInbox(Letterbox):
         if self._closing:
             raise Refused(Reason.CLOSING, f"worker {self._worker} is shutting down")
         if sender in self._lost:
-            raise Refused(Reason.GONE, f"worker {self._worker} takes worker {sender} for gone")
+            raise Refused(Reason.GONE, f"worker {self._worker} considers worker {sender} gone")
         self._check_process_id(header)
         entry = IncomingMessage((sender, tag), header=header)
         key = _key(entry)
@@ -68,15 +68,15 @@ class LetterInbox(Letterbox):
         for older in [e for e in self._coming.values() if e.expiry and _key(e) == key]:
             self.fail(older, self._late())
         if newest_step < 0 and self.count_keys(sender) >= _KEYS_MAX:
-            raise Refused(Reason.CROWDED, "too many kinds of letters from one sender")
+            raise Refused(Reason.CROWDED, "too many kinds of messages from one sender")
         untaken = self.untaken_bytes(sender)
         if untaken and untaken + header.num_bytes > self._limits.untaken_bytes:
-            raise Refused(Reason.CROWDED, "too many untaken letters from one sender")
+            raise Refused(Reason.CROWDED, "too many unread messages from one sender")
         self._coming[header.message_id] = entry
         return entry
 
     def _late(self) -> Refused:
-        return Refused(Reason.LATE, f"worker {self._worker} has a newer letter")
+        return Refused(Reason.LATE, f"worker {self._worker} has a newer message")
 
     def _check_process_id(self, header: Header) -> None:
         """Restart the step count for a sender's new process. Raises `Refused` for its old one."""
@@ -211,7 +211,7 @@ class LetterOutbox:
         if not header.goes_first:
             for older in self._unconfirmed(address):
                 if not older.is_written:
-                    older.abandon(LinkFailed("a newer letter replaces it"))
+                    older.abandon(LinkFailed("a newer message replaces it"))
         self._send_waiting(address)
 
     def _unconfirmed(self, address: Key) -> list[Sending]:

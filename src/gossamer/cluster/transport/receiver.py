@@ -226,7 +226,7 @@ class Receiver:
         header = parse_header(frame)
         if header.run_id != self.run_id:
             raise Refused(
-                Reason.RUN, f"run {header.run_id!r} meets run {self.run_id!r}; one of them is old"
+                Reason.RUN, f"run {header.run_id!r} has reached run {self.run_id!r}; end the older"
             )
         name = common_name_of(context)
         if self.secure and name != self.name_of(header.sender):
@@ -343,16 +343,13 @@ class Receiver:
     def _count_refusal(self, refused: Refused, context: Context) -> None:
         kind = refused.reason.name.lower()
         self.counters.refused[kind] = self.counters.refused.get(kind, 0) + 1
-        if refused.reason in ORDINARY:
+        if refused.reason in ORDINARY or refused.reason in _RETRIED:
             return
         peer = common_name_of(context) or context.peer().rpartition(":")[0]
-        tunnels = self.data_path.ends.tunnels
-        if refused.reason is Reason.TRUNCATED and tunnels and tunnels.kind_of(peer) != "direct":
-            return  # a relay or a proxy may end a connection at any time
         if (refused.reason, peer) not in self._warned and len(self._warned) < _WARNINGS_MAX:
             self._warned.add((refused.reason, peer))
             notify(
                 "message_refused",
-                f"{self._label(self.worker)} refused a message of {peer}: {refused} ({kind}; said"
-                f" once)",
+                f"{self._label(self.worker)} refused a message from {peer} ({kind}): {refused}. "
+                f"Repeats are not shown",
             )

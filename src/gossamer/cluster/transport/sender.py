@@ -249,8 +249,8 @@ class Sending:
                     is_rerouted = self._route.has_detour != had_detour  # the old path has failed
                     if broken.permanent and not (is_rerouted or self._route.may_be_stranger):
                         raise LinkFailed(
-                            f"{self._route.label} is not whom our certificates expect, or "
-                            f"does not trust ours: {self._route.why_unreached() or trouble}"
+                            f"{self._route.label} has an unexpected certificate, or does not "
+                            f"trust ours: {self._route.why_unreached() or trouble}"
                         ) from None
                 _log.debug("retrying %s to %s: %s", self.header.tag, self._route.name, trouble)
                 if self._writer.failure is not None:

@@ -206,14 +206,15 @@ class SitePath(DataPath):
             push.report(None)
 
     def _fallback_warning(self, route: Route, why: str) -> str:
-        return f"the ranks of this site cannot push to {route.label} ({why}). {_ADVICE}"
+        return f"the ranks of this site cannot send directly to {route.label} ({why}). {_ADVICE}"
 
     # ------------------------------------------------------------------------------------ receiving
 
     def note_chunks(self, header: Header, sender: str) -> None:
         if self._is_large(header) and self._behind is None:
             self._warn_once(
-                f"{sender} cannot push to the ranks of this site ({self._why_chunks}). {_ADVICE}"
+                f"{sender} cannot send directly to the ranks of this site ({self._why_chunks}). "
+                f"{_ADVICE}"
             )
 
     async def _open_ports(self, route: Route, waiting: Waiting) -> tuple[DataPort, ...]:

@@ -234,7 +234,7 @@ def parse_header(frame: bytes) -> Header:
     if version != PROTOCOL_VERSION:
         raise Refused(
             Reason.PROTOCOL,
-            f"protocol version {version} here meets {PROTOCOL_VERSION} there; "
+            f"protocol version {version} of the sender is not the receiver's {PROTOCOL_VERSION}; "
             f"install the same version of gossamer on all machines",
         )
     if len(frame) < _START.size + _FIXED.size + _CHECKSUM.size:

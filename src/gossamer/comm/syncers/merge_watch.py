@@ -71,7 +71,7 @@ class Unmerged:
         if self._rounds > _ROUNDS_UNMERGED and (passed_s > ctx.deadline or never):
             ctx.warn_once(
                 "unmerged",
-                f"nothing of worker {ctx.worker} was merged for {passed_s:.3g} s: a syncer is "
+                f"no update of worker {ctx.worker} was merged for {passed_s:.3g} s: a syncer is "
                 f"away, or the link to it is broken or too slow. On slow links take more inner "
                 f"steps{self._or_codec}",
             )
@@ -127,8 +127,8 @@ class MergeWatch:
             if has_merge and self._steps - last.steps <= harmless_steps:
                 ctx.warn_once(
                     "ended without syncer",
-                    f"syncer {syncers[0] - ctx.num_workers} was away for the last {rounds} rounds: "
-                    f"the final model has the average of the workers' steps since",
+                    f"syncer {syncers[0] - ctx.num_workers} was away for the last {rounds} "
+                    f"rounds: the final model has the average of the workers' unmerged steps",
                 )
                 return
         # On a slow link all merges may take longer than the deadline.

@@ -57,7 +57,7 @@ def warn_of_restoring(ctx: LetterContext, learner: int) -> None:
     ctx.warn_once(
         "restored",
         f"syncer {ctx.worker - ctx.num_workers} has no checkpoint of the run's latest merges: it "
-        f"starts again from the values of worker {learner}, with an outer momentum of zero. "
+        f"starts again from the weights of worker {learner}, with an outer momentum of zero. "
         f"Merges that have not reached that worker are lost",
     )
 

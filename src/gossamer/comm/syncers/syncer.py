@@ -351,8 +351,9 @@ class SyncerFragments:
         if self._are_apart:
             self._ctx.warn_once(
                 "replicas apart",
-                "without merges the sites' models have moved too far apart to be averaged: the run "
-                "continues mostly from one of them, and the others' steps since count little",
+                "without merges the sites' models have moved too far apart to be averaged: the "
+                "run continues mostly from one of them, and the others' unmerged steps count "
+                "little",
             )
         lacks = any(self._is_behind(answer, pulled.part) for answer in pulled.answers)
         pulled.answers.clear()  # or they would take up memory beside those of the next merge

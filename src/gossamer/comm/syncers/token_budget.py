@@ -140,9 +140,9 @@ class SharedRounds:
         if self._estimate() > self.trained:
             ctx.warn_once(
                 "untold",
-                f"worker {ctx.worker} waits for a syncer's count of the run's tokens since more "
-                f"than {ctx.deadline:g} s: the syncer is away, or the link to it is broken. Until "
-                f"it comes, the worker takes all others to train as much as it does",
+                f"worker {ctx.worker} has waited for a syncer's count of the run's tokens for "
+                f"more than {ctx.deadline:g} s: the syncer is away, or the link to it is broken. "
+                f"Until it comes, the worker assumes that all others train as much as it does",
             )
         self._update_schedule()
 

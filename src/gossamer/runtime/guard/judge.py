@@ -162,7 +162,7 @@ class Judge:
                 "updates_jumped", dict(UpdatesJumped(round=round_.index + 1, factor=norm / usual))
             )
         if usual and norm > RATIO * await weights_norm() > 0:
-            round_.ruin = f"its last update was more than {RATIO:g} times as long as the weights"
+            round_.ruin = f"its last update was more than {RATIO:g} times as large as the weights"
         round_.level = norm
         self.accept(norm)
         return False

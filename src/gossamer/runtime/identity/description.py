@@ -135,7 +135,7 @@ def check_model(
         raise PayloadCorrupt(f"{whose} does not say what its model is") from None
     if difference is not None:
         raise ConfigError(
-            f"{whose} has another model: {printable(difference)}; all workers build the same "
+            f"{whose} has another model: {printable(difference)}; all workers must build the same "
             f"model, with the same settings, in the same order, on the same frozen weights"
         )
 

@@ -235,7 +235,7 @@ class UserEngine:
         if schedulers:
             if state is None:
                 raise ConfigError(
-                    "scheduler: it sets the rates of an optimizer; give `optimizer=` too"
+                    "scheduler: a scheduler needs its optimizer; give `optimizer=` too"
                 )
             schedule = state.schedule_of(schedulers)
         return cls(
@@ -789,9 +789,9 @@ class UserEngine:
         notify_of_site(
             self.site,
             "frozen_parameter_moves",
-            f"parameter {self.layout.names[frozen]!r} is frozen, and the method still moves it: by "
-            f"the values of other workers, or by a momentum or a codec of its own. Freeze it on "
-            f"all workers at the same step, with diloco or local_sgd, or before `gm.join`",
+            f"parameter {self.layout.names[frozen]!r} is frozen, and the method still moves it, "
+            f"through other workers' updates, outer momentum or compression. Freeze it on all "
+            f"workers at the same step, with diloco or local_sgd, or before `gm.join`",
         )
 
     def _begin_steps(self, command: SiteCommand) -> None:

@@ -82,7 +82,7 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     if is_divided and run.site:
         notify(
             "stream_repeated",
-            "the run's one planned site reads this stream by its `state_dict`, so an added site "
+            "this run began with one site, and does not divide this stream, so an added site "
             "repeats its examples; resume with more `--workers`",
         )
     return fixed

@@ -51,7 +51,7 @@ def sample_or_warn(read: Callable[[], DataSample | None]) -> DataSample | None:
     try:
         return read()
     except Exception as error:  # noqa: BLE001  the dataset may be readable only within the loop
-        text = f"the data is not compared, as reading it before the run gave {error!r:.300}"
+        text = f"cannot compare the sites' data, as reading a sample raised {error!r:.300}"
         notify_once("data_not_compared", text)
         return None
 

@@ -144,8 +144,8 @@ class IterableLoader(KeyedLoader):
             # No `ConfigError`: the launcher restarts the site, which makes its iterable anew.
             raise GossamerError(
                 f"run.prepare: the run needs batches that this {type(self._user.given).__name__} "
-                f"has passed, and it does not begin again with the same ones; start this site "
-                f"again, and it continues with them"
+                f"has already yielded, and a new iterator gives other ones; start this site again "
+                f"to train on them"
             )
         self._first = checksum
 

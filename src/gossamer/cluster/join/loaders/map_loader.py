@@ -57,7 +57,7 @@ class _GivenKeys:
     def __iter__(self) -> Iterator[Any]:
         if self.has_ended:
             raise ConfigError(
-                "run.prepare: this loader begins again by itself, so it has no epochs to divide; "
+                "run.prepare: this loader repeats endlessly, so it has no epochs to divide; "
                 "prepare a plain DataLoader and then make it endless, or prepare `iter(loader)`"
             )
         return itertools.chain(self.keys, self._end())

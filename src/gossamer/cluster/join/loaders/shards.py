@@ -57,7 +57,7 @@ class Shards(ABC):
         iterated_by = type(self._user.loader).__iter__.__module__.partition(".")[0]
         if self._user.is_wrapped or iterated_by not in ("torch", "torchdata", "litdata"):
             part = f"loader {type(self._user.given).__name__}"
-        return part and f"its {part} may give other examples on single shards"
+        return part and f"its {part} may yield different examples if the shards are read separately"
 
     def group_size(self) -> int:
         """Return how many shards a reader must open together to keep the stream's shuffling.

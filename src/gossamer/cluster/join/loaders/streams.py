@@ -110,8 +110,9 @@ class Stream:
         if number - self._next > BOOKMARK_EVERY:
             notify(
                 "stream_read_again",
-                f"{number - self._next} batches of the stream are read again; a stream with "
-                f"`state_dict` and enough shards, in a StatefulDataLoader, need not be",
+                f"{number - self._next} batches of the stream are read again to reach the saved "
+                f"position; to avoid that, use a StatefulDataLoader, and a stream with "
+                f"`state_dict` and enough shards",
                 severity="info",
             )
         if number > self._next:

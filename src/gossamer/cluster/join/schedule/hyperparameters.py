@@ -232,8 +232,8 @@ def overruled_warning(overruled: Changes) -> str:
     """Return a warning that a joining worker uses the run's hyperparameters, not its own."""
     values = ", ".join(f"{key} = {run} (not {wanted})" for key, (run, wanted) in overruled.items())
     return (
-        f"this worker takes the run's {values} in place of its program's; to change them, stop "
-        f"the run, and start all sites with the new values"
+        f"this worker takes the run's {values} in place of its program's values; to change them, "
+        f"stop the run, and start all sites with the new values"
     )
 
 

@@ -252,8 +252,9 @@ class LoopRates:
             if name and self._steps_here and self._site.is_leader:
                 notify_once(
                     "scheduler_made_late",
-                    f"the loop has made a {name} during the run, which counts only this site's "
-                    f"calls and is not restored; make it before, and give it to `run.prepare`",
+                    f"the loop has made a {name} during the run, which follows only this site's "
+                    f"steps and is not restored after a restart; create it before the loop, and "
+                    f"give it to `run.prepare`",
                 )
 
     def _report_phase(self, schedule: PacedSchedule) -> None:

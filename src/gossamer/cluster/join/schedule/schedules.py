@@ -35,8 +35,8 @@ With "unless stated", a scheduler's stated length can overrule that assumption.
 """
 
 PREPARE_BOTH = (
-    "make it as the program does alone, from the whole loader, and in your own loop write "
-    "`loader, scheduler = run.prepare(loader, scheduler)`"
+    "size it as for one machine, from the unprepared loader, and in your own loop write `loader, "
+    "scheduler = run.prepare(loader, scheduler)`"
 )
 
 
@@ -104,22 +104,22 @@ class EpochPlan:
         name, length = type(scheduler).__name__, stated_length(scheduler)
         if has_clock and self.knows_share and (length or 0) < alone * (1 - DRIFT_SHARE):
             return (
-                f"the schedule ({name}) will go through the {alone} steps that the program has "
-                f"alone, and was prepared after `len(loader)` gave a site's share, {steps} steps "
-                f"in all. If it was made for those, it ends early: {PREPARE_BOTH}"
+                f"the schedule ({name}) will go through the {alone} steps of one machine, but was "
+                f"prepared after `len(loader)` gave a site's share, {steps} steps in all. If it "
+                f"was sized for that share, it ends early: {PREPARE_BOTH}"
             )
         peak, at_end, beyond = _factors(scheduler, steps, alone)
         if has_clock and at_end <= 0 < peak:
             return (
-                f"the schedule ({name}) reaches 0 within {steps} of the {alone} steps that the "
-                f"program has alone, and the run goes through them all; make it for {alone}"
+                f"the schedule ({name}) reaches 0 within {steps} of the {alone} steps of one "
+                f"machine, and the run advances it through all of those; make it for {alone}"
             )
         length = length or max(getattr(scheduler, "milestones", None) or [0])
         is_decay_ahead = at_end > peak / 4 and 0 <= beyond < at_end / 2
         if not has_clock and (length > (1 + DRIFT_SHARE) * steps or is_decay_ahead):
             return (
                 f"the schedule ({name}) is cut short: the run ends at its step {steps}, and the "
-                f"program alone at {alone}. To follow the run's examples, {PREPARE_BOTH}"
+                f"program alone at {alone}. To use the whole schedule, {PREPARE_BOTH}"
             )
         return None
 

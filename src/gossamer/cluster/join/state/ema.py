@@ -137,9 +137,9 @@ class Ema:
                 notify_of_site(
                     site,
                     "ema_decay",
-                    f"an EMA averages over {steps_alone:.3g} times as many examples as alone, and "
-                    f"the run cannot set its decay; use `decay ** {steps_alone:.3g}`, such as "
-                    f"{0.999**steps_alone:.4f} for 0.999",
+                    f"an EMA averages over {steps_alone:.3g} times as many examples as on one "
+                    f"machine, and the run cannot set its decay; use `decay ** "
+                    f"{steps_alone:.3g}`, such as {0.999**steps_alone:.4f} for 0.999",
                 )
 
     def restore_decays(self) -> None:

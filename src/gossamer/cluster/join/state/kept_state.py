@@ -95,9 +95,10 @@ class KeptState:
             notify_of_site(
                 self._site,
                 "state_not_averaged",
-                f"{new[0]!r} and {len(new) - 1} other tensors change, but are frozen or began with "
-                f"infinite values. They are saved in checkpoints and given to joiners, but each "
-                f"worker has its own: pass an EMA as `ema=`, and make others finite buffers",
+                f"{new[0]!r} and {len(new) - 1} other tensors change, but are frozen or began "
+                f"with infinite values. They are saved in checkpoints and sent to workers that "
+                f"join, but each worker has its own: pass an EMA as `ema=`, and make others "
+                f"finite buffers",
             )
         self._kept.update(new)
         return {name: tensor for name, tensor in fitting.items() if name in self._kept}
@@ -110,9 +111,9 @@ class KeptState:
                 notify_of_site(
                     self._site,
                     "state_not_kept",
-                    f"the model's {change} changes, and is neither averaged, saved nor given to "
-                    f"joiners. Unless it is a cache, keep its values in a dense, persistent buffer "
-                    f"that has its shape before `gm.join`",
+                    f"the model's {change} changes, and is neither averaged, saved nor sent to "
+                    f"workers that join. Unless it is a cache, keep its values in a dense, "
+                    f"persistent buffer that has its shape before `gm.join`",
                 )
 
     def give(self, shapes: Mapping[str, Sequence[int]], wholes: Mapping[str, Tensor]) -> None:
@@ -130,8 +131,8 @@ class KeptState:
                 target = targets.get(name)
                 if target is None or target.is_meta or list(target.shape) != list(shape):
                     raise ConfigError(
-                        f"the copied state has {name!r} of shape {list(shape)}, and this model "
-                        f"has not; all workers build the same model"
+                        f"the state to restore has {name!r} of shape {list(shape)}, which this "
+                        f"model lacks; all workers must build the same model"
                     )
                 whole = [(wholes[name], (tuple(shape),))] if self._site.is_leader else []
                 (values,) = self._site.divide(whole)

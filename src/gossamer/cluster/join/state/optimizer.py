@@ -217,8 +217,8 @@ class UserOptimizer:
             and _differs_between_ranks(self._site, _summary(values))
         ):
             faults.append(
-                f"{type(self.optimizers[0]).__name__} has another state on each process of this "
-                f"site, though not by `fully_shard`, so that it"
+                f"{type(self.optimizers[0]).__name__} has a different state on each process of "
+                f"this site, though not by `fully_shard`, so that it"
             )
         self._is_unsendable = self._site.sum([len(faults)])[0] > 0
         if faults:
@@ -276,14 +276,14 @@ class UserOptimizer:
             number, owner, key = _split_name(name)
             if number >= len(states):
                 raise ConfigError(
-                    f"the state that this worker copies is of {number + 1} optimizers, "
-                    f"and `optimizer=` has {len(states)}; pass the same on all workers"
+                    f"the state to restore is of {number + 1} optimizers, and `optimizer=` has "
+                    f"{len(states)}; pass the same on all workers"
                 )
             if owner in known and owner not in trained[number]:
                 raise ConfigError(
-                    f"the state that this worker copies has {owner!r} in optimizer {number}, "
-                    f"which does not train it here; pass the same to `optimizer=` on all workers, "
-                    f"in the same order. {_ADD_EARLY}"
+                    f"the state to restore has {owner!r} in optimizer {number}, which does not "
+                    f"train it here; pass the same to `optimizer=` on all workers, in the same "
+                    f"order. {_ADD_EARLY}"
                 )
             if owner not in known and owner.isdecimal():  # the first release saved by position
                 owner = next(islice(trained[number], int(owner), None), owner)
@@ -503,9 +503,9 @@ class UserSchedule:
         states = given["schedulers"]
         if len(states) != len(self.schedulers) or len(given["groups"]) != len(groups):
             raise ConfigError(
-                f"the schedule that this worker copies is of {len(states)} schedulers and "
-                f"{len(given['groups'])} groups of parameters, and it has {len(self.schedulers)} "
-                f"and {len(groups)}; pass the same `scheduler=` and `optimizer=` on all workers"
+                f"the schedule to restore has {len(states)} schedulers and {len(given['groups'])} "
+                f"parameter groups, and this program has {len(self.schedulers)} and "
+                f"{len(groups)}; pass the same `scheduler=` and `optimizer=` on all workers"
             )
         for scheduler, state in zip(self.schedulers, states, strict=True):
             scheduler.load_state_dict(_merged(scheduler.state_dict(), state))

@@ -243,8 +243,8 @@ class UserState:
             notify_of_site(
                 self._site,
                 "iteration_continues",
-                f"state[{name!r}] has gone back to {source}, but an iteration that is "
-                f"under way may go on where it was; that of a StatefulDataLoader goes back",
+                f"state[{name!r}] has gone back to {source}, but an open iterator may continue "
+                f"from its old position; use a StatefulDataLoader to avoid that",
             )
 
     def _restore(self, name: str, encoded: Tensor, source: str) -> None:

@@ -129,8 +129,8 @@ class ZeroOptimizer(UserOptimizer):
                 continue
             if tuple(shape) != partition.shape:
                 raise ConfigError(
-                    f"the state that this worker copies has {key!r}, which "
-                    f"{type(self._basic).__name__} does not keep; use one optimizer on all workers"
+                    f"the state to restore has {key!r}, which {type(self._basic).__name__} does "
+                    f"not keep; use one optimizer on all workers"
                 )
             state = self._basic.state[partition.flat]
             if state.get(key) is None:  # before the first step
