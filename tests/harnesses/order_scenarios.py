@@ -379,12 +379,12 @@ def lost_unnoticed(folder: Path, method: str) -> str:
         sites.train_to(114)
         sites.coordinator.kill()
         sites.gate(OPEN)
-        sites.wait(lambda: "examples were not trained on" in sites.output())
+        sites.wait(lambda: "their site was lost or cut off" in sites.output())
         sites.start_coordinator(2)
         sites.end(1)  # an uncaught `RunFailed`
-        line = f"{2 * EXAMPLES - len(sites.trained())} examples were not trained on"
+        line = f"{2 * EXAMPLES - len(sites.trained())} examples "
         assert line in sites.output(), sites.output()[-2000:]
-        return f"the program fails, as {line}"
+        return f"the program fails, as {line}are missing"
 
 
 def coordinator_away(folder: Path, method: str) -> str:

@@ -39,7 +39,12 @@ def rollback(
         ),
     ] = None,
     skip_data: Annotated[
-        bool, typer.Option("--skip-data", help="Skip the batches of the abandoned rounds.")
+        bool,
+        typer.Option(
+            "--skip-data",
+            help="Skip the batches of the abandoned rounds. Your own loop must give its loader to "
+            "`run.prepare` or `state=`; a site warns if it cannot skip.",
+        ),
     ] = False,
     certs: CertsOption = None,
     proxy: ProxyOption = None,
@@ -95,11 +100,6 @@ def rollback(
         print_json(reply.rollbacks[-1].model_dump(mode="json"))
     else:
         print_note(f"{event_line('rollback', reply.rollbacks[-1].event())}; {then}")
-    if skip_data:
-        print_note(
-            "--skip-data: recipes always skip. A program or Trainer skips only if its loader or "
-            "streaming dataset is in gm.join(state=...); otherwise those batches may come again"
-        )
 
 
 def _store_of(run: str) -> Path | None:

@@ -316,10 +316,32 @@ def test_a_program_on_a_new_machine_goes_back_from_its_url(
     outcome = gossamer("rollback", "run.sqlite", "--to", "3", *options)
     assert outcome.code == 0
     assert train()[0] == (6.0, batch)
-    assert ("state=" in outcome.err) == ("state=" in caplog.text) == bool(options)
+    assert ("state=" in caplog.text) == bool(options)
     (aside,) = there.glob("worker-000/abandoned-*")
     assert read_sealed(aside / "round-000008") and (aside / "summary.json").is_file()
     assert {3, 6, 8} <= set(complete(there / "worker-000"))
+
+
+@pytest.mark.parametrize("is_prepared", [True, False])
+def test_a_loader_skips_if_it_is_prepared_and_warns_otherwise(
+    tmp_path: Path, gossamer: Command, notices: Any, *, is_prepared: bool
+) -> None:
+    method = gm.LocalSGD(inner_steps=2)
+
+    def train() -> list[int]:
+        loader, seen = torch.utils.data.DataLoader(range(100)), []
+        with coordinator(tmp_path, method, workers=1, rounds=4) as address:
+            run = gm.join(address, model=nn.Linear(1, 1), folder=tmp_path / "run")
+            batches = iter(run.prepare(loader) if is_prepared else loader)
+            for _ in run.steps(8):
+                seen.append(int(next(batches)))
+                run.step(1.0)
+        return seen
+
+    assert train() == [*range(8)]
+    assert gossamer("rollback", tmp_path / "run.sqlite", "--to", "3", "--skip-data").code == 0
+    assert train() == ([8, 9] if is_prepared else [0, 1])
+    assert ("data_not_skipped" in notices.codes) != is_prepared
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")

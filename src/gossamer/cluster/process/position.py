@@ -72,6 +72,11 @@ class DataPlan:
     examples_per_place: int = 1
     has_ranks: bool = False
 
+    @property
+    def has_loader(self) -> bool:
+        """Whether the program has given its loader to `run.prepare`."""
+        return self.shares_data or self.cursor is not None
+
     def by_shards(self, count: int) -> DataPlan:
         """Return this plan, adapted to a run that reads its stream as `count` groups of shards."""
         unit = self.examples_per_place  # a position in a shard is always one example
@@ -347,8 +352,7 @@ class Position:
             claims.account.complete_round(round_index, step, *places, is_spread=is_spread)
             claims.account.claim = replace(claims.account.claim, stops=is_last and all_leave)
             claims.has_news.set()
-            has_data = self.data_plan.shares_data or self.data_plan.cursor is not None
-            if is_last and has_data:  # the run may resume without the other sites
+            if is_last and self.data_plan.has_loader:  # the run may resume without the other sites
                 waits = all_leave or not self.data_plan.is_asynchronous
                 await claims.send(until=lambda answer: answer.is_settled or not waits)
         replica.schedule[ORDER] = claims.account.state()
@@ -376,10 +380,11 @@ class Position:
                 )
         if not plan.shares_data or not (count := await self.claims.count_skipped(queue.sharers)):
             return None
+        # Only a site confirms its merges, so the model may have a lost site's last update.
+        fate = "may be missing from the model" if plan.is_asynchronous else "were not trained on"
         text = (
-            f"{count} examples were not trained on: their site was lost or cut off in the last "
-            f"round, or while the coordinator was away. A run that resumes with more epochs trains "
-            f"them"
+            f"{count} examples {fate}: their site was lost or cut off in the last round, or while "
+            f"the coordinator was away. A run that resumes with more epochs trains them"
         )
         notify("examples_skipped", text)
         return text if count > plan.inner_steps * sum(plan.batching.sizes) else None

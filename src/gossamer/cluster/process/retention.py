@@ -131,17 +131,20 @@ class Keeper:
             if self._copies is not None:
                 self._copies.abandon(rollbacks)
 
-    def skipped_to(self, rollbacks: Sequence[Rollback]) -> Path | None:
+    def skipped_to(self, rollbacks: Sequence[Rollback], *, has_loader: bool) -> Path | None:
         """Return the checkpoint whose data position to resume from after a `--skip-data` rollback.
 
         That is the newest checkpoint that the rollback abandoned. None if there is none, if no data
-        is to be skipped, or if this process has saved since the rollback.
+        is to be skipped, or if this process has saved since the rollback. A prepared loader
+        (`has_loader`) skips without a checkpoint, so its user needs no notice.
         """
         checkpoints = self._checkpoints
         has_saved_since = checkpoints.offer().generation >= last_generation(rollbacks)
         if has_saved_since or not rollbacks[-1].skip_data:
             return None
         newest = newest_whole(checkpoints.root / abandoned_name(rollbacks), checkpoints.versions)
+        if has_loader:
+            return newest
         if newest is not None and has_objects(newest):
             notify(
                 "data_skipped",
@@ -151,7 +154,7 @@ class Keeper:
             )
         elif newest is not None or checkpoints.numbers():  # a new worker has nothing to skip
             lacks = f"it has no checkpoint after round {rollbacks[-1].to_round}"
-            why = lacks if newest is None else "it is not in gm.join(state=...)"
+            why = lacks if newest is None else "its loader is not in `run.prepare` or `state=`"
             message = f"--skip-data cannot move this program's data: {why}"
             notify("data_not_skipped", f"{message}, so the same batches may come again")
         return newest

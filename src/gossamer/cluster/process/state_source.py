@@ -56,9 +56,16 @@ class StateFetcher:
     """
 
     def __init__(
-        self, member: Member, entry: Entry, saved: SavedStates | None, engine: StepEngine
+        self,
+        member: Member,
+        entry: Entry,
+        saved: SavedStates | None,
+        engine: StepEngine,
+        *,
+        has_loader: bool,
     ) -> None:
         self._member = member
+        self._has_loader = has_loader  # from `run.prepare`
         self._entry = entry
         self._saved = saved
         self._program = engine if isinstance(engine, StatefulEngine) else None
@@ -181,7 +188,8 @@ class StateFetcher:
         """
         saved = self._saved
         assert saved is not None
-        return saved.keeper.skipped_to(self.rollbacks) or saved.checkpoints.folder_of(round_index)
+        skipped = saved.keeper.skipped_to(self.rollbacks, has_loader=self._has_loader)
+        return skipped or saved.checkpoints.folder_of(round_index)
 
 
 def load_from_bucket(

@@ -363,7 +363,9 @@ class WorkerProcess(Process, Worker):
         if self._home is not None:
             assert self._checkpoints is not None and self._keeper is not None
             saved = SavedStates(self._home, self._checkpoints, self._keeper, self._copies)
-        self._source = StateFetcher(self._member, entry, saved, self._engine)
+        position = self._program.position
+        has_loader = position is not None and position.data_plan.has_loader
+        self._source = StateFetcher(self._member, entry, saved, self._engine, has_loader=has_loader)
         assert self._ctx is not None
         # The data weights are unknown until all sites have joined.
         self._ctx.data_weights = self._evaluator.data_weights = self.data_weights
