@@ -8,13 +8,14 @@ recipe, demo.toml:
 
 from __future__ import annotations
 
+import io
 import os
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 
 from gossamer import cli
@@ -22,20 +23,25 @@ from gossamer.errors import ConfigError
 from gossamer.utils.shell import gossamer_command
 
 RECIPE = Path(os.path.relpath(Path(__file__).with_suffix(".toml")))
+CONSOLE = sys.stdout  # also while a command's output is redirected
 KILLED_WORKER = 1
 KILL_AFTER = 0.2  # of the rounds; the rest leaves a slow machine time to restart the worker
 
 
 def say(text: str) -> None:
     """Print a paragraph of the demo's own, between the output of the commands."""
-    print(f"\n== {text}", flush=True)
+    print(f"\n== {text}", file=CONSOLE, flush=True)
 
 
-def gossamer(*arguments: str | Path) -> None:
-    """Run a command in this process, which saves an import of PyTorch. Exit if it fails."""
-    print(f"$ {gossamer_command(*arguments)}", flush=True)
-    if code := cli.run([str(argument) for argument in arguments]):
-        sys.exit(code)
+def gossamer(*arguments: str | Path, shows_result: bool = False) -> None:
+    """Run a command in this process, which saves an import of PyTorch. Exit if it fails.
+
+    By default only its progress is shown, as the demo ends with the figures that matter.
+    """
+    print(f"$ {gossamer_command(*arguments)}{'' if shows_result else ' > /dev/null'}", flush=True)
+    with redirect_stdout(CONSOLE if shows_result else io.StringIO()):
+        if code := cli.run([str(argument) for argument in arguments]):
+            sys.exit(code)
 
 
 @contextmanager
@@ -144,7 +150,7 @@ def main(changes: Sequence[str]) -> None:
         gossamer("report", run, alone, "--out", page)
 
         say("The workers' model writes. A model this small learns short words, but no grammar.")
-        gossamer("sample", run, "--length", "300", "--temperature", "0.6")
+        gossamer("sample", run, "--length", "300", "--temperature", "0.6", shows_result=True)
         say("Waiting for the one worker that trains on as much text.")
 
     say(f"{crash_line(run)}\n{comparison(run, alone, longer)}")

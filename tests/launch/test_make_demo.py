@@ -49,6 +49,7 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
         loss = result.summary()["eval_loss"]
         assert loss < LETTER_ENTROPY
         assert f"{loss:.3f}  {label}" in done.stdout
+    assert "─" not in done.stdout  # no table comes before the result
     text = done.stdout.partition("--temperature 0.6")[2].partition("\n== ")[0]
     assert len(re.findall("[a-z]+", text)) > 20
     assert (folder / "report.html").as_uri() in done.stdout
