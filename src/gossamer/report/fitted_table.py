@@ -27,11 +27,13 @@ class FittedTable(Table):
     Attributes:
         drop: indices of the columns that may go, the least important first. None: the figures from
             the right, except for the first.
+        legend: the meanings of columns by index, printed below the table for those that fit.
     """
 
     def __init__(self, *, drop: Sequence[int] | None = None, **options: Any) -> None:
         super().__init__(**options)
         self.drop = drop
+        self.legend: dict[int, str] = {}
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         room = min(options.max_width, self.width or _UNLIMITED)
@@ -44,6 +46,7 @@ class FittedTable(Table):
 
         if spare({index: most for index, (_, most) in wanted.items()}) >= 0:
             yield from super().__rich_console__(console, options)
+            yield from (Text(line, "dim") for line in self.legend.values())
             return
         widths = {index: least for index, (least, _) in wanted.items()}
         figures = [i for i, column in enumerate(self.columns) if i and column.justify == "right"]
@@ -59,6 +62,7 @@ class FittedTable(Table):
             widths[index] += more
             left -= more
         yield from Table.__rich_console__(self._with(widths), console, options)
+        yield from (Text(line, "dim") for index, line in self.legend.items() if index in widths)
         if gone := [c.header for index, c in enumerate(self.columns) if index not in widths]:
             names = dict.fromkeys(" ".join(_plain(heading).split()) for heading in gone)
             yield Text(f"No room in {room} columns for: {', '.join(names)}.", "dim")

@@ -91,6 +91,12 @@ _COST = (
     Column("failed", "failed_transfers", _number, only_if_nonzero=True),
     Column("retries", "retries", _number, only_if_nonzero=True),
 )
+_LEGEND = {
+    "utilization": "utilisation: the share of time spent training, not waiting",
+    "goodput": "goodput: the share of time spent on training that reached the model",
+    "consensus_l2": "consensus L2: how far the workers' weights differ; 0 if they are equal",
+    "js_distance": "JS distance: how far the workers' predictions differ (Jensen-Shannon)",
+}
 # The order in which columns go where they do not fit. None stands for a task's own metrics; the
 # loss, its interval and the time to the target stay.
 _DROPPED = (
@@ -187,6 +193,7 @@ def comparison_table(rows: Sequence[Row]) -> Table:
     table = plain_table(
         _setting(rows), list(headings.values()), body, remarks=remarks(rows), drop=drop
     )
+    table.legend = {index: _LEGEND[key] for index, key in enumerate(headings) if key in _LEGEND}
     table.padding = 0
     for column in table.columns:
         column.vertical = "bottom"
@@ -201,7 +208,7 @@ def plain_table(
     texts: Container[int] = (0,),
     remarks: Sequence[str] = (),
     drop: Sequence[int] | None = None,
-) -> Table:
+) -> FittedTable:
     """Return a table of figures.
 
     Args:
