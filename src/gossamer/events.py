@@ -148,6 +148,7 @@ class Activity(TypedDict):
     blocked_s: float
     sent_to: list[int]
     work: NotRequired[dict[str, float]]
+    step: NotRequired[int]  # at the round's end, in a real run
 
 
 class Measurement(TypedDict):

@@ -34,6 +34,7 @@ class _SiteRound(_AtRound):
     sent_to: list[_Count] = Field(default_factory=list)
     samples: _Amount = 0
     bytes_sent: _Amount = 0
+    step: _Count = 0
     work: SiteWork | None = None
 
     @model_validator(mode="after")

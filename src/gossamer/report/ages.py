@@ -36,10 +36,10 @@ def age_lines(processes: Iterable[Mapping[str, Any]], name: Callable[[int], str]
 
 
 def merge_interval_lines(processes: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return a line with the effective H of a status's living learners, if they report one."""
+    """Return a line with the merge interval of a status's living learners, if they report one."""
     steps = [row[EFFECTIVE_STEPS] for row in processes if row["alive"] and row.get(EFFECTIVE_STEPS)]
     if not steps:
         return []
-    line = f"effective H: a worker takes {mean(steps):.0f} steps between two merges of a fragment"
+    line = f"merge interval: a worker takes {mean(steps):.0f} steps between two merges"
     least, most = round(min(steps)), round(max(steps))
     return [line if least == most else f"{line} ({least} to {most}, depending on the worker)"]

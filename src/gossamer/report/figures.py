@@ -103,7 +103,7 @@ class Plot:
 
 
 def loss_plots(records: Sequence[Record]) -> dict[str, Plot]:
-    """Return the loss against time, against tokens or samples, and against bytes: {title: plot}."""
+    """Return the loss against time, tokens or samples, bytes, and steps: {title: plot}."""
     unit = str(next((r.row["unit"] for r in records if r.row.get("unit")), "samples"))
     time = over_time(record.is_real for record in records)
     axes = {
@@ -111,6 +111,8 @@ def loss_plots(records: Sequence[Record]) -> dict[str, Plot]:
         unit: Axis("samples", literal(unit) + " trained{}", _COUNT_UNITS),
         "bytes": Axis("bytes_sent", "sent by each worker ({})", BYTE_UNITS),
     }
+    if all(record.inner_steps for record in records):
+        axes["steps"] = Axis("step", "optimizer steps{}", _COUNT_UNITS)
     if len({record.is_real for record in records}) > 1:  # virtual and real time do not compare
         axes = {"rounds": Axis("round", "rounds{}", _COUNT_UNITS), **axes}
     if any(record.row["workers"] > 1 for record in records):

@@ -29,4 +29,4 @@ def without_gaps(record: Record) -> Record | None:
         cuts = {numbers[gap]: max(0.0, steps[gap] - usual * lengths[gap]) for gap in gaps}
         for event in (event for event in events if axis in event):
             event[axis] -= sum(cut for first, cut in cuts.items() if event["round"] >= first)
-    return replace(record, events=events)
+    return replace(record, events=[*events, *record.of("activity"), *record.of("step")])

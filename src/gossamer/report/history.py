@@ -59,8 +59,20 @@ class RunHistory:
     def label(self) -> str:
         """Return the run's name among others."""
         method = dict(flat(self._start["configuration"])).get("method.name")
-        run = f"run {self._start['run_id'][:8]}"
-        return printable(f"{method} ({run})") if method else run
+        return printable(f"{method} (run {self.name})") if method else f"run {self.name}"
+
+    @property
+    def name(self) -> str:
+        """Return the name that `status` and the run's folder have; up to 0.6.0, its id's start."""
+        return printable(self._start.get("name") or self._start["run_id"][:8])
+
+    def commands(self) -> dict[str, list[int]]:
+        """Return the newest command of each site's program, with the workers that run it."""
+        found = defaultdict(list)
+        newest = {event["worker"]: event["command"] for event in self.of("program")}
+        for worker, command in sorted(newest.items()):
+            found[command].append(worker)
+        return found
 
     @property
     def is_thinned(self) -> bool:
@@ -169,8 +181,8 @@ class RunHistory:
             for kind in ("round", "measure")
         )
         events = [*rounds, *measures, *self.of("lost", "joined", "entry")]
-        if not self.is_thinned:  # a timeline needs every round
-            events += [{**event, "kind": "activity"} for event in sites]
+        kind = "step" if self.is_thinned else "activity"  # a timeline needs every round
+        events += [{**event, "kind": kind} for event in sites]
         timed = [
             {
                 **{key: value for key, value in event.items() if key not in ("at_s", "generation")},

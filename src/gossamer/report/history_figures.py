@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from gossamer.metrics import METRICS, logged_names
+from gossamer.metrics import EFFECTIVE_STEPS, METRICS, logged_names
 from gossamer.report.figures import Plot, figure_over_rounds
 from gossamer.report.history import RunHistory
 from gossamer.report.plots import INK, Columns, Look, looks
@@ -99,7 +99,8 @@ def site_plots(
             site: [{**row, key: row.get("logged", {}).get(logged)} for row in rows]
             for site, rows in sites.items()
         }
-        add(f"{printable(logged)} (logged)", key, rounds)
+        title = f"{printable(logged)} (logged)"
+        add("Steps between two merges" if logged == EFFECTIVE_STEPS else title, key, rounds)
     return plots
 
 
@@ -172,4 +173,5 @@ def _plot(
         return plot
 
     about = f"{title} against rounds" + "; logarithmic" * is_logarithmic + "; with dots" * has_dots
-    return Plot(name, columns, draw, about, legend, height=300)
+    note = METRICS[key].help if key in METRICS else "0: the sites agree." * (key in ("l2", "js"))
+    return Plot(name, columns, draw, about, legend, height=300, note=note)

@@ -50,6 +50,12 @@ _FAULTS_SHOWN = 200
 _MATRIX_MAX = 32  # processes in a table of all their pairs
 _SOURCE = "source "  # before the names that a live page looks up; curves have the plain ones
 _THINNED = "a long run, so the curves of older rounds are thinned, and there is no timeline."
+_TERMS = {  # by the heading of a column
+    "utilisation": "the share of the time in which the workers train, and do not wait",
+    "goodput": "the share of all sites' time whose work reaches the model, which outages lower",
+    "consensus\nL2": "the squared distance of the workers' weights from their mean; 0: identical",
+    "JS\ndistance": "how much the workers' predictions differ (Jensen-Shannon); 0: identical",
+}
 _PAUSE_MS = 2000  # between two updates of a live page
 
 
@@ -204,6 +210,7 @@ class Page:
             troubles=[self._named(h) + line for h in self.histories for line in h.troubles()],
             states={r.label: r.state for r in self.records if r.state != "finished"},
             progress=self.progress,
+            histories=self.histories,
         )
 
     def _sites(self) -> str:
@@ -237,6 +244,7 @@ class Page:
             ages={h.label: lines for h in self.histories if (lines := h.ages())},
             headings=[heading.replace("\n", " ") for heading in headings],
             body=body,
+            terms={h.replace("\n", " "): _TERMS[h] for h in headings if h in _TERMS},
             remarks=[
                 *remarks(rows),
                 *(f"{r.label}: {_THINNED}" for r in self.records if r.is_thinned),

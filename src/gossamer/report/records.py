@@ -11,6 +11,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from gossamer.cluster.storage.fold import RunFold
 from gossamer.errors import ConfigError
 from gossamer.events import INCIDENTS
@@ -92,6 +94,7 @@ class Point(NamedTuple):
     samples: float
     bytes_sent: float  # by one worker, on average
     value: float
+    step: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -145,6 +148,11 @@ class Record:
         """Return whether the run was between real processes, in real time."""
         return self.row.get("world") == "cluster"
 
+    @property
+    def inner_steps(self) -> int:
+        """Return the planned steps of a round; 0 if they are unknown."""
+        return int(self.row.get("inner_steps") or self.settings.get("method.inner_steps") or 0)
+
     def name_of(self, peer_id: int) -> str:
         """Return a process's role and index."""
         syncer = peer_id - self.row["workers"]
@@ -159,6 +167,15 @@ class Record:
         """Return the values of `key` over the rounds, where it was measured."""
         rounds = {event["round"]: event for event in self.of("round")}
         num_senders = 1 if "worker" in self.row else self.row["workers"]  # a worker's own bytes
+        steps = {0: 0} | {
+            e["round"]: e["step"]
+            for e in self.events
+            if e["kind"] in ("activity", "step") and "step" in e
+        }
+        # Simulations and earlier releases record no steps.
+        last, far = max(steps), max(rounds, default=0) + 1
+        steps[last + far] = steps[last] + far * self.inner_steps
+        known = np.array(sorted(steps.items()), dtype=np.float64).T.copy()
         found = []
         for event in self.events:
             value = event.get(key) if event["kind"] in ("round", "measure") else None
@@ -172,6 +189,7 @@ class Record:
                     done.get("samples_total", 0),
                     done.get("bytes_sent_total", 0) / num_senders,
                     value,
+                    float(np.interp(event["round"], known[0], known[1])),
                 )
             )
         return found
@@ -352,7 +370,9 @@ def pairs_by_run(records: Sequence[Record]) -> dict[str, list[Pair]]:
     found: dict[str, list[Pair]] = {}
     for run in whole_runs(records):
         run_id = run.row.get("run_id")
-        found[run.label if run_id is None else f"run {run_id[:8]}"] = list(run.pairs)
+        found[run.label if run_id is None else f"run {printable(run.path.resolve().name)}"] = list(
+            run.pairs
+        )
     return {label: pairs for label, pairs in found.items() if pairs}
 
 
