@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import os
 import sys
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from types import TracebackType
@@ -24,6 +25,8 @@ RESTARTS = "the run restarts, for a rollback or with new settings"
 """The message of an outcome after which the process is started again."""
 REPLACED = "another coordinator has taken over the run"
 """Part of the refusal with which a coordinator ends when it has lost its bucket."""
+CHANGED = "the run has finished, with another program"
+"""The beginning of the refusal of a changed program."""
 Ending = Literal["finished", "late", "spoilt", "stopped", "refused"]
 
 
@@ -65,6 +68,20 @@ def report_outcome(ending: Ending, message: str = "", *, to: Path | None = None)
             "outcome_not_written",
             f"cannot tell its supervisor that this process has {ending}: {error}",
         )
+
+
+def report_round(index: int) -> None:
+    """Tell the supervisor of a completed round, so that it knows progress from a repeated crash."""
+    if path := _own_file():
+        with suppress(OSError):  # a checkpoint says what is wrong with the disk
+            Path(f"{path}.round").write_text(str(index), "utf-8")
+
+
+def reported_round(path: Path | None) -> int:
+    """Return the round that was last reported beside an outcome file; 0 if none was."""
+    with suppress(OSError, ValueError):
+        return int(Path(f"{path}.round").read_bytes()) if path else 0
+    return 0
 
 
 def clear_outcome(path: Path) -> None:
@@ -115,7 +132,8 @@ def _shorten_tracebacks() -> None:
     former = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if isinstance(error, RunFailed | Interrupted) and error.__cause__ is None:
+        is_end = isinstance(error, RunFailed | Interrupted) or CHANGED in str(error)
+        if is_end and error.__cause__ is None:
             error.__traceback__ = trace = None
         former(kind, error, trace)
 

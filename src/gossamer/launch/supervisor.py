@@ -1,6 +1,7 @@
 """Starts the processes of `launch` and `start`, restarts those that die, and stops them.
 
 A process has died unless it has an outcome (`Child.outcome`), or has ended with exit code 0.
+It is not restarted after the same exception twice without a further round (see `tracebacks`).
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import os
 import re
 import signal
 import tempfile
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -24,13 +26,15 @@ from gossamer.cluster.outcome import (
     Outcome,
     clear_outcome,
     read_outcome,
+    reported_round,
 )
 from gossamer.errors import ConfigError
 from gossamer.events import Died, Started
-from gossamer.launch.programs import Program
+from gossamer.launch.programs import Program, SiteProgram
 from gossamer.launch.rank_launchers import failed_rank
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.slurm import until_first_failure
+from gossamer.launch.tracebacks import TracebackFilter, lasting_exception
 from gossamer.notices import notify
 from gossamer.utils.debug_log import is_debug_line
 
@@ -43,6 +47,7 @@ DEATH_LINES = {
     "restarts left)",
     "given_up": "has died too often ({exit}) and is not restarted: {last_words}",
 }
+_IF_KILLED = " (if nobody killed the process, memory may have run out)"
 _CURSOR_UP = b"\x1b[A"
 _REFUSAL = re.compile(r"\bgossamer\.[\w.]*(?:ConfigError|JoinRefused): (.*)")  # ends a traceback
 
@@ -84,6 +89,7 @@ class SupervisedWorker:
     state: Literal["starting", "alive", "pausing", "finished", "given up"] = "starting"
     restarts: int = 0  # in a row
     is_released: bool = False  # asked to end, so it is not restarted
+    raised: tuple[str, int] = ("", 0)  # by its process: a lasting traceback, after this round
 
 
 class Supervisor:
@@ -119,6 +125,7 @@ class Supervisor:
         self.workers = {worker: SupervisedWorker() for worker in workers}
         self._processes: dict[int, StartedProcess] = {}
         self._stopping = asyncio.Event()
+        self._shown: set[str] = set()  # tracebacks
 
     async def run(self) -> None:
         """Wait until each worker has finished or died too often, or `stop` has ended all.
@@ -177,12 +184,25 @@ class Supervisor:
             process.kill()
         return late
 
+    def _on_event(
+        self, output: TracebackFilter, worker: int, kind: str, fields: dict[str, Any]
+    ) -> None:
+        if kind == "raised":
+            self.workers[worker].raised = fields["traceback"], fields["round"]
+        elif kind == "says":
+            for line in output.lines_for(fields["line"]):
+                self._emit(worker, kind, {"line": line})
+        else:
+            self._emit(worker, kind, fields)
+
     async def _run_with_restarts(self, worker: int) -> None:
         loop = asyncio.get_running_loop()
         record = self.workers[worker]
         while not self._stopping.is_set():
             began_s = loop.time()
-            process = await self._starter(worker, self._emit)
+            (former, reached), record.raised = record.raised, ("", 0)
+            output = TracebackFilter(self._shown)
+            process = await self._starter(worker, partial(self._on_event, output))
             self._processes[worker] = process
             record.state = "alive"
             if self._stopping.is_set() or record.is_released:  # asked to end meanwhile
@@ -194,6 +214,8 @@ class Supervisor:
                 code = await process.wait()
             finally:
                 del self._processes[worker]
+            for line in output.rest():
+                self._emit(worker, "says", {"line": line})
             if self._on_end is not None and await self._on_end(worker, process, code):
                 continue
             outcome = process.outcome
@@ -210,10 +232,12 @@ class Supervisor:
             if loop.time() - began_s > HEALTHY_S:
                 record.restarts = 0
             last_words = process.last_words() or "no error message"
-            if code == -signal.SIGKILL:
-                last_words += " (if nobody killed the process, memory may have run out)"
+            last_words += _IF_KILLED * (code == -signal.SIGKILL)
+            is_repeated = former and record.raised[0] == former and record.raised[1] <= reached
+            if is_repeated:
+                last_words = f"{former.splitlines()[-1]} (twice, without progress in between)"
             died = dict(Died(exit=describe_exit(code), last_words=last_words))
-            if record.restarts >= self.restarts:
+            if is_repeated or record.restarts >= self.restarts:
                 record.state = "given up"
                 self._emit(worker, "given_up", died)
                 return
@@ -284,7 +308,8 @@ class Child:
         """Start a program.
 
         Args:
-            emit: called with its events, and with "says" for each line of a user's own program.
+            emit: called with its events, with "says" for each line of a user's own program, and
+                with "raised" after an exception.
             host: where it listens; None: as its settings say.
         """
         variables, cleanup = program.variables(host), contextlib.ExitStack()
@@ -294,6 +319,7 @@ class Child:
                 handle, name = tempfile.mkstemp(prefix="gossamer-", suffix=".outcome")
                 os.close(handle)
                 cleanup.callback(Path(name).unlink, missing_ok=True)
+                cleanup.callback(Path(f"{name}.round").unlink, missing_ok=True)
                 variables[LAUNCHED_VARIABLE] = name
         if outcome_file := Path(name) if name else None:
             clear_outcome(outcome_file)
@@ -312,6 +338,7 @@ class Child:
     async def wait(self) -> int:
         """Forward the events of the process until it ends, and return its exit code."""
         assert self._child.stdout is not None
+        began_s = time.monotonic()
         with self._cleanup:
             async for line in _lines(self._child.stdout):
                 if self._program.is_own:
@@ -320,7 +347,19 @@ class Child:
                     self._emit(*event)
             code = await self._child.wait()
             written = read_outcome(self._outcome_file) if self._outcome_file else None
-        self.outcome = written or refusal_of(code, self.last_words())
+            reached = reported_round(self._outcome_file)
+        self.outcome = written or refusal_of(code, last_words := self.last_words())
+        # A coordinator or a syncer reports no rounds, so a long life counts as its progress.
+        is_program = (
+            isinstance(self._program, SiteProgram) and self._program.environment.coordinator
+        )
+        if (
+            code == 1
+            and not self.outcome
+            and (is_program or time.monotonic() < began_s + HEALTHY_S)
+        ):
+            traceback = lasting_exception(self._tail.decode(errors="replace"), last_words)
+            self._emit("raised", {"traceback": traceback, "round": reached})
         return code
 
     def _log_output(self, line: bytes) -> None:

@@ -23,7 +23,7 @@ from gossamer.cluster.changes import Changes, step_offset
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.outcome import is_supervised, resuming_command
+from gossamer.cluster.outcome import is_supervised, report_round, resuming_command
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.early_ending import EarlyEnding
@@ -715,13 +715,14 @@ class WorkerProcess(Process, Worker):
         self._evaluator.compare_losses(self._advise)
         if self._keeper is not None:
             self._keeper.tell_need(ctx.num_rounds, self._schedule.every(self._checkpoint_plan))
+        activity = activity_with_work(self._method, ctx, self._dataset_size())
         fields = Boundary(
             round=index,
             loss=progress.loss,
             utilization=progress.utilization(),
             goodput=self._goodput(),
             digest=await self._event_digest(state),
-            activity=activity_with_work(self._method, ctx, self._dataset_size()),
+            activity=activity and {**activity, "step": self._boundary_step},
             logged=self.logged.take(),
             **progress.totals(),  # type: ignore[typeddict-item]  # `delay_s` comes later
         )
@@ -842,6 +843,8 @@ class WorkerProcess(Process, Worker):
 
         Listeners read the checkpoints when they get the event.
         """
+        if fields["round"] != self._entered.round:
+            report_round(fields["round"])
         if self._saver is not None:
             self._saver.check()
         if self._saver is None or self._saver.writing_round is None:

@@ -1,0 +1,69 @@
+"""Tracebacks in a program's output: which would recur at a restart, and which were shown."""
+
+from __future__ import annotations
+
+import re
+
+_HEADER = "Traceback (most recent call last):"
+_RANK = re.compile(r"(\[rank\d+\]: ?|)(.*)", re.DOTALL)
+_TRACEBACK = re.compile(rf"{re.escape(_HEADER)}\n(?: .*\n)+(\w.*)")
+_OF_LAUNCHER = re.compile(r"ChildFailedError|CalledProcessError")
+_OF_CODE = re.compile(r"(Name|UnboundLocal|Attribute|Type|Key|Index|Import|ModuleNotFound)Error")
+_TRANSIENT = re.compile(
+    r"^(gossamer\.|OSError)|connect|time.?out|timed out|broken.?pipe|EOFError|http\w*error|URLError"
+    r"|socket|ssl\w*error|boto|unavailable|temporar|try again|out.?of.?memory|MemoryError|allocate"
+    r"|(cuda|hip) (\w+ )*(error|failed)|No CUDA GPUs|cublas|cudnn|nccl|gloo|\bECC\b|Dist\w*Error"
+    r"|rendezvous|signal|killed|exited unexpectedly",
+    re.IGNORECASE,
+)
+_LINES_MAX = 400  # of a traceback and the output after it
+
+
+def lasting_exception(output: str, last_words: str) -> str:
+    """Return the traceback that has ended a program, unless hardware or a network may be at fault.
+
+    `last_words` tell the rank that has failed first from those that have lost their peer.
+    """
+    by_rank: dict[str, str] = {}
+    for prefix, text in map(_split, output.splitlines()[-_LINES_MAX:]):
+        by_rank[prefix] = f"{by_rank.get(prefix, '')}{text}\n"
+    found = [match for text in by_rank.values() for match in _TRACEBACK.finditer(text)]
+    found = [match for match in found if not _OF_LAUNCHER.search(match[1])]
+    last = max(reversed(found), key=lambda match: match[1] in last_words, default=None)
+    if last is None or re.search(r"killed by|exit code (?!1\b)", last_words):
+        return ""
+    is_transient = _TRANSIENT.search(last[1]) and not _OF_CODE.match(last[1])
+    return "" if is_transient else re.sub(r"0x[0-9a-f]{6,}", "0x...", last[0])
+
+
+class TracebackFilter:
+    """Shortens the tracebacks of one process that are among those `shown`, and adds the others."""
+
+    def __init__(self, shown: set[str]) -> None:
+        self._shown = shown
+        self._held: dict[str, list[str]] = {}  # by the prefix of a rank
+
+    def lines_for(self, line: str) -> list[str]:
+        """Take a line of the output, and return the lines to show now."""
+        prefix, text = _split(line)
+        if text != _HEADER and prefix not in self._held:
+            return [line]
+        held = self._held.setdefault(prefix, [])
+        held.append(line)
+        if text.startswith((_HEADER, " ")) and len(held) < _LINES_MAX:
+            return []
+        whole = "\n".join(part.removeprefix(prefix) for part in self._held.pop(prefix))
+        if whole in self._shown:
+            return [f"{prefix}(the same traceback as above)"]
+        self._shown.add(whole)
+        return held
+
+    def rest(self) -> list[str]:
+        """Return the lines of the tracebacks that the process's end has cut short."""
+        return [line for lines in self._held.values() for line in lines]
+
+
+def _split(line: str) -> tuple[str, str]:
+    """Return the rank's prefix that PyTorch puts before an exception's lines, and the rest."""
+    prefix, text = _RANK.findall(line)[0]
+    return prefix, text

@@ -1,0 +1,74 @@
+"""A supervisor gives up at the second identical exception, unless a restart may help."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossamer.cluster.environment import WorkerEnvironment
+from gossamer.launch.programs import SiteProgram
+from gossamer.launch.supervisor import Supervisor, start_here
+from gossamer.launch.tracebacks import TracebackFilter, lasting_exception
+
+
+def traceback_of(error: str, prefix: str = "") -> list[str]:
+    return [prefix + line for line in ("Traceback (most recent call last):", '  File "a"', error)]
+
+
+@pytest.mark.parametrize(
+    ("error", "lasts"),
+    [
+        ("NameError: name 'timeout' is not defined", True),
+        ("RuntimeError: mat1 and mat2 shapes cannot be multiplied", True),
+        ("RuntimeError: Expected all tensors to be on the same device, cuda:0 and cpu", True),
+        ("FileNotFoundError: [Errno 2] No such file or directory: 'x'", True),
+        ("RuntimeError: CUDA error: unspecified launch failure", False),
+        ("torch.OutOfMemoryError: CUDA out of memory", False),
+        ("OSError: [Errno 116] Stale file handle", False),
+        ("huggingface_hub.errors.HfHubHTTPError: 503", False),
+        ("gossamer.errors.RunFailed: the coordinator has been out of reach", False),
+    ],
+)
+def test_the_first_rank_to_fail_decides(error: str, lasts: bool) -> None:
+    first, peer = traceback_of(error, "[rank1]: "), traceback_of("ValueError: gone", "[rank0]: ")
+    mixed = [line for pair in zip(first, peer, strict=True) for line in pair]
+    output = "\n".join([*mixed, *traceback_of("errors.ChildFailedError:")])
+    assert lasting_exception(output, f"rank 1: {error}") == "\n".join(traceback_of(error)) * lasts
+    assert not lasting_exception(output, "rank 2: killed by SIGKILL")
+
+
+def test_no_line_of_an_unfinished_traceback_is_lost() -> None:
+    output, lines = TracebackFilter(set()), ["", "loading", *traceback_of("    x")]
+    assert [shown for line in lines for shown in output.lines_for(line)] + output.rest() == lines
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("code", "starts", "tracebacks"),
+    [
+        ("modle", 2, 1),
+        ("report_round(4); modle", 2, 1),
+        ("report_round(attempt); modle", 3, 1),
+        ("raise ValueError(attempt)", 3, 3),
+        ("raise ConnectionResetError", 3, 1),
+        ("exit(1)", 3, 0),
+    ],
+)
+def test_restarts_end_early(tmp_path: Path, code: str, starts: int, tracebacks: int) -> None:
+    head = "from gossamer.cluster.outcome import *; log = open('n', 'a'); log.write('x')"
+    words = sys.executable, "-c", f"{head}; attempt = log.tell(); {code}"
+    program = SiteProgram(words, tmp_path, WorkerEnvironment(), tmp_path / "log")
+    events: list[Any] = []
+    starter = partial(start_here, lambda _: program)
+    supervisor = Supervisor(
+        starter, [0], restarts=2, emit=lambda *e: events.append(e), pauses_s=[0]
+    )
+    asyncio.run(supervisor.run())
+    assert (tmp_path / "n").read_text() == "x" * starts
+    assert str(events).count("Traceback") == tracebacks
+    assert ("not defined (twice" in events[-1][2]["last_words"]) == (starts == 2)
