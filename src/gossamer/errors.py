@@ -27,6 +27,7 @@ GossamerError
 │   ├── OtherRun                  the coordinator holds another run (cluster.coordinator.client)
 │   ├── UpdatesRejected           a worker leaves, as its updates are outliers again and again
 │   └── TooLate                   it has ended without this process, which holds no result
+├── LaterRun                      a site has to join a later run (launch.later_runs)
 └── Interrupted                   stopped by the user; a checkpoint exists (exit 130)
 """
 

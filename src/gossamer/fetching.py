@@ -26,9 +26,12 @@ from gossamer.cluster.storage.folder_settings import settings_in
 from gossamer.cluster.storage.mirror import BucketMirror, SiteMirror
 from gossamer.cluster.storage.model_files import FileRequest
 from gossamer.cluster.storage.selection import Selection, Which, newest_in
-from gossamer.errors import CheckpointError, ConfigError
+from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.exporting import Exported, export_run, export_selected
-from gossamer.launch.site_file import SiteFile, explaining_refusal, read_site_file, started_in
+from gossamer.launch.finished_run import at_url, latest_run
+from gossamer.launch.later_runs import warn_of_later_run
+from gossamer.launch.site_file import SiteFile, explaining_refusal, read_site_file
 from gossamer.notices import notify
 from gossamer.recipe.loading import load_recipe, recipe_tables
 from gossamer.utils.metrics_file import METRICS
@@ -43,6 +46,8 @@ _PAUSE_S = 0.5
 def export_url(url: str, out: Path, recipe: Path | None = None, which: Which = None) -> Exported:
     """Write the newest model at a run's URL to `out`. Raises as `export_run` does."""
     if exported := _export_bucket(url, out, recipe, which):
+        with suppress(RunFailed):  # the model is written
+            warn_of_later_run(without_secrets(url), at_url(url, UrlStore.names))
         return exported
     raise ConfigError(
         f"{without_secrets(url)} has no result and no whole checkpoint in a worker-NNN; give the "
@@ -58,7 +63,7 @@ def export_prepared(
     Raises as `export_run` does.
     """
     file = read_site_file(path, may_be_expired=True)
-    home, why = started_in(path, file), "only coordinator.json can ask the sites"
+    (home, url), why = latest_run(path, file), "only coordinator.json can ask the sites"
     with _staging(out) as folder:
         selection = None
         if file.name == COORDINATOR:
@@ -67,11 +72,10 @@ def export_prepared(
         # Sites that wait for the run to resume may have old checkpoints.
         if selection and (not why or newest_in(folder) >= newest_in(newest)):
             newest = folder
-        if why and file.bucket:
+        if why and url:
             own = _own_recipe(file) if recipe is None else None
             # A model is delivered only if the bucket lacks a part of it, so it wins a tie.
             key = (*newest_in(newest), 0) if newest.name == DELIVERED else newest_in(newest)
-            url = file.bucket
             try:
                 found = _export_bucket(url, out, recipe, which, own=own, home=home, newer_than=key)
                 if found:
@@ -83,7 +87,7 @@ def export_prepared(
         if selection and newest == folder:
             return export_selected(selection, out, recipe)
     if not newest_in(newest):
-        places = " or ".join(filter(None, (str(home), without_secrets(file.bucket or ""))))
+        places = " or ".join(filter(None, (str(home), without_secrets(url or ""))))
         raise ConfigError(
             f"{why}, and there is no model in {places}; export while the run trains, or give the "
             f"folder or URL that was the --out of its coordinator or a site"

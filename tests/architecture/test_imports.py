@@ -87,7 +87,7 @@ LAYERS = {
     ],
     "gossamer.cluster": [
         {"outcome", "progress_lines", "signal_relay", "site_name"},
-        {"net", "changes"},
+        {"net", "changes", "program_fingerprint"},
         {"relay"},
         {"settings", "transport"},
         {"storage"},

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import socket
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -20,9 +19,8 @@ from gossamer.launch import site_session
 from gossamer.launch.programs import SiteProgram
 from gossamer.utils.checkpoint_folders import complete
 from harnesses.command_line import folder, gossamer
+from harnesses.machines import Machines
 from harnesses.polling import wait_for, wait_until
-from harnesses.ports import reserve_address
-from harnesses.processes import PATIENCE_S
 
 __all__ = ["folder", "gossamer"]
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
@@ -46,31 +44,6 @@ COORDINATOR, SITE = "run/coordinator.json", "run/site-0.json"
 def program(state_on: str = "host") -> tuple[str, ...]:
     """Return a command that hides the program's exit code, as torchrun does."""
     return "--", "sh", "-c", f'"$0" train.py {state_on} || exit 1', sys.executable
-
-
-class Machines:
-    """Commands in the background, by their site file."""
-
-    def __init__(self, stack: ExitStack) -> None:
-        self._stack = stack
-        self.address = reserve_address()
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-
-    def start(self, file: str, *words: str) -> None:
-        command = [sys.executable, "-m", "gossamer", "start", file, *words]
-        with Path(f"{file}.log").open("w") as log:
-            process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        self.processes[file] = self._stack.enter_context(process)
-        self._stack.callback(process.kill)
-
-    def await_line(self, file: str, text: str) -> None:
-        wait_for(Path(f"{file}.log"), lambda log: text in log, self.processes[file])
-
-    def end(self, file: str, code: int) -> str:
-        found = self.processes[file].wait(PATIENCE_S)
-        log = Path(f"{file}.log").read_text()
-        assert found == code, log
-        return log
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from typing import Any
 from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.errors import ConfigError
 from gossamer.migrations.arguments import released_order
-from gossamer.utils.urls import COPIED_TO
+from gossamer.utils.urls import COPIED_TO, below
 
 PREFIX = "GOSSAMER_"
 REAPER = "gossamer.launch.reaper"  # the module through which a launcher starts a program
@@ -31,6 +31,7 @@ class WorkerEnvironment(LinkOptions):
         host: the name or address of this machine that the others reach.
         folder: the folder for checkpoints and results; a string is a URL.
         certificates: folder of this worker's certificate.
+        run_stamp: of a run that --new-run has begun; its subfolder in a program's own folder.
     """
 
     coordinator: str | None = None
@@ -38,6 +39,7 @@ class WorkerEnvironment(LinkOptions):
     host: str | None = None
     folder: Path | str | None = None
     certificates: Path | None = None
+    run_stamp: str | None = None
 
     def variables(self) -> dict[str, str]:
         """Return these as environment variables: GOSSAMER_COORDINATOR, GOSSAMER_WORKER, ..."""
@@ -62,6 +64,8 @@ class WorkerEnvironment(LinkOptions):
         _, has_bucket, bucket = str(self.folder).partition(COPIED_TO)
         if own is None:
             return self.folder
+        if self.run_stamp and str(own) != str(self.folder):
+            own = below(str(own), self.run_stamp)
         return f"{own}{COPIED_TO}{bucket}" if has_bucket and "://" not in str(own) else own
 
     @classmethod

@@ -253,7 +253,7 @@ class CoordinatorSettings(FoundingSettings):
         except ConfigError as error:
             raise ConfigError(
                 f"{self.store} holds a run of another configuration: {error}; resume with "
-                f"that one, or name another file"
+                f"that one, or {'add --new-run' if self.prepared else 'name another file'}"
             ) from None
         if any(_may_train(record) for record in membership["seats"]):
             raise ConfigError(

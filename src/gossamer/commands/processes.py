@@ -321,10 +321,10 @@ def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
         raise Interrupted(f"stopped; the same command{but} continues the run from {store}")
     if status.failure:
         raise RunFailed(f"{SPOILT}: {status.failure}")
-    new = "`gossamer prepare`" if is_supervised() else "--store, or --begin-again"
+    new = "--new-run" if is_supervised() else "another --store, or --begin-again"
     print_note(
         f"the run has finished after {status.num_rounds} rounds; to train on, set more rounds or "
-        f"a longer loop, and start everything again; a new run needs another {new}"
+        f"a longer loop, and start everything again; a new run needs {new}"
     )
 
 

@@ -82,10 +82,8 @@ def rollback(
         else:
             # Only here: it imports PyTorch, and meanwhile a running run would remove checkpoints.
             from gossamer.launch.rollback import roll_back
-            from gossamer.launch.site_file import names_site_file, read_site_file
 
-            bucket = read_site_file(Path(run)).bucket if names_site_file(run) else None
-            reply = roll_back(store, request, is_launched=is_launched, bucket=bucket)
+            reply = roll_back(store, request, is_launched=is_launched, bucket=_bucket_of(run))
     if reply is None:
         reply = ask(run, certs, lambda client: client.roll_back(request), proxy)
         then = f"all processes are stopping; when they have ended, {then}"
@@ -102,15 +100,22 @@ def rollback(
         print_note(f"{event_line('rollback', reply.rollbacks[-1].event())}; {then}")
 
 
+def _bucket_of(run: str) -> str | None:
+    from gossamer.launch.finished_run import latest_run
+    from gossamer.launch.site_file import names_site_file, read_site_file
+
+    return latest_run(Path(run), read_site_file(Path(run)))[1] if names_site_file(run) else None
+
+
 def _store_of(run: str) -> Path | None:
     """Return the store that the argument names; None for an address. Raises `ConfigError`."""
     from gossamer.cluster.coordinator.store import is_store
-    from gossamer.launch.site_file import STORE_FILE, names_site_file, read_site_file
+    from gossamer.launch.site_file import STORE_FILE, names_site_file, read_site_file, started_in
 
     path = Path(run)
     if names_site_file(run):
         file = read_site_file(path)
-        store = file.default_folder / STORE_FILE
+        store = started_in(path, file) / STORE_FILE
         return store if file.worker is None and store.is_file() else None
     if ":" in run and not path.exists():
         return None

@@ -95,6 +95,14 @@ RestartsOption = Annotated[
         help="How many times in a row a process that dies is restarted; default: cluster.restarts.",
     ),
 ]
+NewRunOption = Annotated[
+    bool,
+    typer.Option(
+        "--new-run",
+        help="At the coordinator: begin another run with the same files. The sites follow, and "
+        "the earlier run's folders stay as they are.",
+    ),
+]
 
 
 def start(
@@ -102,6 +110,7 @@ def start(
     file: FileArgument,
     recipe: OptionalRecipeArgument = None,
     *,
+    new_run: NewRunOption = False,
     name: NameOption = None,
     out: OutOption = None,
     coordinator: CoordinatorOption = None,
@@ -130,6 +139,8 @@ def start(
     Examples:
 
         gossamer start coordinator.json
+
+        gossamer start coordinator.json --new-run
 
         gossamer start site-0.json my.toml
 
@@ -162,11 +173,12 @@ def start(
         take_over=take_over,
         only_syncer=only_syncer,
         verbose=verbose,
+        new_run=new_run,
     )
     with redirect_stdout(sys.stderr if json else sys.stdout):
         site, outcome = start_site(file, options)
     if json:
-        print_json({"run": site.file.run, "folder": str(site.folder), "outcome": outcome.ending})
+        print_json({"run": site.name, "folder": str(site.folder), "outcome": outcome.ending})
     _print_end(file, site, outcome)
 
 

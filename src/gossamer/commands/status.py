@@ -127,7 +127,7 @@ def _print_status(answer: dict[str, Any]) -> None:
 
 def _headline(answer: dict[str, Any]) -> str:
     is_degraded = answer["phase"] == "running" and any(row["trouble"] for row in answer["workers"])
-    headline = f"run {answer['run_id'][:8]} ({'degraded' if is_degraded else answer['phase']})"
+    headline = f"run {answer['name']} ({'degraded' if is_degraded else answer['phase']})"
     if answer["round"] >= 0:
         members = ", ".join(map(str, answer["members"]))
         active = f"active: worker {members}" if members else "no worker is active"
@@ -161,9 +161,12 @@ def _print_if_finished(run: str, *, json: bool) -> bool:
     if json:
         print_json(end._asdict())
     else:
+        name = f"{end.name}: " if end.name else ""
         rounds = "" if end.num_rounds is None else f" after {end.num_rounds} rounds"
         goodput = "" if end.goodput is None else f", with a goodput of {end.goodput:.0%}"
-        typer.echo(printable(f"the run has finished{rounds}{goodput} (read from {end.source})"))
+        typer.echo(
+            printable(f"{name}the run has finished{rounds}{goodput} (read from {end.source})")
+        )
     if end.failure:
         raise RunFailed(f"{SPOILT}: {printable(end.failure)}")
     return True

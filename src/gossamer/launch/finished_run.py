@@ -6,17 +6,27 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from gossamer.cluster.coordinator.bucket import read_state
+from gossamer.cluster.coordinator.programs import Programs
 from gossamer.cluster.coordinator.store import is_store, peek_state
 from gossamer.cluster.outcome import Outcome, read_run_end
+from gossamer.cluster.program_fingerprint import (
+    changed_message,
+    changes_since,
+    of_command,
+    recorded_program,
+    with_files_of,
+)
 from gossamer.cluster.storage.owner import Claim
 from gossamer.cluster.storage.url_store import UrlStore
-from gossamer.errors import RunFailed
+from gossamer.errors import ConfigError, RunFailed
+from gossamer.launch.later_runs import LaterRun, latest, run_folder, stamp_in
 from gossamer.launch.site_file import (
     STORE_FILE,
     SiteFile,
@@ -32,9 +42,12 @@ from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.files import is_launched_folder
 from gossamer.utils.run_files import SUMMARY, WORKER_GLOB
-from gossamer.utils.urls import scrubbed, without_secrets
+from gossamer.utils.urls import below, scrubbed, without_secrets
 
 BUCKET_TIMEOUT_S = 10.0
+NEW_RUN_LOOKS = 3  # further waits of a changed program for the coordinator of a new run
+
+T = TypeVar("T")
 
 
 class FinishedRun(NamedTuple):
@@ -46,6 +59,7 @@ class FinishedRun(NamedTuple):
     num_rounds: int | None = None
     goodput: float | None = None
     phase: str = "ended"
+    name: str | None = None
 
 
 def finished_run(run: str) -> FinishedRun | None:
@@ -54,12 +68,12 @@ def finished_run(run: str) -> FinishedRun | None:
     Raises `RunFailed` for a URL that cannot be read.
     """
     if "://" in run:
-        return _of_state(_state_at(run), without_secrets(run))
+        return _of_state(at_url(run, read_state), without_secrets(run))
     path = Path(run)
     if names_site_file(run):
         file = read_site_file(path)
-        path = started_in(path, file)
-        if stored := _newest_state(file, path, file.bucket):
+        path, bucket = latest_run(path, file)
+        if stored := _newest_state(file, path, bucket):
             return _of_state(*stored)
     if is_launched_folder(path) and not (path / SUMMARY).is_file():  # as after a rollback
         return None
@@ -68,18 +82,53 @@ def finished_run(run: str) -> FinishedRun | None:
     return _of_site(path)
 
 
+def latest_run(path: Path, file: SiteFile) -> tuple[Path, str | None]:
+    """Return the folder and the URL of a site file's latest run."""
+    folder = started_in(path, file)
+    stamp = _latest_stamp(file, folder, file.bucket)
+    return run_folder(folder, file.run, stamp), file.bucket and below(file.bucket, stamp)
+
+
+def _latest_stamp(file: SiteFile, folder: Path, bucket: str | None) -> str:
+    names = [stamp_in(folder, file.run)]
+    with suppress(RunFailed):  # the caller reads the bucket next, and reports that
+        names += at_url(bucket, UrlStore.names) if bucket else []
+    return latest(names)
+
+
+def check_unchanged(site: SitePrograms) -> None:
+    """Raise `ConfigError` if a site's program is not the one with which its run has finished."""
+    if not site.options.words or site.file.worker is None:
+        return
+    stored = _newest_state(site.file, site.folder, site.bucket)
+    earlier = Programs(stored[0] if stored else {}).by_site
+    if recorded := recorded_program(next(iter(site.by_name().values())).outcome):
+        earlier[site.file.worker] = recorded
+    if earlier:
+        known = earlier.get(site.file.worker, earlier[min(earlier)])
+        program = with_files_of(of_command(site.options.words, Path.cwd()), known)
+        if changes := changes_since(earlier, site.file.worker, program):
+            raise ConfigError(changed_message(changes))
+
+
 def late_outcome(failure: str) -> Outcome:
     """Return the outcome of a site whose run has ended without it, perhaps with a `failure`."""
     text = "the run has ended, and this site came too late to take part"
     return Outcome("spoilt", failure) if failure else Outcome("late", text)
 
 
-def recorded_outcome(site: SitePrograms, earlier: Outcome | None) -> Outcome | None:
+def recorded_outcome(site: SitePrograms, earlier: Outcome | None, looks: int) -> Outcome | None:
     """Return the outcome of a site whose coordinator does not answer; None if the run may go on.
 
     Args:
         earlier: the site's own record of the end, which a stored run with rounds left outdates.
+        looks: how often the site has asked before.
+
+    A changed program is "refused" at first, so that the caller waits for a new run and asks again.
+    Then this raises as `check_unchanged` does. Raises `LaterRun` too.
     """
+    if (stamp := _latest_stamp(site.file, site.folder, site.root_bucket)) > site.stamp:
+        raise LaterRun(stamp)
     outcome = earlier
     if stored := _newest_state(site.file, site.folder, site.bucket):
         changes = dict(change.partition("=")[::2] for change in site.file.changes or ())
@@ -88,6 +137,14 @@ def recorded_outcome(site: SitePrograms, earlier: Outcome | None) -> Outcome | N
             return None
         outcome = earlier if earlier and not end.failure else late_outcome(end.failure)
     if outcome is not None:
+        try:
+            check_unchanged(site)
+        except ConfigError as error:
+            if looks >= NEW_RUN_LOOKS:
+                raise
+            if not looks:
+                notify("waits_for_new_run", f"waiting a minute for a new run, as {error}")
+            return Outcome("refused")
         notify(
             "coordinator_away",
             f"the run has ended, and its coordinator does not answer at {site.coordinator}, so "
@@ -104,20 +161,20 @@ def _newest_state(
     copies = []
     if is_store(folder / STORE_FILE) and (state := peek_state(folder / STORE_FILE)):
         copies.append((state, str(folder)))
+    claim = Claim(file.credentials())
     try:
-        if bucket and (state := _state_at(bucket, Claim(file.credentials()))):
+        if bucket and (state := at_url(bucket, lambda remote: read_state(remote, claim))):
             copies.append((state, without_secrets(bucket)))
     except RunFailed as error:
         notify("download_failed", str(error))
     return max(copies, key=lambda copy: copy[0].get("saves", 0), default=None)
 
 
-def _state_at(url: str, claim: Claim | None = None) -> dict[str, Any] | None:
+def at_url(url: str, work: Callable[[UrlStore], T]) -> T:
+    """Return the result of some short work in a bucket. Raises `RunFailed`."""
     errors: list[BaseException] = []
     with ThreadPool(1) as pool:  # unlike an executor's, its thread does not delay the exit
-        state = pool.apply_async(
-            lambda: read_state(UrlStore(url), claim), error_callback=errors.append
-        )
+        state = pool.apply_async(lambda: work(UrlStore(url)), error_callback=errors.append)
         state.wait(BUCKET_TIMEOUT_S)
     if state.ready() and state.successful():
         return state.get()
@@ -133,7 +190,14 @@ def _of_state(state: dict[str, Any] | None, source: str) -> FinishedRun | None:
     status = status_of(persistence.load(plan, state["membership"], now_s=0.0), 0.0)
     if status.phase != "ended":  # a rollback has reopened it
         return None
-    return FinishedRun(source, status.failure, status.run_id, status.num_rounds, status.goodput)
+    return FinishedRun(
+        source,
+        status.failure,
+        status.run_id,
+        status.num_rounds,
+        status.goodput,
+        name=state.get("name"),
+    )
 
 
 def _of_site(folder: Path) -> FinishedRun | None:

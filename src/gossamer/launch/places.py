@@ -19,7 +19,8 @@ from gossamer.cluster.coordinator.place_leases import LEASE_S, RENEW_S
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.outcome import Outcome, read_run_end
 from gossamer.errors import ConfigError, Interrupted
-from gossamer.launch.finished_run import late_outcome, recorded_outcome
+from gossamer.launch.finished_run import check_unchanged, late_outcome, recorded_outcome
+from gossamer.launch.later_runs import LaterRun
 from gossamer.launch.site_file import SiteFile, explaining_refusal
 from gossamer.launch.site_programs import SiteOptions, SitePrograms
 from gossamer.membership.protocol import Place, PlaceRequest
@@ -39,9 +40,9 @@ class Tenant:
         site: the programs of its place; until it has one, those of the first.
     """
 
-    def __init__(self, path: Path, file: SiteFile, options: SiteOptions) -> None:
+    def __init__(self, path: Path, file: SiteFile, options: SiteOptions, stamp: str = "") -> None:
         self._path, self._file, self._options = path, file, options
-        self.site = SitePrograms(path, file.at(0), options)
+        self.site = SitePrograms(path, file.at(0), options, stamp)
         self._machine = uuid.uuid4().hex
         # All nodes of one torchrun have the same, so it tells the sites in one folder apart.
         self._job = "".join(re.findall(r"--rdzv[-_]id[= ](\S+)", " ".join(options.words)))
@@ -83,7 +84,7 @@ class Tenant:
         """Return this machine's place, or its outcome if the run has ended."""
         clock, signalled = asyncio.get_running_loop().time, asyncio.Event()
         began_s = answered_s = clock()
-        told = ""
+        told, looks = "", 0
         with signals_call(signalled.set):
             while not signalled.is_set():
                 former = self._former()
@@ -91,13 +92,17 @@ class Tenant:
                     answer = await self._ask(former=former)
                 if answer is None:
                     if clock() > answered_s + ENDED_S:
-                        if end := await asyncio.to_thread(self._recorded_outcome, former):
+                        end = await asyncio.to_thread(self._recorded_outcome, former, looks)
+                        if end and end.ending != "refused":
                             return end
-                        answered_s = clock()
+                        answered_s, looks = clock(), looks + 1
                     self._client.check_reach()
+                elif answer.stamp > self.site.stamp:
+                    raise LaterRun(answer.stamp)
                 elif answer.ending == "stopped" or signalled.is_set():
                     break
                 elif answer.ending:
+                    await asyncio.to_thread(check_unchanged, self._site_at(next(iter(former), 0)))
                     return late_outcome(answer.note)
                 elif answer.worker is not None:
                     return answer.worker
@@ -158,7 +163,7 @@ class Tenant:
     def _site_at(self, place: int) -> SitePrograms:
         file = self._file.at(place)
         options = self._options if file.syncers else replace(self._options, syncer_port=None)
-        return SitePrograms(self._path, file, options)
+        return SitePrograms(self._path, file, options, self.site.stamp)
 
     # ---------------------------------------------------------------------------------- the marks
 
@@ -187,12 +192,13 @@ class Tenant:
                 machines += [uuid.UUID(machine).hex] if job == self._job else []
         return tuple(machines)
 
-    def _recorded_outcome(self, former: tuple[int, ...]) -> Outcome | None:
+    def _recorded_outcome(self, former: tuple[int, ...], looks: int) -> Outcome | None:
         """Return `recorded_outcome`, with the end that a `former` place on this disk has seen."""
         workers = (next(iter(self._site_at(place).by_name().values())) for place in former)
         ends = [end for worker in workers if (end := read_run_end(worker.outcome))]
         failure = next((end.message for end in ends if end.ending == "spoilt"), "")
-        return recorded_outcome(self.site, late_outcome(failure) if ends else None)
+        site = self._site_at(next(iter(former), 0))
+        return recorded_outcome(site, late_outcome(failure) if ends else None, looks)
 
 
 def _is_locked(folder: Path) -> bool:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, ClassVar
 from gossamer.cluster.environment import REAPER, SITE_MARK, WorkerEnvironment
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.outcome import OUTCOME_VARIABLE
+from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE, of_command
 from gossamer.launch.rank_launchers import with_free_port
 from gossamer.notices import DETAILS_VARIABLE, hides_details
 from gossamer.utils.signals import GRACE_VARIABLE, UNLIMITED
@@ -97,6 +98,8 @@ class SiteProgram:
         settings = placed.variables() | _visible(self.devices) | _grace(self) | {SITE_MARK: "1"}
         settings |= {} if self.outcome is None else {OUTCOME_VARIABLE: str(self.outcome)}
         settings[DETAILS_VARIABLE] = str(self.log) if self.is_quiet else ""
+        if self.environment.worker is not None:
+            settings[PROGRAM_VARIABLE] = of_command(self.words, self.directory).model_dump_json()
         if self.attaches:
             folders = [str(Path(__file__).with_name("attached")), os.environ.get("PYTHONPATH")]
             settings["PYTHONPATH"] = os.pathsep.join(filter(None, folders))

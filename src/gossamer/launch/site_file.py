@@ -25,6 +25,7 @@ from gossamer.cluster.net.certs import (
 )
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.errors import ConfigError, UnknownVersion
+from gossamer.launch.later_runs import run_folder, stamp_in
 from gossamer.recipe.overrides import apply_overrides
 from gossamer.utils.files import write_atomically
 from gossamer.utils.fingerprint import fingerprint
@@ -179,11 +180,12 @@ def note_start(path: Path, file: SiteFile, folder: Path) -> None:
 
 
 def started_in(path: Path, file: SiteFile) -> Path:
-    """Return the folder with which a site file was last started here, or else its default one."""
+    """Return the folder of a site file's latest run here: by its last --out, or the default."""
+    out = file.default_folder
     with suppress(OSError):
         if (folder := Path(_folder_note(path, file).read_text("utf-8"))).is_dir():
-            return folder
-    return file.default_folder
+            out = folder
+    return run_folder(out, file.run, stamp_in(out, file.run))
 
 
 def _folder_note(path: Path, file: SiteFile) -> Path:

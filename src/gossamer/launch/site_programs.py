@@ -19,13 +19,14 @@ from gossamer.cluster.net.addresses import (
 from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.cluster.net.proxy import checked_proxy
 from gossamer.errors import ConfigError
+from gossamer.launch.later_runs import run_folder, run_name, stamp_in
 from gossamer.launch.programs import SiteProgram
 from gossamer.launch.site_file import STORE_FILE, SiteFile, check_names_no_code
 from gossamer.membership.protocol import PreparedRun
 from gossamer.migrations.arguments import released_order
 from gossamer.utils.fingerprint import fingerprint
 from gossamer.utils.units import parse_rate, write_rate
-from gossamer.utils.urls import COPIED_TO
+from gossamer.utils.urls import COPIED_TO, below
 
 # A site's owner decides what it reads, writes and dials, so only its own file says that.
 _FROM_COORDINATOR = (
@@ -58,6 +59,7 @@ class SiteOptions(LinkOptions):
     take_over: str | None = None
     only_syncer: bool = False
     verbose: bool = False
+    new_run: bool = False
 
 
 class SitePrograms:
@@ -65,14 +67,17 @@ class SitePrograms:
 
     Attributes:
         coordinator: the address at which this machine dials it.
+        stamp: the run's (see `later_runs`): the given one, or a later one that this disk has.
+        root_bucket: the URL of the first run, below which the later ones are.
         folder: the run's, which several sites may share.
         own_folder: the subfolder for this node's logs and certificates.
         has_spread_syncer: a syncer that all sites need runs beside this worker.
     """
 
     has_spread_syncer = False
+    repeats_new_run = False  # see `PreparedRun`
 
-    def __init__(self, path: Path, file: SiteFile, options: SiteOptions) -> None:
+    def __init__(self, path: Path, file: SiteFile, options: SiteOptions, stamp: str = "") -> None:
         _check_work(path, file, options)
         _check_network(path, file, options)
         self.file = file
@@ -88,13 +93,17 @@ class SitePrograms:
         if file.worker is None:  # behind NAT a machine may not reach its own public address
             self.coordinator, self._public_host = reachable(self._listen), host
             check_dialable(self.coordinator, "--listen")
-        self.folder = _local_folder(options.out or str(file.default_folder))
+        out = _local_folder(options.out or str(file.default_folder))
+        self.stamp = max(stamp, stamp_in(out, file.run))
+        self.name = run_name(file.run, self.stamp)
+        self.folder = run_folder(out, file.run, self.stamp)
         self._out = options.out if "://" in (options.out or "") else str(self.folder.absolute())
-        self.bucket = self._out if "://" in str(self._out) else file.bucket
-        if file.bucket not in (None, self.bucket):
+        self.root_bucket = self._out if "://" in str(self._out) else file.bucket
+        if file.bucket not in (None, self.root_bucket):
             raise ConfigError(f"--out: {path} names the run's bucket; give a folder, or no --out")
-        if file.bucket is not None:
-            self._out = f"{self.folder.absolute()}{COPIED_TO}{file.bucket}"
+        self.bucket = self.root_bucket and below(self.root_bucket, self.stamp)
+        if self.bucket and self.bucket != self._out:
+            self._out = f"{self.folder.absolute()}{COPIED_TO}{self.bucket}"
         self.own_folder = self.folder.absolute() / file.name
         self._site_folder = self.own_folder
         if options.node_rank:
@@ -124,7 +133,9 @@ class SitePrograms:
         store = self.folder.absolute() / STORE_FILE
         own = {"listen": self._listen, "store": store, "metrics": self.options.metrics}
         own |= {"bucket": self.bucket, "take-over": self.options.take_over}
-        return self._command(name, {**own, "prepared": prepared_of(self.file).model_dump_json()})
+        run = {"name": self.name, "stamp": self.stamp, "repeats_new_run": self.repeats_new_run}
+        prepared = prepared_of(self.file).model_copy(update=run)
+        return self._command(name, {**own, "prepared": prepared.model_dump_json()})
 
     def _worker(self, name: str) -> SiteProgram:
         given = self.options
@@ -137,6 +148,7 @@ class SitePrograms:
             worker=self.file.worker,
             folder=self._out,
             certificates=self.certificates,
+            run_stamp=self.stamp or None,
             **link,
         )
         return replace(self._program(name, given.words, environment), attaches=given.attach)
@@ -222,6 +234,10 @@ def _check_work(path: Path, file: SiteFile, options: SiteOptions) -> None:
     """Raise `ConfigError` unless the recipe or the program is what the file needs."""
     if file.is_relay:
         raise ConfigError(f"{path} is a relay's file; give it to `gossamer relay`")
+    if options.new_run and file.worker is not None:
+        raise ConfigError(
+            f"--new-run is for coordinator.json; with {path} a site follows by itself"
+        )
     if options.attach and not options.words:
         raise ConfigError("--attach is for a site's program, whose command follows `--`")
     if options.node_rank and not options.words:

@@ -18,9 +18,10 @@ import asyncio
 import math
 import os
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.net.addresses import dial
 from gossamer.cluster.net.revocations import REVOKED_FILE
 from gossamer.cluster.outcome import (
+    CHANGED,
     REPLACED,
     RESTARTS,
     Outcome,
@@ -35,12 +37,27 @@ from gossamer.cluster.outcome import (
     read_run_end,
     report_outcome,
 )
+from gossamer.cluster.program_fingerprint import JOB_IDS
+from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed
-from gossamer.launch.finished_run import late_outcome, recorded_outcome
+from gossamer.launch.finished_run import (
+    NEW_RUN_LOOKS,
+    at_url,
+    check_unchanged,
+    late_outcome,
+    recorded_outcome,
+)
+from gossamer.launch.later_runs import RUN_NAME, LaterRun, latest, run_name, stamp_after
 from gossamer.launch.places import Tenant
 from gossamer.launch.programs import NOT_ATTACHED, SiteProgram
 from gossamer.launch.reaper import REFUSED
-from gossamer.launch.site_file import SiteFile, explaining_refusal, note_start, read_site_file
+from gossamer.launch.site_file import (
+    STORE_FILE,
+    SiteFile,
+    explaining_refusal,
+    note_start,
+    read_site_file,
+)
 from gossamer.launch.site_programs import SiteOptions, SitePrograms, following, prepared_of
 from gossamer.launch.supervisor import (
     DEATH_LINES,
@@ -54,7 +71,7 @@ from gossamer.membership.drain import DRAINED_AWAY
 from gossamer.membership.protocol import Status
 from gossamer.notices import details_to, notify
 from gossamer.printing import printable
-from gossamer.utils.checkpoint_folders import FolderLock, complete
+from gossamer.utils.checkpoint_folders import FolderLock, complete, is_locked
 from gossamer.utils.files import write_atomically
 from gossamer.utils.run_files import worker_folder
 from gossamer.utils.signals import signals_call
@@ -66,7 +83,8 @@ ASK_S = 20.0  # until files may tell a run's end; a coordinator needs about half
 LINGER_S = 10.0  # in which syncers end by themselves after `gossamer stop`; not after a drain
 GRACE_S = 120.0  # for saving, unless a user or a scheduler has asked, who can cut it short
 _CONTINUES = "the same command continues the run"
-_RUN_NAME = "prepared-run.txt"  # in --out
+_JOB = "new-run.txt"  # in a later run's folder and bucket: the job whose --new-run is under way
+_OTHER_RUN = "the coordinator holds run"  # in the output of a process of an earlier run
 
 
 def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]:
@@ -80,16 +98,65 @@ def start_site(path: Path, options: SiteOptions) -> tuple[SitePrograms, Outcome]
             f"--only-syncer needs a site-N.json; with {path}, the machine that takes a free place "
             f"also starts its syncer"
         )
-    if file.places:
-        tenant = Tenant(path, file, options)
-        outcome = asyncio.run(tenant.run(partial(_run_site, path)))
-        site = tenant.site
-    else:
-        site = SitePrograms(path, file, options)
-        outcome = asyncio.run(_run_site(path, site))
+    stamp, outcome = "", None
+    while outcome is None:
+        try:
+            if file.places:
+                tenant = Tenant(path, file, options, stamp)
+                outcome = asyncio.run(tenant.run(partial(_run_site, path)))
+                site = tenant.site
+            else:
+                site = SitePrograms(path, file, options, stamp)
+                site = _run_to_coordinate(path, site) if file.worker is None else site
+                outcome = asyncio.run(_run_site(path, site))
+        except LaterRun as later:
+            stamp = later.stamp
+            notify("new_run", f"joining the new run {run_name(file.run, stamp)}", severity="info")
     if outcome.ending == "spoilt":
         raise RunFailed(f"{SPOILT}: {outcome.message}")
     return site, outcome
+
+
+def _run_to_coordinate(path: Path, site: SitePrograms) -> SitePrograms:
+    """Return the latest run, or with --new-run another, unless a scheduler repeats that command."""
+    file, options, job = site.file, site.options, b""
+    try:
+        if site.root_bucket:
+            stamp = latest(at_url(site.root_bucket, UrlStore.names))
+            site = SitePrograms(path, file, options, stamp)
+        if site.bucket and options.new_run:
+            job = at_url(site.bucket, lambda url: url.read(_JOB) if _JOB in url.names() else b"")
+    except RunFailed:
+        if not (site.folder / STORE_FILE).exists():  # else the coordinator warns, and continues
+            raise
+    if not options.new_run or is_locked(site.own_folder):  # `_claimed` refuses the latter
+        return site
+    with suppress(OSError):
+        job = (site.folder / _JOB).read_bytes()
+    if job != _this_job() or os.isatty(0):
+        return SitePrograms(path, file, options, stamp_after(site.stamp))
+    notify(
+        "new_run_resumes",
+        f"--new-run: continuing {site.name}, which this command began before it was killed. For "
+        f"another run, end this one with `gossamer stop`, and repeat the command",
+    )
+    site.repeats_new_run = True
+    return site
+
+
+def _this_job() -> bytes:
+    return " ".join(["job", *filter(None, map(os.environ.get, JOB_IDS))]).encode()
+
+
+def _note_job(site: SitePrograms, job: bytes) -> None:
+    """Record the job that continues a later run if it repeats --new-run; empty: none does."""
+    if site.stamp and site.file.worker is None:
+        try:
+            write_atomically(site.folder / _JOB, job)
+            if site.bucket:
+                at_url(site.bucket, lambda url: url.write(_JOB, job))
+        except (OSError, RunFailed) as error:
+            notify("job_not_noted", f"cannot write {_JOB}; restart without --new-run: {error}")
 
 
 async def _run_site(path: Path, site: SitePrograms) -> Outcome:
@@ -101,7 +168,7 @@ async def _run_site(path: Path, site: SitePrograms) -> Outcome:
 @contextmanager
 def _claimed(site: SitePrograms) -> Iterator[None]:
     """Keep other commands and other runs from this site's folder. Raises `ConfigError`."""
-    mark = site.folder / _RUN_NAME
+    mark = site.folder / RUN_NAME
     if mark.is_file() and (other := mark.read_text("utf-8").strip()) not in ("", site.file.run):
         raise ConfigError(
             f"--out {site.folder} belongs to the run {other}, and this file to {site.file.run}; "
@@ -146,11 +213,15 @@ class SiteSession:
         self._has_begun = asyncio.Event()  # the main process was started
         self._loads = asyncio.Event()  # the worker has died or was started, and has yet to join
         self._before: Status | None = None  # the status at that start
+        self._meets_other_run = asyncio.Event()
+        self._is_by_user = False  # the interruption: Ctrl-C, and not a scheduler's SIGTERM
         self._is_interrupted = self._is_ending = self._syncer_has_ended = False
 
     async def run(self) -> Outcome:
         """Return the main process's outcome at the run's end; raises as `start_site` does."""
         note_start(self._path, self._site.file, self._site.folder)
+        _note_job(self._site, _this_job() if self._site.options.new_run else b"")
+        earlier = read_run_end(self._program(MAIN).outcome)
         notify(
             "site_starts",
             f"starting {', '.join(self._names)}; files: {self._site.folder}",
@@ -158,10 +229,12 @@ class SiteSession:
         )
         self._running = asyncio.create_task(self._supervisor.run())
         tasks = [self._running, asyncio.create_task(self._follow_file())]
-        tasks.append(asyncio.create_task(self._watch_loading()))
+        for watch in self._watch_loading, self._watch_run:
+            tasks.append(asyncio.create_task(self._ending_with(watch)))
         try:
             # Schedulers repeat their signal, which must not cut the saving short.
-            with signals_call(self._interrupt, aborts=os.isatty(0)):
+            by_user = partial(self._interrupt, is_by_user=True)
+            with signals_call(by_user, aborts=os.isatty(0), terminate=self._interrupt):
                 await self._supervise()
             if self._running.done():
                 self._running.result()
@@ -169,15 +242,19 @@ class SiteSession:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+        if self._outcome or self._is_by_user:
+            _note_job(self._site, b"")
+        end = earlier if CHANGED in str(self._failure) else self._missed_end
+        if end and (path := self._program(MAIN).outcome):  # for the next start, and for `status`
+            clear_outcome(path)
+            report_outcome(*end, to=path)
         if self._missed_end is not None:
-            if path := self._program(MAIN).outcome:  # for the next start, and `gossamer status`
-                clear_outcome(path)
-                report_outcome(*self._missed_end, to=path)
             return self._missed_end
-        if self._failure is not None:
+        if self._failure and not (self._is_interrupted and isinstance(self._failure, LaterRun)):
             raise self._failure
         if self._outcome is None or self._outcome.ending == "stopped":
-            raise Interrupted(f"{self._site.file.name} was stopped{self._on_disk()}; {_CONTINUES}")
+            then = _CONTINUES + " if you leave out --new-run" * self._site.options.new_run
+            raise Interrupted(f"{self._site.file.name} was stopped{self._on_disk()}; {then}")
         return self._outcome
 
     def _on_disk(self) -> str:
@@ -250,7 +327,8 @@ class SiteSession:
         while not (is_so() or self._running.done() or loop.time() >= due_s):
             await asyncio.wait([self._running], timeout=POLL_S)
 
-    def _interrupt(self) -> None:
+    def _interrupt(self, *, is_by_user: bool = False) -> None:
+        self._is_by_user |= is_by_user
         if not self._is_interrupted:
             self._is_interrupted = True
             self._supervisor.stop_restarting()
@@ -296,7 +374,7 @@ class SiteSession:
         given = site.options.restarts
         self._supervisor.restarts = site.file.restarts if given is None else given
         with suppress(OSError):  # a full disk, on which the mark of an earlier start stays
-            write_atomically(self._site.folder / _RUN_NAME, f"{self._site.file.run}\n")
+            write_atomically(self._site.folder / RUN_NAME, f"{self._site.file.run}\n")
         child = await Child.start(self._program(number), partial(emit, number))
         self._has_begun.set()
         return child
@@ -391,6 +469,8 @@ class SiteSession:
     def _on_event(self, number: int, kind: str, fields: dict[str, Any]) -> None:
         name = self._names[number]
         if kind == "says":
+            if _OTHER_RUN in fields["line"]:
+                self._meets_other_run.set()
             if number in self._held:
                 self._show(number, self._held.pop(number))
             is_program = number == MAIN and self._site.options.words  # it may run on after an error
@@ -422,10 +502,15 @@ class SiteSession:
             await client.close()
 
     async def _status(self, gives_up_s: float | None = None) -> Status:
-        """Wait for the coordinator, and through its restart. Raises `ConfigError`, `RunFailed`."""
+        """Wait for the coordinator, and through its restart.
+
+        Raises `ConfigError`, `RunFailed` or `LaterRun`.
+        """
         while True:
             async with self._client() as client, asyncio.timeout(gives_up_s):
                 status = await client.status()
+            if status.prepared and status.prepared.stamp > self._site.stamp:
+                raise LaterRun(status.prepared.stamp)
             if status.prepared is None or status.prepared.stop != "restart":
                 return status
             await asyncio.sleep(LOOK_S)
@@ -438,22 +523,41 @@ class SiteSession:
 
     async def _status_unless_ended(self, number: int) -> Status:
         """Wait for the status with which a process starts; for ever if the run has ended."""
-        status = await self._status_if_there()
-        if end := await self._run_end(status):
+        for looks in count():
+            status = await self._status_if_there()
+            end = await self._run_end(status, looks)
+            if end is None or end.ending != "refused":
+                break
+        if end:
             if number == MAIN:
                 self._outcome = self._missed_end = end
             self._syncer_has_ended |= number != MAIN
             await asyncio.wait([self._running])
         return status or await self._status()
 
-    async def _run_end(self, status: Status | None) -> Outcome | None:
+    async def _run_end(self, status: Status | None, looks: int = NEW_RUN_LOOKS) -> Outcome | None:
         """Return this site's outcome if the run has ended; without a `status`, by its files."""
         earlier = read_run_end(self._program(MAIN).outcome)
         if status is None:
-            return await asyncio.to_thread(recorded_outcome, self._site, earlier)
+            return await asyncio.to_thread(recorded_outcome, self._site, earlier, looks)
         if status.phase != "ended":
             return None
+        await asyncio.to_thread(check_unchanged, self._site)
         return earlier if earlier and not status.failure else late_outcome(status.failure)
+
+    async def _ending_with(self, watch: Callable[[], Awaitable[None]]) -> None:
+        """End this session if `watch` finds a later run, or a finished run of another program."""
+        try:
+            await watch()
+        except (LaterRun, ConfigError) as error:
+            self._failure = self._failure or error
+
+    async def _watch_run(self) -> None:
+        """Look for a later run whenever a process that trains meets another coordinator."""
+        while await self._meets_other_run.wait():
+            self._meets_other_run.clear()
+            with suppress(RunFailed):  # the worker reports a coordinator that it cannot reach
+                await self._status_if_there()
 
     async def _watch_loading(self) -> None:
         """End a worker that has not joined when it is stopped or drained, or the run ends."""
@@ -504,7 +608,8 @@ class SiteSession:
         with suppress(TimeoutError):  # the next look asks again
             async with self._client() as client, asyncio.timeout(ASK_S):
                 running = (await client.status()).prepared
-                if running and not running.stop and running != prepared_of(self._wanted):
+                wanted = prepared_of(self._wanted).model_dump(exclude_unset=True)
+                if running and not running.stop and running != running.model_copy(update=wanted):
                     await client.drain(None, restarts=True)
 
     async def _follow_file(self) -> None:

@@ -33,7 +33,8 @@ def rounds_for(length: Length, reached: Reached | None = None) -> int:
     if step > length.steps:
         raise ConfigError(
             f"the program asks for {length}, and the run has done {math.ceil(step)} steps; ask for "
-            f"as many or more, or begin a new run in another folder"
+            f"as many or more, or begin a new run (`gossamer start coordinator.json --new-run`, or "
+            f"another folder)"
         )
     if step == length.steps:
         return done

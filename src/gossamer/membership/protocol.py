@@ -48,6 +48,8 @@ EVENT_BYTES_MAX = 1 << 14
 SERIES_REPORTED = 1024  # of a process's checkpoints, the newest
 SAMPLED = 16  # items that sites compare, and parts of each
 LEAD_ROUNDS = 2  # reports lag: a change skips the round that may just be starting
+FILES_COMPARED = 128  # of a program
+STAMP = r"[0-9]{8}-[0-9]{6}"  # see `launch.later_runs`
 _SHORT_MAX = 256
 _BASE64 = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}[A-Za-z0-9+/=]=)?$"
 _COMPARED = ("configuration", "task")  # fields with settings, which must arrive as they are
@@ -61,6 +63,7 @@ Short = Annotated[str, Field(max_length=_SHORT_MAX)]
 Text = Annotated[str, AfterValidator(lambda text: text[:2048])]  # for people: cut, not refused
 Fingerprint = tuple[float, float]  # a number, and by how much it may differ between machines
 Identity = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
+Stamp = Annotated[str, Field(pattern=f"^({STAMP})?$")]
 
 Role = Literal["worker", "syncer"]
 # waiting    joined; the run has not begun, or no donor is free
@@ -284,6 +287,7 @@ class Place(Message):
     note: Text = ""
     is_spare: bool = False
     ending: Literal["", "finished", "stopped"] = ""  # of the run; `note` then has any failure
+    stamp: Stamp = ""  # of the run
 
 
 class SiteData(Message):
@@ -349,6 +353,17 @@ class Stage(IntEnum):
     START = 2
 
 
+class ProgramFingerprint(Message):
+    """The digests of a site's program; see `cluster.program_fingerprint`."""
+
+    schema_version: Literal[1] = 1
+    command: Text  # for people, without secrets
+    directory: Text
+    arguments: tuple[tuple[Short, Short], ...]  # each as given, and without a scheduler's values
+    files: dict[Text, tuple[Text, Short]]  # path and digest, by name
+    machine: Short = ""
+
+
 class Declaration(Message):
     """A program's data and length; see `cluster.coordinator.declarations`."""
 
@@ -359,6 +374,8 @@ class Declaration(Message):
     length: Length | None = None
     yields_to_rounds: bool = False  # with --rounds it may differ from the others, as up to 0.4.0
     saved: Annotated[tuple[Reached, ...], Field(max_length=SERIES_REPORTED)] = ()
+    program: ProgramFingerprint | None = None  # at `Stage.START`
+    former_program: ProgramFingerprint | None = None  # for a coordinator that has lost its store
 
 
 class Agreement(Message):
@@ -906,6 +923,9 @@ class PreparedRun(Message):
     changes: tuple[str, ...]  # this and the next as in a site file
     restarts: Counter
     stop: Literal["", "stop", "restart"] = ""  # that is under way
+    name: Text = ""
+    stamp: Stamp = ""
+    repeats_new_run: bool = False  # an interrupted --new-run was started again
 
 
 class Status(Message):
@@ -943,6 +963,7 @@ class Status(Message):
     task: dict[str, Any] | None = None  # of the run's configuration; see `migrations.tasks`
     platforms: dict[Short, tuple[Index, ...]] = Field(default_factory=dict)  # with their peer ids
     prepared: PreparedRun | None = None  # None: `gossamer start` does not run the coordinator
+    name: Text = ""  # of the run, and of its folder
 
 
 class SettingsRequest(Message):
@@ -977,6 +998,7 @@ class Declared(Message):
     agreement: Agreement
     settings: RunSettings
     data_warning: Text | None = None  # if the sample is unlike the run's
+    is_finished: bool = False  # this program has nothing left to train
 
 
 class Announcement(Message):

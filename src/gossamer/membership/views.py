@@ -124,7 +124,7 @@ def _why_gathering(membership: Membership) -> str:
         return (
             f"the run has been trained before{_until(membership.log.newest_started)}, and none "
             f"of {_names([s.worker for s in workers], plan)} has a checkpoint of it: start one "
-            f"that has one, or begin again from round 0 (`gossamer prepare` or launch a new run; "
+            f"that has one, or begin again from round 0 (`gossamer start` takes --new-run, "
             f"`gossamer coordinator` takes --begin-again)"
         )
     return _who_is_missing(membership, ready)

@@ -36,6 +36,12 @@ def split_query(url: str) -> tuple[str, str]:
     return (url, "") if start < 0 else (url[:start], url[start:])
 
 
+def below(url: str, name: str) -> str:
+    """Return the URL of a subfolder; without a name, the URL itself."""
+    location, query = split_query(url)
+    return f"{location.rstrip('/')}/{name}{query}" if name else url
+
+
 def _split(url: str) -> tuple[str, list[str]]:
     """Return a URL without its secrets, and these."""
     secrets: list[str] = []

@@ -43,6 +43,12 @@ class Adviser:
         self._size: ModelSize | None = None
         self.lines: tuple[str, ...] = ()
 
+    def warn(self, line: str) -> None:
+        """Give a warning once, here and at all sites."""
+        if line not in self.lines:
+            self.lines += (line,)
+            notify("advice", line)
+
     def note(self, report: Report, generation: int = 0) -> None:
         """Keep the measurements of a report, and compare its learning rates."""
         self._sums[report.worker] = report.sums
@@ -50,8 +56,7 @@ class Adviser:
         if generation != self._learning_rates.generation:
             self._learning_rates = RateComparison(generation)
         if line := self._learning_rates.warning(report.worker, report.learning_rates):
-            self.lines += (line,)
-            notify("advice", line)
+            self.warn(line)
 
     def tell_traffic(self, report: Report, view: Callable[[], View], num_rounds: int) -> None:
         """Say once what a run that chooses its merge interval will send, when that is measured."""
@@ -79,8 +84,7 @@ class Adviser:
     def compare(self, early: EarlyLosses) -> None:
         """Warn if a worker's first losses are those of another."""
         if line := self._same_batches.warning(early.worker, early.losses):
-            self.lines += (line,)
-            notify("advice", line)
+            self.warn(line)
 
     def compare_data(
         self, records: Sequence[MemberRecord], latest: Mapping[int, Row], agreed: Agreement | None
@@ -90,8 +94,7 @@ class Adviser:
             return
         running = (s.worker for s in workers_of(records) if s.phase == "running")
         if line := self._balance.look({w: SiteWork.of(latest.get(w, {})) for w in running}):
-            self.lines += (line,)
-            notify("advice", line)
+            self.warn(line)
 
     def look(self, records: Sequence[MemberRecord]) -> None:
         """Warn of the bottlenecks that have become certain."""
@@ -106,5 +109,4 @@ class Adviser:
         sums = {worker: self._sums[worker] for worker in running if worker in self._sums}
         self._watch.machines = {record.worker: record.machine for record in records}
         for line in self._watch.look(sums, rates, self._size):
-            self.lines += (line,)
-            notify("advice", line)
+            self.warn(line)

@@ -64,7 +64,7 @@ def fetch_store(url: str, path: Path, claim: Claim | None = None) -> None:
             raise RunFailed(f"{text}, and without it the run might begin again; try again")
         notify("download_failed", f"{text}; continuing from {path}")
     elif any(fetched):
-        text = f"continuing the run in {remote.shown}; a new run needs another URL"
+        text = f"continuing the run in {remote.shown}; a new run needs --new-run or another URL"
         notify("store_fetched", text, severity="info")
 
 

@@ -58,7 +58,8 @@ class Declarations:
     def dump(self) -> dict[str, Any]:
         """Return what the store keeps, as JSON."""
         kept = {"agreed": self.agreed, "reached": self.reached, "first": self._first}
-        return {name: own.model_dump(mode="json") for name, own in kept.items() if own}
+        elsewhere = {"program", "former_program"}
+        return {n: own.model_dump(mode="json", exclude=elsewhere) for n, own in kept.items() if own}
 
     @property
     def present(self) -> dict[int, Declaration]:

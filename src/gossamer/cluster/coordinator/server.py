@@ -50,6 +50,7 @@ from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.coordinator.history import History
 from gossamer.cluster.coordinator.metrics_server import serving_metrics
 from gossamer.cluster.coordinator.place_leases import SPARES_MAX, PlaceLeases
+from gossamer.cluster.coordinator.programs import Programs
 from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.restarts import Restart
@@ -141,6 +142,7 @@ from gossamer.methods.auto_outer import outer_note
 from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.order.ledger import DataLedger, Sites
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
+from gossamer.utils.files import is_launched_folder
 from gossamer.utils.urls import without_secrets
 
 KEPT_EVENTS = 10  # in the status
@@ -244,6 +246,19 @@ class Coordinator:
         self.ended = asyncio.Event()  # the run is over, or stopped gracefully
         self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot continue
 
+    @property
+    def _stamp(self) -> str:
+        """The stamp of a run that --new-run has begun, whose digits end the run's id."""
+        return self.settings.prepared.stamp if self.settings.prepared else ""
+
+    @property
+    def name(self) -> str:
+        """The run's name: that of `gossamer start`, of a launched run's folder, or else its id."""
+        folder = self.settings.store.resolve().parent
+        if self.settings.prepared:
+            return str(self.settings.prepared.name)
+        return folder.name if is_launched_folder(folder) else self.membership.run_id[:8]
+
     def _load_store(self) -> dict[str, Any] | None:
         """Return the stored state, and prepare its copies."""
         saved, url = self._store.load(), self.settings.bucket
@@ -258,6 +273,7 @@ class Coordinator:
             saved = None
         kept = {} if saved is None or self.settings.begin_again else saved
         self._declarations = Declarations(kept.get("declarations", {}), self._clock.now)
+        self._programs = Programs(kept)
         self._sizes = SiteSizes(self.settings, kept.get("site_sizes", {}))
         self._has_length = self.settings.has_given_rounds  # a stored one may have been edited since
         self._started_s = self._clock.now()
@@ -276,7 +292,8 @@ class Coordinator:
         if saved is None:
             if self.settings.run_id is not None:
                 return self._without_store(self.settings.run_id, history=True)
-            return Membership(self._plan, uuid.uuid4().hex, now_s=now)
+            run_id = (uuid.uuid4().hex + self._stamp.replace("-", ""))[-32:]
+            return Membership(self._plan, run_id, now_s=now)
         self._began_before_0_6 = saved.get("began_before_0_6", True)
         if self.settings.change(saved):
             return self._without_store(saved["membership"]["run_id"], history=True)
@@ -305,7 +322,7 @@ class Coordinator:
     def _open_history(self) -> None:
         run_id = self.membership.run_id
         self.history = History(self._store, run_id, self.settings.workers, self._on_stored)
-        about = {"run_id": run_id, **self.settings.identity()}
+        about = {"run_id": run_id, "name": self.name, **self.settings.identity()}
         self.history.add("start", about, self.membership.generation)
         self._troubles = TroubleWatch(self._earlier_losses())
 
@@ -350,6 +367,7 @@ class Coordinator:
     def _is_free_for(self, run_id: str | None) -> bool:
         """Return whether this coordinator can adopt another run, as its own has not begun."""
         is_other = run_id not in (None, self.membership.run_id)
+        is_other &= str(run_id).endswith(self._stamp.replace("-", ""))  # not an earlier run
         return is_other and self._takes_over and not self.membership.has_begun
 
     def _is_behind(self, run_id: str, revision: int, *, trains: bool) -> bool:
@@ -488,7 +506,7 @@ class Coordinator:
         data = {"data_weights": self.data_weights, "examples": self.examples}
         status = status.model_copy(update=data)
         status = status.model_copy(update={"prepared": self._restart.status(self.membership)})
-        status = status.model_copy(update={"note": self._note_with_expiry()})
+        status = status.model_copy(update={"note": self._note_with_expiry(), "name": self.name})
         if not self._has_length and status.phase == "ended":  # its programs may ask for more
             status = status.model_copy(update={"phase": "gathering"})
         if self._places is not None:
@@ -602,6 +620,8 @@ class Coordinator:
                 "takes_over": self._takes_over,
                 "step_offsets": self._offsets.dump(),
                 "declarations": self._declarations.dump(),
+                "name": self.name,
+                "programs": self._programs.dump(),
                 "site_sizes": self._sizes.dump(),
                 "revoked": self._gate.dump(),
             }
@@ -802,10 +822,11 @@ class Coordinator:
             raise EventRefused("identity", "only a site.json can ask for a place", permanent=True)
         if request.held is None and not request.leaves and not self._restart.peers:
             if self.ended.is_set() and self.membership.phase == "ended":
-                return Place(ending="finished", note=self.membership.failure)
+                return Place(ending="finished", note=self.membership.failure, stamp=self._stamp)
             if self.membership.is_stopping:
                 return Place(ending="stopped")
-        return self._places.answer(request, self.membership, self._clock.now())
+        place = self._places.answer(request, self.membership, self._clock.now())
+        return place.model_copy(update={"stamp": self._stamp})
 
     async def _reserve(self, request: ReserveRequest, context: Any) -> Reserved:
         worker = self._certified(context, request.worker)
@@ -826,6 +847,7 @@ class Coordinator:
             raise EventRefused(STOPPING, RESTARTS, permanent=True)
         declarations = self._declarations
         agreement = declarations.answer(request, self.membership, self.settings)
+        is_finished = request.program is not None and self._admit_program(request, agreement.rounds)
         if request.stage == Stage.START:
             if not self.settings.has_given_rounds and agreement.rounds != self.settings.rounds:
                 self._derive_rounds(agreement.rounds)
@@ -838,7 +860,34 @@ class Coordinator:
             agreement=agreement,
             settings=settings_to_share(self.settings, began_before_0_6=self._began_before_0_6),
             data_warning=declarations.data_warning(request),
+            is_finished=is_finished,
         )
+
+    def _admit_program(self, site: Declaration, rounds: int) -> bool:
+        """Compare a program of `rounds` with the others; return whether it finds the run finished.
+
+        Raises `EventRefused`.
+        """
+        assert site.program is not None
+        run, settings, programs = self.membership, self.settings, self._programs
+        rounds = (settings.rounds or 0) if settings.has_given_rounds else rounds
+        is_finished = run.phase == "ended" and rounds <= (settings.rounds or 0)
+        self._has_length |= is_finished  # nobody asks for more, so this coordinator may end
+        if not programs.by_site and (reached := self._declarations.resumed_from(run)):
+            is_finished |= 0 < rounds <= reached.round  # the store was lost
+        members = dict.fromkeys(r.worker for r in run.seats if r.alive and not r.settling)
+        is_repeated = bool(settings.prepared and settings.prepared.repeats_new_run)
+        is_repeated &= not any(run.seats[worker].role == "worker" for worker in members)
+        line = programs.admit(site, is_finished=is_finished, wants_new_run=is_repeated)
+        if line and run.phase == "ended":  # a longer loop, which may be meant as a new experiment
+            self._adviser.warn(line)
+        elif line and settings.prepared:
+            notify("program_changed", line, severity="info")
+        if line := programs.warning(site, members | self._declarations.present):
+            self._adviser.warn(line)
+        fields = {"worker": site.worker, "command": site.program.command}
+        self.history.add("program", fields, run.generation)
+        return is_finished
 
     def _derive_rounds(self, rounds: int) -> None:
         """Give the run the rounds that its programs need. Raises `EventRefused`."""

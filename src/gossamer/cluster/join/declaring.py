@@ -6,6 +6,7 @@ agreement. The coordinator's side is `cluster.coordinator.declarations`.
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -14,7 +15,8 @@ from gossamer.cluster.join.loaders import PreparedLoader
 from gossamer.cluster.join.loaders.comparison import sample_or_warn
 from gossamer.cluster.join.options import Options, ask_coordinator
 from gossamer.cluster.join.ranks.site import Site, notify_of_site
-from gossamer.cluster.outcome import report_outcome
+from gossamer.cluster.outcome import OUTCOME_VARIABLE, report_outcome
+from gossamer.cluster.program_fingerprint import of_this_process, record_program, recorded_program
 from gossamer.cluster.storage.abandoned import read_rollbacks
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.selection import read_label
@@ -68,11 +70,17 @@ def declare(declaration: Declaration, options: Options, site: Site) -> Declared:
         if declaration.stage == Stage.START and options.folder is not None:
             home = Home.of(options.folder).below("", run_id=(await client.status()).run_id)
             saved = _checkpoint_positions(home.folder, declaration.worker)
+        program = of_this_process() if declaration.stage == Stage.START else None
+        former = recorded_program(os.environ.get(OUTCOME_VARIABLE)) if saved else None
+        known = {"saved": saved, "program": program, "former_program": former}
         try:
-            return await client.declare(declaration.model_copy(update={"saved": saved}))
+            declared = await client.declare(declaration.model_copy(update=known))
         except Interrupted as stop:
             report_outcome("stopped", str(stop))
             raise
+        if program and not declared.is_finished:
+            record_program(program)
+        return declared
 
     answer = ask_coordinator(options, site, ask, Declared)
     if answer.data_warning:

@@ -1,0 +1,182 @@
+"""A program's fingerprint: digests of its arguments, its code and the small files that it names.
+
+A supervisor takes the fingerprint of its command line. The process that joins adds its own script,
+files and modules, which a shell or another wrapper may hide from the supervisor.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import os
+import re
+import shlex
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from gossamer.cluster.outcome import CHANGED, OUTCOME_VARIABLE
+from gossamer.cluster.site_name import site_name
+from gossamer.membership.protocol import FILES_COMPARED, ProgramFingerprint
+from gossamer.printing import printable
+from gossamer.utils.files import write_atomically
+from gossamer.utils.urls import HIDDEN, without_secrets
+
+PROGRAM_VARIABLE = "GOSSAMER_PROGRAM"
+JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
+NEW_RUN = "`gossamer start coordinator.json --new-run`"
+_BYTES_MAX = 2**20
+_OF_JOB = (*JOB_IDS, "SLURM_ARRAY_JOB_ID", "HOSTNAME", "SLURMD_NODENAME", "MASTER_ADDR", "TMPDIR")
+_SECRET = r"[\w.-]*(?:token|secret|password|(?:api|access)[-_]?key)"
+_VARIED = re.compile(
+    rf"-*({_SECRET}|((local|node|machine)[-_])rank|(master|rdzv|main.process)[-_]\w+|host|port"
+    r"|dist.url|init.method|(run|job).(name|id)|log(ging)?.dir|cuda_visible_devices)=",
+    re.IGNORECASE,
+)
+_OUTPUT = re.compile(r"(?<![a-z])(out|output|log|save|result|metric|report)s?(file)?(?![a-z])")
+_STARTER = re.compile(r"python|torchrun|srun|mpirun|accelerate|deepspeed")
+_SOURCES = (".py", ".sh", ".yaml", ".yml", ".toml")
+
+
+def of_command(words: Sequence[str], directory: Path) -> ProgramFingerprint:
+    """Return the fingerprint of a command line that is run in `directory`."""
+    arguments, paths = _arguments(words), dict[str, str]()
+    for argument in arguments:
+        option, _, value = argument.rpartition("=")
+        path = value.replace(".", "/") + ".py" if option == "-m" else value.removeprefix("@")
+        name = Path(path).name
+        if name.endswith(_SOURCES) or not _OUTPUT.search(f"{option} {name}"):
+            paths[path if name in paths else name] = path
+    shown = " ".join(shlex.quote(without_secrets(word)) for word in words)
+    shown = re.sub(rf"(?i)(?<![\w.-])(-{_SECRET} |{_SECRET}=)\S+", rf"\1{HIDDEN}", shown)
+    return ProgramFingerprint(
+        command=printable(shown),
+        directory=printable(str(directory)),
+        arguments=tuple((_digest(word), _digest(_without_job(word))) for word in arguments[:1024]),
+        files=_digests(paths, directory),
+    )
+
+
+def of_this_process() -> ProgramFingerprint:
+    """Return the fingerprint of the running program."""
+    own = outer = of_command(sys.argv, Path.cwd())
+    if given := os.environ.get(PROGRAM_VARIABLE):
+        outer = ProgramFingerprint.model_validate_json(given)
+    paths = {name: path for name, (path, _) in own.files.items()} | dict(_own_modules())
+    paths = {name: os.path.relpath(path, outer.directory) for name, path in paths.items()}
+    # The supervisor's digests come first, as a file may be edited while the model loads.
+    paths = {name: path for name, path in paths.items() if path not in outer.files.get(name, ())}
+    files = outer.files | _digests(paths, Path(outer.directory))
+    files = dict(islice(files.items(), FILES_COMPARED))
+    return outer.model_copy(update={"files": files, "machine": site_name()})
+
+
+def with_files_of(program: ProgramFingerprint, earlier: ProgramFingerprint) -> ProgramFingerprint:
+    """Return a command's fingerprint with the files that an earlier process found, as of now."""
+    paths = {name: path for name, (path, _) in earlier.files.items()}
+    files = program.files | _digests(paths, Path(program.directory))
+    return program.model_copy(update={"files": files})
+
+
+def differing_files(one: ProgramFingerprint, other: ProgramFingerprint) -> list[str]:
+    """Return the names of the files that both programs have, with different content."""
+    both = (name for name in one.files if name in other.files)
+    return [name for name in both if one.files[name][1] != other.files[name][1]]
+
+
+def changes_since(
+    earlier: Mapping[int, ProgramFingerprint], worker: int, program: ProgramFingerprint
+) -> str:
+    """Return what has changed in a site's program; empty if any site has run this program."""
+    found = {}
+    for site, other in earlier.items():
+        pairs = zip(program.arguments, other.arguments, strict=False)
+        is_alike = all(ours[0] == theirs[0] or ours[1] == theirs[1] for ours, theirs in pairs)
+        found[site] = differing_files(program, other)[:8]
+        if worker not in earlier:  # its arguments and data may be its own
+            found[site] = [name for name in found[site] if name.endswith(".py")]
+        elif not is_alike or len(program.arguments) != len(other.arguments):
+            found[site].append("its arguments")
+    return min((", ".join(names) for names in found.values()), key=len, default="")
+
+
+def changed_message(changes: str) -> str:
+    """Return the refusal of a changed program by a finished run."""
+    return (
+        f"{CHANGED} (changed: {changes}). To train this one, begin a new run with {NEW_RUN}, and "
+        f"repeat this command; `gossamer export` writes the finished run's model"
+    )
+
+
+def record_program(program: ProgramFingerprint) -> None:
+    """Keep a fingerprint beside the outcome file of `gossamer start`, if the disk allows."""
+    with suppress(KeyError, OSError):
+        write_atomically(Path(f"{os.environ[OUTCOME_VARIABLE]}.program"), program.model_dump_json())
+
+
+def recorded_program(outcome: Path | str | None) -> ProgramFingerprint | None:
+    """Return the fingerprint beside an outcome file; releases up to 0.6.0 wrote none."""
+    with suppress(OSError, ValueError):
+        if outcome:
+            return ProgramFingerprint.model_validate_json(Path(f"{outcome}.program").read_bytes())
+    return None
+
+
+def _arguments(words: Sequence[str]) -> list[str]:
+    """Return a command's script, its arguments as OPTION=VALUE, and assignments to variables."""
+    found: list[str] = []
+    for word in _split(words):
+        is_value = found and re.fullmatch(r"-[^=]+", found[-1]) and not word.startswith("--")
+        is_value = is_value and word != "-m" and not word.endswith(".py")
+        found.append(f"{found.pop()}={word}" if is_value else word)
+    # The words before the script are those of srun or torchrun, which vary from job to job.
+    is_script = re.compile(r".*\.(py|sh)$|(-m|--module)=(?!torch\.|accelerate|deepspeed)").match
+    first = next((index for index, word in enumerate(found) if is_script(word)), 0)
+    first *= any(_STARTER.match(Path(word).name) for word in found[:first])
+    kept = (word for index, word in enumerate(found) if index >= first or re.match(r"\w+=", word))
+    return [word for word in kept if not _VARIED.match(word)]
+
+
+def _split(words: Sequence[str]) -> Iterator[str]:
+    """Yield the words of a command line, and in place of the text after `sh -c` its words."""
+    for index, word in enumerate(words):
+        inner = [word]
+        if re.search(r"\b(ba|da|z)?sh( -\w+)* -\w*c$", " ".join(words[max(0, index - 4) : index])):
+            with suppress(ValueError):  # quotes that only a shell understands
+                inner = [part.rstrip(";") for part in shlex.split(os.path.expandvars(word))]
+        yield from inner
+
+
+def _without_job(argument: str) -> str:
+    for name in filter(os.environ.get, _OF_JOB):
+        argument = re.sub(rf"(?<![\d.]){re.escape(os.environ[name])}(?!\d)", name, argument)
+    return argument
+
+
+def _own_modules() -> Iterator[tuple[str, str]]:
+    """Yield name and path of the imported modules in the script's folder that are not installed."""
+    main = sys.modules["__main__"]
+    root = Path.cwd() if getattr(main, "__spec__", None) else Path(sys.argv[0]).resolve().parent
+    libraries = (f"{Path(os.__file__).parent}/", f"{Path(__file__).parents[1]}/")
+    for module in list(sys.modules.values()):
+        path = str(inspect.getattr_static(module, "__file__", ""))  # which loads no lazy module
+        if path.startswith(f"{root}/") and not (path.startswith(libraries) or "-packages/" in path):
+            yield path.removeprefix(f"{root}/"), path
+
+
+def _digests(paths: Mapping[str, str], directory: Path) -> dict[str, tuple[str, str]]:
+    """Return path and digest of the small text files among these paths, by name."""
+    found: dict[str, tuple[str, str]] = {}
+    for name, path in paths.items():
+        with suppress(OSError, UnicodeError):  # no path, or no text
+            file = directory / path
+            fits = len(found) < FILES_COMPARED and len(path) <= 256 and path.isprintable()
+            if fits and file.is_file() and file.stat().st_size <= _BYTES_MAX:
+                found[name] = os.path.normpath(path), _digest(file.read_text("utf-8"))
+    return found
+
+
+def _digest(text: str) -> str:
+    return hashlib.blake2b(text.encode(errors="replace"), digest_size=8).hexdigest()

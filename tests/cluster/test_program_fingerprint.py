@@ -1,0 +1,108 @@
+"""What counts as a change of a program, and what a scheduler may vary."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+from gossamer.cluster.coordinator.programs import Programs
+from gossamer.cluster.program_fingerprint import changes_since, of_command
+from gossamer.membership.protocol import Declaration, ProgramFingerprint, Stage
+from gossamer.membership.spec import EventRefused
+
+
+@pytest.fixture(autouse=True)
+def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("pkg").mkdir()
+    for name in "train.py", "pkg/main.py", "x.yaml", "run.sh", "scores.json":
+        Path(name).write_text("first")
+
+
+def taken(command: str) -> ProgramFingerprint:
+    return of_command(shlex.split(command), Path.cwd())
+
+
+@pytest.mark.parametrize(
+    ("command", "edited", "changes"),
+    [
+        ("python -u train.py", "train.py", "train.py"),
+        ("python train.py --config=x.yaml", "x.yaml", "x.yaml"),
+        ("python -u -m pkg.main", "pkg/main.py", "main.py"),
+        ("torchrun --standalone train.py -c x.yaml", "x.yaml", "x.yaml"),
+        ("bash -lc 'cd . && python train.py; echo'", "train.py", "train.py"),
+        ("srun bash run.sh", "run.sh", "run.sh"),
+        ("trl sft --config x.yaml", "x.yaml", "x.yaml"),
+        ("python train.py --out scores.json", "scores.json", ""),
+        ("python train.py new.txt", "new.txt", ""),
+    ],
+)
+def test_an_edit_is_named(command: str, edited: str, changes: str) -> None:
+    earlier = {0: taken(command)}
+    assert not changes_since(earlier, 0, taken(command))
+    Path(edited).write_text("second")
+    assert changes_since(earlier, 0, taken(command)) == changes
+
+
+@pytest.mark.parametrize(
+    ("command", "is_changed"),
+    [
+        ("python train.py --lr 0.{job}", True),
+        ("python train.py --lora_rank={other}", True),
+        ("env LR={other} python train.py", True),
+        ("sh -c 'python train.py --lr $LR'", True),
+        ("trl grpo --beta {other} --reward train.py", True),
+        ("srun -c {other} torchrun --nnodes {other} --rdzv-id {job} train.py --epochs 3", False),
+        ("python -m torch.distributed.run --nnodes={other} -m pkg.main", False),
+        ("python train.py --output_dir out/job-{job} --master_port {other}", False),
+        ("python train.py --hub_token {other} --run_name {other}", False),
+    ],
+)
+def test_arguments_count_unless_a_scheduler_varies_them(
+    monkeypatch: pytest.MonkeyPatch, command: str, is_changed: bool
+) -> None:
+    found = []
+    for job, other in ("3", "16"), ("4", "32"):
+        monkeypatch.setenv("SLURM_JOB_ID", job)
+        monkeypatch.setenv("LR", other)
+        found.append(taken(command.format(job=job, other=other)))
+    assert changes_since({0: found[0]}, 0, found[1]) == "its arguments" * is_changed
+
+
+def test_secrets_stay_at_the_site() -> None:
+    program = taken(
+        "env HF_TOKEN=hush python train.py --api-key hush --hub_token=hush --max_tokens 5 "
+        "--data sftp://me:hush@host/x"
+    )
+    assert "hush" not in program.model_dump_json() and "--max_tokens 5" in program.command
+
+
+def test_odd_arguments_and_large_files_are_not_read() -> None:
+    Path("large.txt").write_text("x" * 2**21)
+    words = ["sh", "-c", "echo '", "large.txt", "/dev/zero", "pkg", "", "x" * 5000, "\udcff"]
+    assert '"files":{}' in of_command(words, Path.cwd()).model_dump_json()
+
+
+def site(worker: int, arguments: str = "") -> Declaration:
+    program = taken(f"python train.py {arguments}")
+    return Declaration(worker=worker, stage=Stage.START, program=program)
+
+
+def test_a_finished_run_takes_only_its_own_programs() -> None:
+    programs, finished = Programs({}), {"is_finished": True, "wants_new_run": False}
+    assert not programs.admit(site(0, "--lr 1"), **finished)  # as of an earlier release
+    for worker in 0, 1:
+        programs.admit(site(worker, f"--part {worker}"), is_finished=False, wants_new_run=False)
+    programs = Programs({"programs": programs.dump()})
+    assert not programs.admit(site(0, "--part 1"), **finished)  # machines swap their places
+    assert not programs.admit(site(2, "--part 2"), **finished)
+    with pytest.raises(EventRefused, match=r"its arguments.*--new-run"):
+        programs.admit(site(0, "--part 0 --lr 1"), **finished)
+    Path("train.py").write_text("mended")
+    assert "train.py" in programs.admit(site(0), is_finished=False, wants_new_run=False)
+    assert "worker 1 differs from that of worker 0 in train.py" in programs.warning(
+        site(0), {1: None}
+    )
+    assert not programs.warning(site(0), {1: site(1, "--part 1")})
