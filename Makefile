@@ -10,7 +10,7 @@ DEMO_STAMP := .venv/.made-for-demo
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 FASHION := /usr/share/datasets/fashion-mnist
 KUBERNETES := $(CURDIR)/build/kubernetes
-DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl
+DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl openssh-server rsync
 
 .PHONY: help demo test quick sites lint docs format environment constraints data clean
 .DEFAULT_GOAL := help
@@ -23,7 +23,7 @@ help:
 	@echo 'make demo         four processes train on the shipped text; one is killed and returns'
 	@echo 'make test         the tests, with a sample of their cases; TIER=full: all cases'
 	@echo 'make quick        the first tests of each file, in about two minutes'
-	@echo 'make sites        sites in namespaces, Slurm, Kubernetes and torchtitan (Debian, as root)'
+	@echo 'make sites        site files, SSH, Slurm, Kubernetes and torchtitan (Debian, as root)'
 	@echo 'make lint         ruff and mypy'
 	@echo 'make docs         the documentation site, in build/docs/site'
 	@echo 'make format       let ruff rewrite the sources'
@@ -57,6 +57,7 @@ sites: $(STAMP)
 	[ -x '$(KUBERNETES)/bin/kube-apiserver' ] || micromamba create -y -p '$(KUBERNETES)' \
 	  --override-channels -c conda-forge kubernetes-server kubernetes-client etcd
 	$(BIN)/python tests/stress/site_files.py
+	$(BIN)/python tests/stress/over_ssh.py
 	$(BIN)/python tests/stress/slurm.py
 	PATH="$(KUBERNETES)/bin:$$PATH" $(BIN)/python tests/stress/kubernetes.py
 	$(BIN)/python tests/stress/torchtitan_sites.py

@@ -139,7 +139,7 @@ def test_the_first_tutorials_program_learns_and_its_model_loads(
     monkeypatch.setattr(gm, "join", partial(gm.join, folder=tmp_path))
     exec(re.sub(r"time\.sleep.*", "", train), {})
     monkeypatch.chdir(tmp_path / "worker-000")
-    exec(load, {})
+    exec(load.replace("runs/hosts/", ""), {})
     assert float(capsys.readouterr().out.split()[-1]) == pytest.approx(math.sin(1), abs=0.1)
 
 

@@ -41,8 +41,10 @@ jobs:
         run: >
           uv pip install --editable '.[dev]'
           --resolution ${{ matrix.dependencies == 'lowest' && 'lowest-direct' || 'highest' }}
-      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus
+      - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus openssh-server rsync iproute2
       - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder
+      - name: Launch over SSH, as root for the network namespaces
+        run: sudo "$(command -v python)" -m pytest tests/launch/test_over_ssh.py
 
   macos:
     name: macOS

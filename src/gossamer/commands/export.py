@@ -10,6 +10,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import ProxyOption, require_cluster_extra
+from gossamer.commands.status import through_ssh
 from gossamer.errors import ConfigError
 from gossamer.utils.shell import print_note
 
@@ -77,7 +78,8 @@ def export(
     refuse_url(out)
     if proxy is not None and not is_file:
         raise ConfigError("--proxy is for the way to a coordinator; give its file, or leave it out")
-    if is_url or is_file:
+    path = Path(through_ssh(folder, with_model=True))
+    if is_url or is_file or path.is_file():
         require_cluster_extra()
         from gossamer.fetching import export_prepared, export_url
 

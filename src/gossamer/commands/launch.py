@@ -20,12 +20,13 @@ from gossamer.commands.options import (
     print_files,
     print_json,
 )
+from gossamer.commands.prepare import MethodOption
 from gossamer.commands.processes import MetricsOption, require_cluster_extra
 from gossamer.errors import ConfigError
 from gossamer.events import Start
 from gossamer.notices import notify
 from gossamer.recipe.runtime_support import unplayed
-from gossamer.utils.files import PROGRAM_JSON
+from gossamer.utils.files import HOSTS_JSON, PROGRAM_JSON
 from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
 from gossamer.utils.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, worker_folder
 from gossamer.utils.shell import gossamer_command, print_note
@@ -81,19 +82,21 @@ CpusOption = Annotated[
         help="Number of CPUs of each worker, for a PROGRAM on Ray. For a recipe set run.threads.",
     ),
 ]
+_HOSTS = typer.Option(metavar="A,B|FILE", help="Train over SSH on these hosts, or a hostfile's.")
+_COORDINATOR = typer.Option(metavar="HOST[:PORT]", help="The first host's address for the others.")
+_ACTIVATE = typer.Option(metavar="COMMAND", help="Shell command that sets up a host's environment.")
+_ENV = typer.Option(metavar="NAME", help="Pass this environment variable to the hosts. Repeatable.")
 
 
 def launch(
     context: typer.Context,
     recipe: OptionalRecipeArgument = None,
     *,
-    method: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME[:KEY=VALUE,...]",
-            help="The method of a PROGRAM; default: the preset `recommended`.",
-        ),
-    ] = None,
+    hosts: Annotated[str | None, _HOSTS] = None,
+    coordinator: Annotated[str | None, _COORDINATOR] = None,
+    activate: Annotated[str | None, _ACTIVATE] = None,
+    env: Annotated[list[str] | None, _ENV] = None,
+    method: MethodOption = None,
     workers: Annotated[
         int | None,
         typer.Option(metavar="N", help="Number of workers; default: train.workers of the recipe."),
@@ -137,6 +140,8 @@ def launch(
         gossamer launch --resume runs/real
 
         gossamer launch --workers 2 -- python train.py
+
+        gossamer launch --hosts gpu1,me@gpu2 --attach -- python train.py
     """
     require_cluster_extra("ray" if on == "ray" else "cluster")
     from gossamer.cluster.coordinator.metrics_server import check_metrics_address
@@ -148,18 +153,17 @@ def launch(
     changes = list(changes or [])
     if restarts is not None:
         changes.append(f"cluster.restarts={restarts}")
+    if hosts is not None or (resume is not None and (resume / HOSTS_JSON).is_file()):
+        from gossamer.commands.launch_hosts import launch_on_hosts
+
+        launch_on_hosts(context.params | {"words": program, "recipe": recipe}, changes)
+        return
+    if coordinator or activate or env:
+        raise ConfigError("--coordinator, --activate and --env need --hosts; add that option")
     if program or (resume is not None and (resume / PROGRAM_JSON).is_file()):
         _refuse_recipe(recipe, None if program else resume)
-        asked = {
-            "words": program,
-            "method": method,
-            "workers": workers,
-            "rounds": rounds,
-            "on": on,
-            "gpus": gpus,
-            "cpus": cpus,
-            "attach": attach or None,
-        }
+        asked = {key: context.params[key] for key in ("method", "workers", "rounds", "on", "gpus")}
+        asked |= {"words": program, "cpus": cpus, "attach": attach or None}
         _launch_program(asked, changes, out, resume, json=json, metrics=metrics, verbose=verbose)
         return
     _refuse_program_options(cpus, method if resume else None, attach=attach)

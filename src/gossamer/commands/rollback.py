@@ -12,7 +12,7 @@ from gossamer.commands.processes import CertsOption, ProxyOption, require_cluste
 from gossamer.commands.status import ask
 from gossamer.errors import ConfigError
 from gossamer.report.event_lines import event_line
-from gossamer.utils.files import is_launched_folder
+from gossamer.utils.files import HOSTS_JSON, is_launched_folder
 from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ def _store_of(run: str) -> Path | None:
         file = read_site_file(path)
         store = started_in(path, file) / STORE_FILE
         return store if file.worker is None and store.is_file() else None
-    if ":" in run and not path.exists():
+    if (":" in run and not path.exists()) or (path / HOSTS_JSON).is_file():  # has only a copy
         return None
     stores = [path] if path.is_file() else list(path.glob("*.sqlite"))
     # The header of an earlier release's store may still be in its write-ahead log.

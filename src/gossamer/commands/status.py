@@ -15,7 +15,7 @@ import typer
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
 from gossamer.errors import SPOILT, ConfigError, RunFailed
-from gossamer.utils.files import PROGRAM_JSON
+from gossamer.utils.files import HOSTS_JSON, PROGRAM_JSON
 from gossamer.utils.shell import gossamer_command, printable
 from gossamer.utils.text_files import parse_toml, read_text
 
@@ -60,6 +60,7 @@ def status(
         gossamer status 10.0.0.1:7700 --certs certs --json
     """
     require_cluster_extra()
+    run = through_ssh(run)
     may_answer = _may_answer(run, certs, proxy)
     if not may_answer and _print_if_finished(run, json=json):
         return
@@ -191,7 +192,7 @@ def ask(
     from gossamer.cluster.coordinator.client import Client
     from gossamer.launch.site_file import explaining_refusal, names_site_file
 
-    address, credentials = _connection(run, certs)
+    address, credentials = _connection(run := through_ssh(run), certs)
 
     async def call() -> T:
         client = Client(address, credentials=credentials, gives_up_s=PATIENCE_S, proxy=proxy)
@@ -208,6 +209,15 @@ def ask(
 
     with explaining_refusal(Path(run), address) if names_site_file(run) else nullcontext():
         return asyncio.run(call())
+
+
+def through_ssh(run: str, *, with_model: bool = False) -> str:
+    """Return `run`, or for the folder of an active run over SSH a site file that leads to it."""
+    if not Path(run, HOSTS_JSON).is_file():
+        return run
+    from gossamer.launch.ssh.access import reach
+
+    return str(reach(Path(run), with_model=with_model))
 
 
 def _connection(run: str, certs: Path | None) -> tuple[str, Credentials | None]:

@@ -15,6 +15,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption
+from gossamer.commands.status import ask, through_ssh
 from gossamer.errors import ConfigError
 from gossamer.utils.shell import print_note
 
@@ -100,7 +101,7 @@ def _reader(
 ) -> Callable[[], tuple[list[Record], list[RunHistory]]]:
     from gossamer.report.followed import FollowedRun, read_runs
 
-    folders = [Path(run) for run in runs]
+    folders = [Path(through_ssh(run)) for run in runs]
     is_site_file = folders[0].suffix == ".json" and not folders[0].is_dir()
     if not is_site_file and (":" not in runs[0] or folders[0].exists()):
         if proxy is not None:
@@ -108,8 +109,6 @@ def _reader(
         return lambda: read_runs(folders)
     if len(runs) > 1:
         raise ConfigError(f"one address at a time, and nothing else; got {', '.join(runs)}")
-    from gossamer.commands.status import ask
-
     (address,) = runs
     followed = FollowedRun()
 

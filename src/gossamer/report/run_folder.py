@@ -50,6 +50,7 @@ from gossamer.utils.checkpoint_folders import (
 )
 from gossamer.utils.class_loading import reference_to
 from gossamer.utils.files import (
+    HOSTS_JSON,
     PROGRAM_JSON,
     SCHEMA_VERSION,
     digest_of_files,
@@ -418,7 +419,7 @@ def how_to_resume(path: Path) -> str | None:
         return None
     if (path / "methods.json").is_file():
         return gossamer_command("compare", "--resume", path)
-    if (path / PROGRAM_JSON).is_file():
+    if (path / PROGRAM_JSON).is_file() or (path / HOSTS_JSON).is_file():
         return gossamer_command("launch", "--resume", path)
     if not (path / "config.toml").is_file():
         return None

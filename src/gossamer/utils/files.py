@@ -16,6 +16,7 @@ from gossamer.errors import ConfigError
 from gossamer.utils.urls import without_secrets
 
 SCHEMA_VERSION = 1
+HOSTS_JSON = "hosts.json"  # marks the folder of a run over SSH
 PROGRAM_JSON = "program.json"  # in a run's folder: the launched program, for `launch --resume`
 
 

@@ -1,0 +1,171 @@
+"""Three hosts with a real sshd, a network namespace and a home folder each, and a laptop.
+
+The laptop knows them as gpu1, gpu2 and gpu3. It has no route to the address of gpu1, which it
+reaches through gpu3 as a jump host. Each login prints a banner. All keys and settings are in one
+temporary folder.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import gossamer
+from gossamer.testing import namespaces
+from harnesses.polling import wait_until
+
+SSHD = "/usr/sbin/sshd"
+NAMES = ("gpu1", "gpu2", "gpu3")
+FIRST_ADDRESS = "10.78.0.1"
+ACTIVATE = ("--activate", "source 'my env'")
+SOURCES = str(Path(gossamer.__file__).parents[1])
+PATIENCE_S = 600
+
+
+def missing() -> str | None:
+    """Return why there can be no such hosts here, or None."""
+    if not all(map(shutil.which, (SSHD, "ssh", "rsync"))):
+        return "needs openssh-server and rsync"
+    return namespaces.missing()
+
+
+@dataclass
+class Command:
+    """A command that runs on the laptop."""
+
+    process: subprocess.Popen[bytes]
+    log: Path
+
+    def wait_for(self, text: str, times: int = 1) -> None:
+        read = self.log.read_text
+        wait_until(
+            lambda: read().count(text) >= times, read, running=[self.process], timeout_s=PATIENCE_S
+        )
+
+    def output(self, code: int = 0) -> str:
+        """Wait for the end with this exit code, and return stdout and stderr."""
+        wait_until(
+            lambda: self.process.poll() is not None, self.log.read_text, timeout_s=PATIENCE_S
+        )
+        assert self.process.returncode == code, (self.process.returncode, self.log.read_text())
+        return self.log.read_text()
+
+
+class SshHosts:
+    """The hosts, and the laptop with its working folder `work`."""
+
+    def __init__(self, root: Path, network: namespaces.Hosts) -> None:
+        self.root, self.network, self.work = root, network, root / "my $work"
+        self.started: list[subprocess.Popen[bytes]] = []
+        for folder in (self.work, root / "bin", Path("/run/sshd")):  # sshd's empty chroot
+            folder.mkdir(exist_ok=True)
+        for key in ("host_key", "user_key"):
+            subprocess.run(["ssh-keygen", "-qN", "", "-ted25519", "-f", root / key], check=True)
+        (root / "known_hosts").write_text(f"* {(root / 'host_key.pub').read_text()}")
+        (root / "ssh_config").write_text(
+            f"Host gpu1\nHostName {FIRST_ADDRESS}\nProxyJump gpu3\n"
+            f"Host gpu2\nHostName {network.address(1)}\nHost gpu3\nHostName {network.address(2)}\n"
+            f"Host *\nPort 2222\nIdentityFile {root}/user_key\nIdentityAgent none\n"
+            f"UserKnownHostsFile {root}/known_hosts\nGlobalKnownHostsFile none\nUpdateHostKeys no\n"
+        )
+        ssh = root / "bin" / "ssh"
+        ssh.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {root}/ssh_config "$@"\n')
+        ssh.chmod(0o755)
+        for name in (*NAMES, "laptop"):
+            (root / name).mkdir()
+            (root / name / ".bashrc").write_text(f"echo Welcome; printf 'to {name}'\n")
+            (root / name / "my env").write_text(
+                f"export PATH={shlex.quote(str(Path(sys.executable).parent))}:$PATH MY_HOST={name} "
+                f"PYTHONPATH={shlex.quote(SOURCES)} OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1\n"
+            )
+        self.environment = os.environ | {
+            "PATH": f"{ssh.parent}:{os.environ['PATH']}",
+            "HOME": str(root / "laptop"),
+            "PYTHONPATH": SOURCES,
+        }
+
+    def boot(self, name: str, *options: str, home: str | None = None) -> None:
+        """Start a host's sshd, perhaps with another host's `home`."""
+        index, log = NAMES.index(name), self.root / f"{name}.log"
+        inside = self.network.inside(index)
+        address = ["ip", "address", "replace", f"10.78.0.{index + 1}/24", "dev", "eth0"]
+        subprocess.run([*inside, *address], check=True)
+        options += (
+            f"AuthorizedKeysFile={self.root}/user_key.pub",
+            "StrictModes=no",
+            "PidFile=none",
+        )
+        options += (f"SetEnv=HOME={self.root / (home or name)}", f"HostKey={self.root}/host_key")
+        options += ("Port=2222", "PermitUserRC=no", "PasswordAuthentication=no")
+        log.write_text("")
+        words = [SSHD, "-D", "-f", os.devnull, "-E", str(log), *(f"-o{each}" for each in options)]
+        self.started.append(subprocess.Popen([*inside, *words]))
+        Command(self.started[-1], log).wait_for("listening")
+
+    def processes(self, name: str) -> dict[int, str]:
+        """Return the command lines on a host, or on the "laptop", by process id."""
+        space = self.network.name(NAMES.index(name)) if name in NAMES else self.network.hub_name
+        found = {}
+        for pid in subprocess.check_output(["ip", "netns", "pids", space], text=True).split():
+            with suppress(OSError):
+                found[int(pid)] = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
+        return found
+
+    def power_off(self, name: str) -> None:
+        """Kill all processes in a host's namespace, its sshd included."""
+        while pids := self.processes(name):
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+
+    def wait_until_idle(self) -> None:
+        """Wait until no process is left but the listening sshds."""
+
+        def left() -> str:
+            lines = (line for name in (*NAMES, "laptop") for line in self.processes(name).values())
+            return "\n".join(line for line in lines if SSHD not in line)
+
+        wait_until(lambda: not left(), left, pause_max_s=0.5, timeout_s=PATIENCE_S)
+
+    def run(self, *words: str) -> Command:
+        """Start a command on the laptop."""
+        log = self.root / f"command-{len(self.started)}.log"
+        with log.open("wb") as file:
+            process = subprocess.Popen(
+                [*self.network.hub, *words],
+                cwd=self.work,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=file,
+                stderr=file,
+                start_new_session=True,
+            )
+        self.started.append(process)
+        return Command(process, log)
+
+    def gossamer(self, *words: str) -> Command:
+        return self.run(sys.executable, "-m", "gossamer", *words)
+
+
+@contextmanager
+def ssh_hosts(root: Path) -> Iterator[SshHosts]:
+    """Yield the running hosts, with their files in `root`."""
+    with namespaces.shaped_hosts(len(NAMES), mbit=10_000) as network:
+        hosts = SshHosts(root, network)
+        try:
+            for name in NAMES:
+                hosts.boot(name)
+            yield hosts
+        finally:
+            for name in ("laptop", *NAMES):
+                hosts.power_off(name)
+            for process in hosts.started:
+                process.wait()

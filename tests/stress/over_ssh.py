@@ -1,0 +1,290 @@
+"""`launch --hosts` fine-tunes a pretrained model, and survives failures.
+
+    python tests/stress/over_ssh.py [SCENARIO ...]    # as root, with openssh-server and rsync
+
+The three hosts are those of `harnesses/ssh_hosts.py`. Each scenario checks the model that arrives
+on the laptop, and that no process is left. If a check fails, the hosts' files are kept.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from safetensors.torch import load_file
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from harnesses.polling import wait_until
+from harnesses.ssh_hosts import (
+    ACTIVATE,
+    FIRST_ADDRESS,
+    NAMES,
+    PATIENCE_S,
+    Command,
+    SshHosts,
+    missing,
+    ssh_hosts,
+)
+
+MODEL = "google/bert_uncased_L-2_H-128_A-2"
+TRAIN = """
+import os, sys, time
+from transformers import AutoModelForSequenceClassification, AutoTokenizer
+from transformers import Trainer, TrainingArguments
+
+WORDS = ["good", "bad"]
+model = AutoModelForSequenceClassification.from_pretrained("base")
+tokenizer = AutoTokenizer.from_pretrained("base")
+model.register_forward_hook(lambda *_: time.sleep(0.7 * os.path.exists(sys.argv[1])))
+numbers = range(int(sys.argv[2]))
+rows = [{**tokenizer(f"film {n} is {WORDS[n % 2]}"), "label": n % 2} for n in numbers]
+arguments = TrainingArguments(
+    "output", learning_rate=3e-4, num_train_epochs=1, per_device_train_batch_size=4,
+    disable_tqdm=True, report_to=[], use_cpu=True,
+)
+trainer = Trainer(model, arguments, train_dataset=rows, processing_class=tokenizer)
+trainer.train()
+trainer.save_model()
+"""
+LOOP = """
+import os, sys, time, torch, gossamer as gm
+
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with gm.join(model=model, optimizer=optimizer) as run:
+    print("begins at round", run.rounds_completed, "with", model.weight.item())
+    while not run.over:
+        assert not os.path.exists(os.path.expanduser("~/broken")), "a broken GPU"
+        time.sleep(0.1 if os.path.exists(sys.argv[1]) else 0.005)
+        optimizer.zero_grad()
+        loss = (model.weight - 5).square().sum()
+        loss.backward()
+        optimizer.step()
+        run.step(loss)
+"""
+LAUNCH = ("launch", "--hosts", ",".join(NAMES), *ACTIVATE)
+
+
+def trainer(hosts: SshHosts, examples: int) -> list[str]:
+    """Put the script and the pretrained model into the working folder; return the command's end."""
+    for kind in (AutoModelForSequenceClassification, AutoTokenizer):
+        kind.from_pretrained(MODEL).save_pretrained(hosts.work / "base")
+    (hosts.work / "train.py").write_text(TRAIN)
+    return ["--attach", "--", "python", "train.py", str(hosts.root / "slow"), str(examples)]
+
+
+def slow_loop(hosts: SshHosts) -> list[str]:
+    (hosts.work / "train.py").write_text(LOOP)
+    (hosts.root / "slow").touch()
+    return ["--out=run", "--rounds=100", "--", "python", "train.py", str(hosts.root / "slow")]
+
+
+def labels(folder: Path) -> list[int]:
+    model = AutoModelForSequenceClassification.from_pretrained(folder)
+    texts = AutoTokenizer.from_pretrained(folder)(["it is good", "it is bad"], return_tensors="pt")
+    return model(**texts).logits.argmax(1).tolist()
+
+
+def saved_round(hosts: SshHosts, name: str) -> int:
+    found = (hosts.root / name).glob("gossamer-runs/*/*/site-*/run/worker-*/round-??????")
+    return max((int(path.name[-6:]) for path in found), default=0)
+
+
+def trains_on(hosts: SshHosts, name: str, *launchers: Command) -> None:
+    """Wait until a host has saved a further round."""
+    before, running = saved_round(hosts, name), [each.process for each in launchers]
+    wait_until(
+        lambda: saved_round(hosts, name) > before,
+        name,
+        running=running,
+        timeout_s=PATIENCE_S,
+        pause_max_s=1,
+    )
+
+
+def ctrl_c(launcher: Command) -> str:
+    os.killpg(launcher.process.pid, signal.SIGINT)
+    return launcher.output(130)
+
+
+def two_experiments(hosts: SshHosts) -> None:
+    """After an edit the same command trains a second model, and sends no weights again."""
+    words = [*LAUNCH, *trainer(hosts, 1200)]
+    print(output := hosts.gossamer(*words).output())
+    assert sum(" | " not in line and " · " not in line for line in output.splitlines()) <= 12
+    (hosts.work / "train.py").write_text(TRAIN.replace('"good", "bad"', '"bad", "good"'))
+    counter = ("cat", "/sys/class/net/br0/statistics/tx_bytes")
+    before = int(hosts.run(*counter).output())
+    hosts.gossamer(*words).output()
+    assert int(hosts.run(*counter).output()) - before < 10**7  # the model has 17 MB
+    for run, expected in (("my-work-1", [0, 1]), ("my-work-2", [1, 0])):
+        assert labels(hosts.work / "runs" / run / "model") == expected
+        assert labels(hosts.work / "runs" / run / "files/output") == expected
+
+
+def failures(hosts: SshHosts) -> None:
+    """An unreachable host, another release, a killed launcher, two reboots, and Ctrl-C."""
+    words = [*LAUNCH, "--out=run", *trainer(hosts, 10_800)]
+    hosts.network.cut(1)
+    activation = hosts.root / "gpu3" / "my env"
+    text = activation.read_text()
+    activation.write_text(text + "PYTHONPATH=~\n")
+    activation.with_name("gossamer.py").write_text("__version__ = '0.6.0'")
+    output = hosts.gossamer(*words).output(2)
+    assert "gpu2: no SSH connection" in output, output
+    assert "gpu3: has Gossamer 0.6.0" in output, output
+    hosts.network.restore(1)
+    activation.write_text(text)
+
+    (hosts.root / "slow").touch()
+    trains_on(hosts, "gpu2", hosts.gossamer(*words))
+    hosts.power_off("laptop")
+    trains_on(hosts, "gpu2")
+    launcher = hosts.gossamer("launch", "--resume=run")
+    launcher.wait_for("round")
+    for name in ("gpu2", "gpu1"):
+        hosts.power_off(name)
+        launcher.wait_for(f"{name}: no SSH connection")
+        hosts.boot(name)
+        launcher.wait_for(f"{name}: was killed or has rebooted")
+        trains_on(hosts, name, launcher)
+    print(ctrl_c(launcher))
+    hosts.wait_until_idle()
+    stopped_at = min(saved_round(hosts, name) for name in NAMES)
+
+    (hosts.root / "slow").unlink()
+    (hosts.work / "train.py").write_text(TRAIN + "print('the new code')")
+    output = hosts.gossamer("launch", "--resume=run").output()
+    print(output)
+    assert all(f"{name} | the new code" in output for name in NAMES)
+    assert labels(hosts.work / "run/model") == [0, 1]
+    for index in range(len(NAMES)):
+        lines = (hosts.work / f"run/worker-00{index}/metrics.jsonl").read_text().splitlines()
+        events = list(map(json.loads, lines))
+        last_start = max(n for n, event in enumerate(events) if event["kind"] == "start")
+        rounds = [event["round"] for event in events[last_start:] if event["kind"] == "boundary"]
+        assert rounds[0] >= stopped_at > 2, (rounds, stopped_at)
+
+
+def commands(hosts: SshHosts) -> None:
+    """The other commands work through SSH alone, and the run ends while no launcher is there."""
+    launcher = hosts.gossamer(*LAUNCH, "--restarts=0", *slow_loop(hosts))
+    trains_on(hosts, "gpu2", launcher)
+    assert "gpu3" in hosts.gossamer("status", "run").output()
+    assert "stop run" in hosts.gossamer("launch", "--resume=run", "--rounds=200").output(2)
+    hosts.gossamer("export", "run", "--out=early").output()
+    assert load_file(hosts.work / "early/model.safetensors")["weight"] > 0.5
+    page = hosts.gossamer("watch", "run", "--port=8000")
+    page.wait_for("Ctrl-C")
+    get = "import sys, urllib.request as u; opener = u.build_opener(u.ProxyHandler({}))\n"
+    get += "print(opener.open(sys.argv[1]).read())"
+    url = re.findall(r"http://\S+", page.log.read_text())[0]
+    assert "gpu3" in hosts.run(sys.executable, "-c", get, url).output()
+    page.process.kill()
+    hosts.gossamer("drain", "run", "gpu3").output()
+    (hosts.root / "gpu2/broken").touch()
+    launcher.wait_for("warning: gpu2: ")
+    trains_on(hosts, "gpu1", launcher)
+    assert "train.py" not in str(hosts.processes("gpu3"))
+    hosts.gossamer("stop", "run").output()
+    print(launcher.output(130))
+    hosts.gossamer("export", "run", "--out=stopped").output()
+
+    (hosts.root / "gpu2/broken").unlink()
+    trains_on(hosts, "gpu2", hosts.gossamer("launch", "--resume=run"))
+    hosts.power_off("laptop")
+    (hosts.root / "slow").unlink()
+    hosts.wait_until_idle()
+    assert "has finished" in hosts.gossamer("status", "run").output()
+    hosts.gossamer("launch", "--resume=run").output()
+    for name in NAMES:
+        hosts.power_off(name)
+    hosts.gossamer("export", "run").output()
+    for folder in ("stopped", "run/model", "run/export"):
+        assert abs(load_file(hosts.work / folder / "model.safetensors")["weight"] - 5) < 0.5
+
+
+def other_hosts(hosts: SshHosts) -> None:
+    """A run loses its first host for good, and later moves to hosts that have none of its files."""
+    launcher = hosts.gossamer(*LAUNCH, *slow_loop(hosts))
+    trains_on(hosts, "gpu2", launcher)
+    for name in ("laptop", "gpu1"):
+        hosts.power_off(name)
+    for names in ("gpu2", "gpu3,localhost"):
+        saved, first = saved_round(hosts, "gpu2"), names.split(",")[0]
+        launcher = hosts.gossamer("launch", "--resume=run", f"--hosts={names}")
+        launcher.wait_for(f"{first} | begins at round")
+        trains_on(hosts, first, launcher)
+        if names == "gpu2":
+            output = ctrl_c(launcher)
+        else:
+            (hosts.root / "slow").unlink()
+            output = launcher.output()
+        print(output)
+        for begun, weight in re.findall(r"\| begins at round (\d+) with (\S+)", output):
+            assert int(begun) >= saved and float(weight) > 1
+    assert abs(load_file(hosts.work / "run/model/model.safetensors")["weight"] - 5) < 0.1
+
+
+def bad_starts(hosts: SshHosts) -> None:
+    """A wrong address, a used port, an early Ctrl-C, and a program that fails on one host."""
+    words = slow_loop(hosts)
+    output = hosts.gossamer(*LAUNCH, "--coordinator=10.78.0.2", *words).output(2)
+    assert "gpu3: cannot reach gpu1 at 10.78.0.2:7700" in output, output
+    output = hosts.gossamer(*LAUNCH, f"--coordinator={FIRST_ADDRESS}:2222", *words).output(2)
+    assert "gpu1: port 2222 is not free" in output, output
+    (hosts.work / "train.py").write_text(
+        "import os\nif os.environ['MY_HOST'] == 'gpu2': typo" + LOOP
+    )
+    launcher = hosts.gossamer(*LAUNCH, *words)
+    launcher.wait_for("Ctrl-C stops it")
+    print(ctrl_c(launcher))
+    hosts.wait_until_idle()
+    print(output := hosts.gossamer("launch", "--resume=run").output(3))
+    assert re.search("error: gpu2: .*NameError", output)
+
+
+def recipe(hosts: SshHosts) -> None:
+    """A recipe with its own text trains on hosts that share a home, one of them named twice."""
+    hosts.power_off("gpu2")
+    hosts.boot("gpu2", home="gpu3")
+    shutil.copy(Path(__file__).parents[2] / "ARCHITECTURE.md", hosts.work / "text.txt")
+    shutil.copy(next(Path(__file__).parents[2].glob("src/**/cluster.toml")), hosts.work / "my.toml")
+    words = ["my.toml", "--hosts=gpu2,gpu3,gpu3", "--set=task.data=text.txt", "--out=run"]
+    print(hosts.gossamer("launch", *words, "--rounds=2", *ACTIVATE).output())
+    print(hosts.gossamer("launch", "--resume=run", "--rounds=3").output())
+    shutil.rmtree(hosts.root / "gpu3/gossamer-runs")
+    exported = json.loads(hosts.gossamer("export", "run", "--json").output())
+    assert (exported["round"], exported["workers"]) == (3, [0, 1, 2])
+    files = [hosts.work / "run" / name / "model.safetensors" for name in ("model", "export")]
+    assert files[0].read_bytes() == files[1].read_bytes()
+
+
+def main() -> None:
+    if reason := missing():
+        sys.exit(reason)
+    known = {
+        s.__name__: s
+        for s in (two_experiments, failures, commands, other_hosts, bad_starts, recipe)
+    }
+    for name in sys.argv[1:] or known:
+        root, began_s = Path(tempfile.mkdtemp(prefix="over-ssh-")), time.monotonic()
+        print(f"{name}: in {root}", flush=True)
+        with ssh_hosts(root) as hosts:
+            known[name](hosts)
+            hosts.wait_until_idle()
+        shutil.rmtree(root)
+        print(f"{name}: passed in {time.monotonic() - began_s:.0f} s", flush=True)
+
+
+if __name__ == "__main__":
+    main()
