@@ -17,13 +17,12 @@ from dataclasses import asdict
 from pathlib import Path
 
 import torch
-from runs import Run, Score
+from runs import REAL_STEP_S, Run, Score
 from torch.utils.data import DataLoader
 
 import gossamer as gm
 from gossamer.testing.namespaces import Hosts, shaped_hosts
 
-STEP_S = 0.3  # at least, so that sites which share cores are equally fast
 GOSSAMER = [sys.executable, "-m", "gossamer"]
 
 
@@ -59,9 +58,7 @@ def site_commands(
 
 def launch(run: Run) -> Score:
     """Return the score of the model that the program has after its loop."""
-    job, folder = run.job, Path(tempfile.mkdtemp(prefix="same-model-"))
-    trained = sum(p.numel() for p in run.program.model(run.seed).parameters() if p.requires_grad)
-    mbit = job.bits_per_s * (job.step_s / STEP_S) * (trained / job.parameters) / 1e6
+    mbit, folder = run.scaled_bits_per_s / 1e6, Path(tempfile.mkdtemp(prefix="same-model-"))
     run.program.data()  # the sites then find its files
     program = [sys.executable, str(Path(__file__).resolve()), json.dumps(asdict(run))]
     print(f"the run's files are in {folder}", file=sys.stderr)
@@ -81,7 +78,7 @@ def site(given: Run) -> None:
     loader, scheduler = run.prepare(loader, task.scheduler(optimizer, task.steps))
     for _ in run.epochs(int(task.epochs)):
         for batch in loader:
-            end_s = time.monotonic() + STEP_S
+            end_s = time.monotonic() + REAL_STEP_S
             optimizer.zero_grad()
             loss = task.loss(model, batch)
             loss.backward()

@@ -15,6 +15,7 @@ from tasks import TASKS, Task
 DDP, DEFAULT, FORMER = "ddp", "default", "0.6.0"
 NARROW_BITS = 0.27  # for each value and step
 BF16_BYTES = 2
+REAL_STEP_S = 0.3  # at least, so that real sites which share cores are equally fast
 
 Score = dict[str, float]
 
@@ -29,7 +30,8 @@ class Run:
         rate, epochs: multiples of the task's learning rate and length.
         case: "job": the links of the task's job, with the syncer on site 0's; "narrow": each site
             exchanges `NARROW_BITS` with a syncer whose own link is no limit. The others are "job"
-            with a "constant" learning rate, with sites' "own data", or between "real" processes.
+            with a "constant" learning rate, with sites' "own data", between "real" processes, or
+            simulated with the "true size" of the model and the links of those processes.
     """
 
     task: str
@@ -53,6 +55,13 @@ class Run:
         if self.case == "narrow":
             return replace(job, bits_per_s=NARROW_BITS * job.parameters / job.step_s)
         return job
+
+    @property
+    def scaled_bits_per_s(self) -> float:
+        """The bandwidth that gives the small model its job's bits for each value and step."""
+        job, model = self.job, self.program.model(self.seed)
+        trained = sum(p.numel() for p in model.parameters() if p.requires_grad)
+        return job.bits_per_s * (job.step_s / REAL_STEP_S) * (trained / job.parameters)
 
     def ddp_costs(self, steps: float) -> tuple[float, float]:
         """Return the seconds of so many steps of DDP, and the bytes that a site sends in them."""

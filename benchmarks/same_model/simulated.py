@@ -12,7 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 import torch
-from runs import Run, Score
+from runs import REAL_STEP_S, Run, Score
 from torch import Tensor, nn
 
 import gossamer as gm
@@ -65,7 +65,10 @@ class Program:
 def run_sites(run: Run) -> gm.SimulationResult:
     """Simulate a run with the default method."""
     program, job = Program(run), run.job
-    method, network, task = job.method(), job.network(), program.task
+    method, network, timing, task = job.method(), job.network(), job.timing(), program.task
+    if run.case == "true size":
+        network = gm.Network(bandwidth=f"{run.scaled_bits_per_s:.0f}bit/s")
+        timing = gm.Timing(step_time=REAL_STEP_S)
     if run.case == "narrow":
         method = gm.build_method("recommended", {})
         syncer = {"worker": run.sites, "bandwidth": f"{run.sites * job.bits_per_s:.0f}bit/s"}
@@ -92,7 +95,7 @@ def run_sites(run: Run) -> gm.SimulationResult:
             seed=run.seed,
             training=training,
             network=network,
-            timing=job.timing(),
+            timing=timing,
             measure=gm.Measure(every=0),
         )
 

@@ -123,10 +123,10 @@ def print_former(cells: Cells, names: Sequence[str]) -> None:
 
 
 def print_real(cells: Cells, names: Sequence[str]) -> None:
-    _head("task", "sites", "share, simulated", "share, real processes")
+    _head("task", "sites", "real processes", "simulated", "simulated as the large job")
     for run in (cells.results.tuned(run) for run in REAL if run.task in names):
-        pair = run, replace(run, case="real")
-        _row(run.task, run.sites, *(cells.text(cells.share, each) for each in pair))
+        runs = replace(run, case="real"), replace(run, case="true size"), run
+        _row(run.task, run.sites, *(cells.text(cells.share, each) for each in runs))
 
 
 def main() -> None:
