@@ -26,6 +26,7 @@ from gossamer.cluster.net.addresses import checked_data_port, join_address
 from gossamer.cluster.net.certs import own_credentials
 from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.cluster.net.proxy import checked_proxy
+from gossamer.cluster.outcome import is_supervised
 from gossamer.cluster.settings import known_rate
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import LONGEST_BUSY_S, M, RunSettings
@@ -285,7 +286,8 @@ def run_is_over(folder: Path | str | None) -> str:
     option = (
         "--out" if folder and folder == WorkerEnvironment.of(os.environ).folder else "`folder=`"
     )
+    advice = "the coordinator --new-run" if is_supervised() else f"another {option}"
     return (
         f"the run is over, and nothing is left to train: its last round is in {str(folder)!r}; "
-        f"for a new run give another {option}"
+        f"for a new run give {advice}"
     )
