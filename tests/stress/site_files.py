@@ -109,7 +109,8 @@ def check(sites: Sites, method: str) -> str:
     for index, name in enumerate(names):
         log = sites.log(name)
         require(("cannot connect" in log) == (index == CLOSED), f"{name} is wrongly open or closed")
-        require((f"syncer {index} is done" in log) == ("syncers" in method), f"{name}'s syncer")
+        syncer = "".join(path.read_text() for path in (sites.folder / name).rglob("syncer-*.log"))
+        require((f"syncer {index} is done" in syncer) == ("syncers" in method), f"{name}'s syncer")
         require(log.count("has died") == (index == 0), f"{name} has other restarts than expected")
         output_of(sites, name, log.splitlines()[-1].partition("with: ")[2])
         (model,) = sites.folder.glob(f"{name}/runs/*/export/*.safetensors")
