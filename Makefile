@@ -10,7 +10,7 @@ DEMO_STAMP := .venv/.made-for-demo
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 FASHION := /usr/share/datasets/fashion-mnist
 KUBERNETES := $(CURDIR)/build/kubernetes
-DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl openssh-server rsync
+DEBIAN_FOR_SITES := slurm-wlm munge iproute2 nftables openssl openssh-server rsync tcsh
 
 .PHONY: help demo test quick sites lint docs format environment constraints data clean
 .DEFAULT_GOAL := help

@@ -35,6 +35,7 @@ TEXTS_SHOWN = 20  # of one code in that time; further texts count as repeats
 FLUSH_EVERY_S = 10.0
 CODE_MAX, TEXT_MAX = 64, 1000  # characters that the coordinator takes
 NOTICES_KEPT = 200  # for a receiver that comes later
+DETAIL_CODES_VARIABLE = "GOSSAMER_DETAIL_CODES"  # notices that a launcher turns into details
 _LEVELS = {"warning": logging.WARNING, "error": logging.ERROR}
 
 _log = logging.getLogger(__name__)
@@ -240,6 +241,9 @@ def log_notice(code: str, text: str, severity: Level = "warning") -> None:
     """Only log a notice: for what reaches the journal as an event of its own kind."""
     if severity == "detail":
         show_detail(text, functools.partial(log_notice, code, severity="info"))
+        return
+    if severity == "info" and code in os.environ.get(DETAIL_CODES_VARIABLE, "").split():
+        show_detail(text, lambda _: None)
         return
     level = _LEVELS.get(severity, logging.INFO)
     if _log.isEnabledFor(max(level, logging.WARNING)):  # the default level must hide no wait

@@ -32,6 +32,7 @@ with gm.join(model=model, optimizer=optimizer) as run:
         optimizer.step()
         run.step(loss)
 json.dump([sys.argv[2:], os.environ["MY_TOKEN"][::-1]], open("-my $result.json", "w"))
+open(os.environ["MY_HOST"], "w").close()
 """
 
 
@@ -117,6 +118,15 @@ def test_ignored_files_runs_and_environments_are_not_copied(
     assert left_out.startswith("data/x is not copied")
 
 
+def test_a_link_out_of_the_folder_is_named(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "data").symlink_to("../data")
+    (tmp_path / "inner").symlink_to(".")
+    assert files_to_copy(tmp_path, []) == ["data", "inner"]
+    assert caplog.messages == [f"{tmp_path}/data is a link, so each host needs ../data"]
+
+
 @pytest.mark.processes
 def test_each_unfit_host_is_named_before_anything_is_made(hosts: SshHosts) -> None:
     put(hosts.root / "gpu1", {"old/gossamer.py": "__version__ = '0.6.0'"})
@@ -153,6 +163,7 @@ def test_a_run_outlives_its_launcher_and_its_model_comes_back(hosts: SshHosts) -
 
     assert load_file(out / "model/model.safetensors")["weight"].item() == pytest.approx(5, abs=0.01)
     assert json.loads((out / "files/-my $result.json").read_text()) == [words, token[::-1]]
+    assert sorted(path.name for path in out.glob("files/gpu*")) == ["gpu1", "gpu2"]
     assert "<html" in (out / "report.html").read_text()
     (site_file,) = hosts.root.glob("gpu2/gossamer-runs/*/*/*/site-*.json")
     assert (site_file.name, site_file.stat().st_mode & 0o777) == ("site-1.json", 0o600)

@@ -1,6 +1,6 @@
 """`launch --hosts` fine-tunes a pretrained model, and survives failures.
 
-    python tests/stress/over_ssh.py [SCENARIO ...]    # as root, with openssh-server and rsync
+    python tests/stress/over_ssh.py [SCENARIO ...]    # as root, with openssh-server, rsync, tcsh
 
 The three hosts are those of `harnesses/ssh_hosts.py`. Each scenario checks the model that arrives
 on the laptop, and that no process is left. If a check fails, the hosts' files are kept.
@@ -120,7 +120,7 @@ def two_experiments(hosts: SshHosts) -> None:
     """After an edit the same command trains a second model, and sends no weights again."""
     words = [*LAUNCH, *trainer(hosts, 1200)]
     print(output := hosts.gossamer(*words).output())
-    assert sum(" | " not in line and " · " not in line for line in output.splitlines()) <= 12
+    assert sum(not re.search(r" [|·] |waits", line) for line in output.splitlines()) <= 12
     (hosts.work / "train.py").write_text(TRAIN.replace('"good", "bad"', '"bad", "good"'))
     counter = ("cat", "/sys/class/net/br0/statistics/tx_bytes")
     before = int(hosts.run(*counter).output())
@@ -269,13 +269,31 @@ def recipe(hosts: SshHosts) -> None:
     assert files[0].read_bytes() == files[1].read_bytes()
 
 
+def side_by_side(hosts: SshHosts) -> None:
+    """Two runs share a host that has tcsh and forbids forwarding; each keeps its own code."""
+    hosts.power_off("gpu2")
+    hosts.boot("gpu2", 'ForceCommand=tcsh -c "$SSH_ORIGINAL_COMMAND"', "AllowTcpForwarding=no")
+    words = ["launch", "--hosts=gpu2", "--method=local_sgd:inner_steps=30", *ACTIVATE]
+    words += slow_loop(hosts)[1:]
+    first = hosts.gossamer(*words)
+    first.wait_for("Ctrl-C stops it")
+    (hosts.work / "train.py").write_text(LOOP.replace("- 5", "- 7"))
+    second = hosts.gossamer(*words)
+    second.wait_for("begins at round")
+    assert "my-work-2" in hosts.gossamer("status", "runs/my-work-2").output()
+    (hosts.root / "slow").unlink()
+    for launcher, run, target in ((first, "my-work-1", 5), (second, "my-work-2", 7)):
+        print(launcher.output())
+        model = load_file(hosts.work / "runs" / run / "model/model.safetensors")
+        assert abs(model["weight"] - target) < 0.1
+    print(hosts.gossamer("launch", "--resume=runs/my-work-1").output(2))  # with the other's code
+
+
 def main() -> None:
     if reason := missing():
         sys.exit(reason)
-    known = {
-        s.__name__: s
-        for s in (two_experiments, failures, commands, other_hosts, bad_starts, recipe)
-    }
+    scenarios = two_experiments, failures, commands, other_hosts, bad_starts, recipe, side_by_side
+    known = {scenario.__name__: scenario for scenario in scenarios}
     for name in sys.argv[1:] or known:
         root, began_s = Path(tempfile.mkdtemp(prefix="over-ssh-")), time.monotonic()
         print(f"{name}: in {root}", flush=True)

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import sys
+import tempfile
 from contextlib import ExitStack, redirect_stdout
 from functools import partial
 from pathlib import Path
@@ -97,10 +98,11 @@ def _follow(folder: Path, nodes: list[Node]) -> None:
     try:
         monitor.run()
         fetch_records(folder, nodes[0], with_model=True)
-        site = next((site for site in nodes[1:] if monitor.states[site] == 0), None)
-        if site and (files := site.call("outputs")):
-            site.copy("code", folder / "files", files=files)
-            print_note(f"the program's own files from {site.host} are in {folder / 'files'}")
+        finished, fetched = [site for site in nodes[1:] if monitor.states[site] == 0], set[str]()
+        for site in finished:  # of files with one name, the first host's counts
+            if files := set(site.call("outputs")) - fetched:
+                site.copy("code", folder / "files", files=sorted(files))
+                fetched |= files
     except GossamerError as error:
         error.add_note(f"continue with: {gossamer_command('launch', '--resume', folder)}")
         raise
@@ -109,10 +111,13 @@ def _follow(folder: Path, nodes: list[Node]) -> None:
             notify("download_failed", f"logs are missing in {folder}: {failure}")
     from gossamer.exporting import export_run
 
-    shutil.rmtree(folder / "model", ignore_errors=True)  # of the run's former end
-    note = export_run(folder, folder / "model").note
+    with tempfile.TemporaryDirectory(dir=folder) as staging:
+        note = export_run(folder, Path(staging, "model")).note
+        shutil.rmtree(folder / "model", ignore_errors=True)  # of the run's former end
+        Path(staging, "model").rename(folder / "model")
     nodes[0].record.model_copy(update={"is_fetched": True}).write(folder)
     write_page(folder)
-    if site is None:  # the program may have failed on all hosts after its training
+    if not finished:  # the program may have failed on all hosts after its training
         monitor.raise_failure(nodes)
-    print_note(f"the trained model is in {folder / 'model'}" + (f"; {note}" if note else ""))
+    also = f", and the program's own files in {folder / 'files'}" if fetched else ""
+    print_note(f"the trained model is in {folder / 'model'}{also}" + (f"; {note}" if note else ""))

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from gossamer.cluster.outcome import RESTARTS, is_supervised, report_outcome
+from gossamer.cluster.outcome import RESTARTS, is_launched, is_supervised, report_outcome
 from gossamer.cluster.site_name import give_name
 from gossamer.commands.options import (
     JsonOption,
@@ -235,7 +235,8 @@ def coordinator(
     settings = settings.model_copy(update={"bucket": bucket, "take_over": take_over})
 
     def print_address(address: str) -> None:
-        print_note(f"coordinator at {address}")
+        if not is_launched():
+            print_note(f"coordinator at {address}")
         if recipe is not None and not is_supervised():
             print_note(f"a worker joins with: {_worker_command(recipe, address, changes, certs)}")
         if settings.note:
@@ -318,9 +319,12 @@ def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
                 f"change settings, end the workers first, as `gossamer stop` does"
             )
         but = " without --begin-again" if begin_again else ""
-        raise Interrupted(f"stopped; the same command{but} continues the run from {store}")
+        advice = "" if is_launched() else f"; the same command{but} continues the run from {store}"
+        raise Interrupted(f"stopped{advice}")
     if status.failure:
         raise RunFailed(f"{SPOILT}: {status.failure}")
+    if is_launched():
+        return
     new = "--new-run" if is_supervised() else "another --store, or --begin-again"
     print_note(
         f"the run has finished after {status.num_rounds} rounds; to train on, set more rounds or "

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from gossamer.cluster.outcome import Outcome, is_launched
 from gossamer.cluster.site_name import give_name
 from gossamer.commands.help import PROGRAM
 from gossamer.commands.options import (
@@ -35,7 +36,6 @@ from gossamer.utils.run_files import DELIVERED, SUMMARY
 from gossamer.utils.shell import gossamer_command, print_note
 
 if TYPE_CHECKING:
-    from gossamer.cluster.outcome import Outcome
     from gossamer.launch.site_programs import SitePrograms
 
 FileArgument = Annotated[
@@ -179,7 +179,8 @@ def start(
         site, outcome = start_site(file, options)
     if json:
         print_json({"run": site.name, "folder": str(site.folder), "outcome": outcome.ending})
-    _print_end(file, site, outcome)
+    if not is_launched():
+        _print_end(file, site, outcome)
 
 
 def _print_end(file: Path, site: SitePrograms, outcome: Outcome) -> None:

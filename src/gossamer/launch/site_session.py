@@ -36,6 +36,7 @@ from gossamer.cluster.outcome import (
     clear_outcome,
     read_run_end,
     report_outcome,
+    resuming_command,
 )
 from gossamer.cluster.program_fingerprint import JOB_IDS
 from gossamer.cluster.storage.url_store import UrlStore
@@ -82,7 +83,7 @@ LOOK_S = 1.0  # between two looks at the coordinator's file, or at a coordinator
 ASK_S = 20.0  # until files may tell a run's end; a coordinator needs about half of it to start
 LINGER_S = 10.0  # in which syncers end by themselves after `gossamer stop`; not after a drain
 GRACE_S = 120.0  # for saving, unless a user or a scheduler has asked, who can cut it short
-_CONTINUES = "the same command continues the run"
+_CONTINUES = f"{resuming_command()} continues the run"
 _JOB = "new-run.txt"  # in a later run's folder and bucket: the job whose --new-run is under way
 _OTHER_RUN = "the coordinator holds run"  # in the output of a process of an earlier run
 

@@ -23,7 +23,7 @@ from gossamer.cluster.changes import Changes, step_offset
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.outcome import is_supervised, report_round, resuming_command
+from gossamer.cluster.outcome import is_launched, is_supervised, report_round, resuming_command
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
 from gossamer.cluster.process.early_ending import EarlyEnding
@@ -133,7 +133,7 @@ class WorkerProcess(Process, Worker):
         self._home = None if folder is None else Home.of(folder)
         if folder is not None and isinstance(self._engine, Engine):
             check_export(self._engine)
-        self.show_progress = print_progress if is_supervised() else None
+        self.show_progress = print_progress if is_supervised() and not is_launched() else None
         self.ending = EarlyEnding(self.progress, self._newest_view)
         self._program = program = program or ProgramHooks()
         self.notices = program.notices or self.notices

@@ -51,7 +51,7 @@ def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None
     node.copy(".", folder / node.name, files=[LOG])
     wanted, options = ["/worker-*/", "/syncer-*/", "/*/metrics*"], []
     if node.index is None:
-        wanted = [*wanted[1:], f"/{STORE_FILE}*", *[f"/{DELIVERED}/***"] * with_model]
+        wanted = [*wanted[1:], f"/{STORE_FILE}*", f"/{DELIVERED}" + ("/***" if with_model else "/")]
         options = ["--delete", "--exclude=*.address"]
     node.copy("run", folder, *options, *(f"--include={name}" for name in wanted), "--exclude=*")
     # A recipe's paths lead into the host's copy of the working folder.

@@ -25,6 +25,7 @@ _GOSSAMER = (sys.executable, "-P", "-m", "gossamer")
 # A shutdown sends SIGTERM, and must not look like the end of a drained site.
 _KEEPER = 'exec </dev/null 2>&1; trap exit TERM; cd "$0/$1" && shift && "$@"; echo $? > "$0/exit"'
 _HOST = socket.gethostname()  # in file names, as hosts may share their home
+STOPPED = 130  # the exit code after a stop; higher ones mean that a signal has killed the process
 _TAIL_BYTES = 2000
 
 
@@ -99,10 +100,10 @@ class Agent:
         written = (n for n in names if n not in copied or (code / n).stat().st_mtime > since_s)
         return [name for name in written if not re.search(r"(__pycache__|checkpoint-\d+)/", name)]
 
-    def start(self, words: list[str], site: str, variables: dict[str, str], gpus: Any) -> int:
+    def start(self, words: list[str], site: str, env: dict[str, str], gpus: list[int]) -> int:
         """Run `gossamer start` detached, in the code of `site`; return its offset in the log."""
-        folder, env = self.folder, os.environ | variables
-        if gpus is not None:
+        folder, env = self.folder, os.environ | env
+        if gpus:  # the first index, and the end
             visible = env.get("CUDA_VISIBLE_DEVICES")
             devices = range(gpus[1]) if visible is None else visible.split(",")
             env["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, devices[slice(*gpus)]))
@@ -126,7 +127,7 @@ class Agent:
             if not (lock := _try_lock(self.folder / "lock")):
                 return "running"
             lock.close()
-            if (code := int((self.folder / "exit").read_text())) <= 130:  # higher: by a signal
+            if (code := int((self.folder / "exit").read_text())) <= STOPPED:
                 return code
         return "killed"
 
@@ -146,7 +147,7 @@ class Agent:
         if self.state() == "running" and not (spares_ended and has_ended):
             with suppress(OSError):  # it has just ended
                 os.killpg(int((self.folder / f"{_HOST}.pid").read_text()), number)
-                (self.folder / "exit").write_text("130")  # so that no launcher starts it again
+                (self.folder / "exit").write_text(str(STOPPED))  # or a launcher would restart it
 
     def ask(self, command: str, *arguments: str) -> Any:
         """Return the JSON output of a command for the coordinator, such as `stop`, or None."""

@@ -1,25 +1,20 @@
 """The console of a run over SSH: shows the nodes' output, restarts killed ones, and stops all."""
 
 import math
-import re
 import signal
 import threading
 import time
 from contextlib import suppress
 
 from gossamer.errors import ConfigError, Interrupted, RunFailed
+from gossamer.launch.reaper import REFUSED
+from gossamer.launch.ssh.agent import STOPPED
 from gossamer.launch.ssh.node import Node
-from gossamer.notices import hides_details, notify
+from gossamer.notices import notify
 
 POLL_S, RECONNECT_S = 0.25, 3.0
-FAILED = range(1, 130)  # exit codes
+FAILED = range(1, STOPPED)  # exit codes
 LINGER_S = 20.0  # in which the sites end by themselves after the coordinator, or it after them
-# The lines of `gossamer start` that the launcher says in its own words, or the coordinator does.
-_REPEATED = re.compile(
-    r"^(warning: )?interrupted: |model with: .*gossamer|^the run has finished after|^error: worker"
-    r"|/delivered has |:\d\d (starting .*; files: |stopping; |no coordinator ans|connected with)"
-)
-_PROGRESS = re.compile(r"\S+ \S+ (first round|round \d+ done).* · ")
 
 
 class Monitor:
@@ -42,15 +37,15 @@ class Monitor:
         signal.signal(signal.SIGINT, handler)
         if self.states[self._first] != 0:
             has_given_up = self._is_stopping and not self._is_interrupted
-            self.raise_failure([self._first, *self._sites * has_given_up])
+            self.raise_failure(list(self.states) if has_given_up else [self._first])
             away = ", ".join({n.host for n in self.states if self.states[n] == "unreachable"})
-            raise Interrupted("the run was stopped" + f", but may go on at {away}" * bool(away))
+            raise Interrupted("the run was stopped" + (f", except on {away}" if away else ""))
 
     def raise_failure(self, nodes: list[Node]) -> None:
         """Raise the error of the first of these nodes that has failed, if any."""
         for node in nodes:
-            if self.states[node] in FAILED:
-                raise (ConfigError if self.states[node] == 2 else RunFailed)(self._errors.get(node))
+            if (code := self.states[node]) in FAILED:
+                raise (ConfigError if code == REFUSED else RunFailed)(self._errors.get(node))
 
     def _interrupt(self, *_: object) -> None:
         if self._is_interrupted:
@@ -91,7 +86,7 @@ class Monitor:
                     self._signal = self._signal or (signal.SIGTERM, False)
             ended = {node for node in states if isinstance(states[node], int)}
             if self._first in ended or ended.issuperset(self._sites):
-                due_s = min(due_s, time.monotonic() + LINGER_S * (states[self._first] != 2))
+                due_s = min(due_s, time.monotonic() + LINGER_S)
             if time.monotonic() >= due_s and self._signal is None:
                 self._is_stopping, self._signal = True, (signal.SIGTERM, True)
             self._is_done = self._is_ending() and "running" not in states.values()
@@ -124,9 +119,6 @@ class Monitor:
     def _show_output(self, node: Node) -> None:
         lines, node.offset = node.call("read", node.offset)
         for line in lines:
-            text = re.sub("; the same command .*", "", line)
-            self._errors[node] = f"{node.label}: {text.removeprefix('error: ')}"
-            is_repeated = _REPEATED.search(line) or (node in self._sites and _PROGRESS.match(line))
+            self._errors[node] = f"{node.label}: {line.removeprefix('error: ')}"
             with suppress(BrokenPipeError):  # the end of `| tee log` must not end the restarts
-                if not (is_repeated and hides_details()):
-                    print(f"{node.label} | {text}" if node in self._sites else text, flush=True)
+                print(f"{node.label} | {line}" if node in self._sites else line, flush=True)

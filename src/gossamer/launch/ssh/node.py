@@ -5,7 +5,7 @@ import os
 import shlex
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
@@ -13,14 +13,18 @@ from subprocess import PIPE, STDOUT, Popen, run
 from typing import Any
 
 from gossamer import __version__
+from gossamer.cluster.outcome import LAUNCHED_VARIABLE
 from gossamer.errors import RunFailed
 from gossamer.launch.ssh.agent import MARK
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.notices import hides_details
+from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details
 
+_End = Path | str  # of a copy: a folder on this machine, or the name of one in a node's folder
 LOCALHOST = "localhost"
 _SSH = "ssh -T -oBatchMode=yes -oConnectTimeout=15 -oServerAliveInterval=10 -oRemoteCommand=none"
 _LOGINS_MAX = 8  # at a time: by default the sshd of a jump host drops those beyond ten
+_ROUTINE = """site_starts stopping waits_for_coordinator coordinator_connected setting_overridden
+model_delivered"""  # the notices of `gossamer start` that a launcher's user does not need
 # Any login shell can run this line. The user's text follows on stdin.
 _SHELL = "sh -c 'command -v bash >/dev/null && exec bash; exec sh'"
 _SCRIPT = """{{ cd; eval {} </dev/null || exit 97; command -v rsync || exit 96
@@ -105,42 +109,43 @@ class Node:
             raise RunFailed(f"{self.host}: {answer['error']}")
         return answer["value"]
 
-    def copy(self, source: Path | str, target: Path | str, *flags: str, files: Any = None) -> None:
-        """Copy a folder, or its `files`. A `Path` is here, and a `str` in the node's folder."""
+    def copy(self, source: _End, target: _End, *flags: str, files: Sequence[str] = ()) -> None:
+        """Copy a folder, or its `files`."""
         folder = shlex.quote(f"{self.about['root']}/{self.record.remote}/{self.name}")
         remote = shlex.quote(f"echo {MARK}; cd {folder} && {shlex.quote(self.about['rsync'])} ")
         # rsync fails if a login shell prints anything, so all output up to the mark is dropped.
         skip = f"while read -r line; do case $line in *{MARK}) exec cat;; esac; done"
         shell = f'shift 2; {shlex.join(self._shell())} {remote}"$*" | {skip}'
         words = ["rsync", "-lptH", "--blocking-io", "--rsh=sh -c 'eval \"$GOSSAMER_RSH\"' sh"]
-        words += [*flags, "-r"] if files is None else [*flags, "--from0", "--files-from=-"]
+        words += [*flags, "--from0", "--files-from=-"] if files else [*flags, "-r"]
         words += [f"_:{e}/" if isinstance(e, str) else f"{e.absolute()}/" for e in (source, target)]
-        names = b"".join(os.fsencode(f"./{name}\0") for name in files or ())
-        variables = os.environ | {"GOSSAMER_RSH": shell}
-        done = run(words, input=names, env=variables, capture_output=True, check=False)
+        names = b"".join(os.fsencode(f"./{name}\0") for name in files)
+        env = os.environ | {"GOSSAMER_RSH": shell}
+        done = run(words, input=names, env=env, capture_output=True, check=False)
         if done.returncode not in (0, 24):  # 24: a file has vanished meanwhile
             said = " ".join(done.stderr.decode(errors="replace").splitlines()[-6:])
             raise RunFailed(f"{self.host}: copying has failed: {said}")
 
     def start(self) -> None:
         """Run `gossamer start` on the host."""
-        record, gpus = self.record, None
+        record, gpus = self.record, []
         words = [f"./{record.recipe}"] if record.recipe else []
-        words += ["--verbose"] * (not hides_details())
+        words += [] if hides_details() else ["--verbose"]
         if self.index is None:
             words += [f"--metrics={record.metrics}"] if record.metrics else []
         else:
             words.append(f"--name={self.name if self.label.isdigit() else self.label[-64:]}")
             if record.loopback and self.host == record.hosts[0][0]:
                 words.append(f"--coordinator={record.loopback}")
-            words += [*["--attach"] * record.attach, "--", *record.words]
+            words += ["--attach", "--", *record.words] if record.attach else ["--", *record.words]
             so_far = record.hosts[: record.indices.index(self.index) + 1]
             slots = [n if record.gpus is None else record.gpus for h, n in so_far if h == self.host]
             first = sum(filter(None, slots[:-1]))
-            gpus = None if slots[-1] is None else (first, first + slots[-1])
+            gpus = [] if slots[-1] is None else [first, first + slots[-1]]
         site = f"site-{record.indices[0]}" if self.index is None else self.name
-        variables = {name: os.environ[name] for name in record.env}
-        self.offset = self.call("start", words, site, variables, gpus)
+        env = {name: os.environ[name] for name in record.env} | {LAUNCHED_VARIABLE: os.devnull}
+        env[DETAIL_CODES_VARIABLE] = _ROUTINE if hides_details() else ""
+        self.offset = self.call("start", words, site, env, gpus)
 
 
 def nodes_of(record: HostsRecord) -> list[Node]:

@@ -89,7 +89,7 @@ def _install(folder: Path, files: list[str], former: list[Node], node: Node) -> 
                 old.copy(".", Path(staging))
                 node.copy(Path(staging), ".", "--delete")
     earlier = node.call("prepare", site_file, files)
-    if node.index is not None:
+    if node.index is not None and files:
         # Not hard links: a program that rewrites a file would change another run's.
         reuse = [f"--copy-dest={code}" for code in earlier[-2:]]
         node.copy(node.record.directory, "code", "--checksum", *reuse, files=files)

@@ -25,6 +25,8 @@ def files_to_copy(root: Path, words: list[str]) -> list[str]:
         paths = [Path(parent, name) for name in (*folders, *files) if name not in _SKIPPED]
         folders.clear()
         for path in set(paths) - ignored:
+            if path.is_symlink() and not Path(os.path.realpath(path)).is_relative_to(root):
+                notify("link_copied", f"{path} is a link, so each host needs {path.readlink()}")
             if path.is_symlink() or path.is_file():
                 sizes[str(path.relative_to(root))] = path.lstat().st_size
             elif not (is_launched_folder(path) or any((path / m).exists() for m in _MARKERS)):
