@@ -56,7 +56,7 @@ def _coordinator_address(nodes: list[Node]) -> str:
             raise RunFailed(f"{problem}; open that port, or give another address as --coordinator")
 
     others, ends = [node for node in nodes if node.host != first.host], first.about["ends"]
-    if given or not others:
+    if given or (first.host == LOCALHOST and not others):
         names = [(given or "127.0.0.1").strip("[]")]
     elif first.host == LOCALHOST:
         names = [*others[0].about["ends"][:1], first.about["name"]]
