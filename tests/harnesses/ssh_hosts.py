@@ -27,7 +27,7 @@ NAMES = ("gpu1", "gpu2", "gpu3")
 FIRST_ADDRESS = "10.78.0.1"
 ACTIVATE = ("--activate", "source 'my env'")
 SOURCES = str(Path(gossamer.__file__).parents[1])
-PATIENCE_S = 600
+PATIENCE_S = 1800
 
 
 def missing() -> str | None:

@@ -133,7 +133,7 @@ def two_experiments(hosts: SshHosts) -> None:
 
 def failures(hosts: SshHosts) -> None:
     """An unreachable host, another release, a killed launcher, two reboots, and Ctrl-C."""
-    words = [*LAUNCH, "--out=run", *trainer(hosts, 10_800)]
+    words = [*LAUNCH, "--out=run", *trainer(hosts, 5400)]
     hosts.network.cut(1)
     activation = hosts.root / "gpu3" / "my env"
     text = activation.read_text()
@@ -171,8 +171,8 @@ def failures(hosts: SshHosts) -> None:
         lines = (hosts.work / f"run/worker-00{index}/metrics.jsonl").read_text().splitlines()
         events = list(map(json.loads, lines))
         last_start = max(n for n, event in enumerate(events) if event["kind"] == "start")
-        rounds = [event["round"] for event in events[last_start:] if event["kind"] == "boundary"]
-        assert rounds[0] >= stopped_at > 2, (rounds, stopped_at)
+        rounds = [event["round"] for event in events[last_start:] if event["kind"] == "round"]
+        assert rounds[0] > stopped_at > 2, (rounds, stopped_at)
 
 
 def commands(hosts: SshHosts) -> None:
