@@ -22,13 +22,13 @@ import time, torch, gossamer as gm
 
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-run = gm.join(model=model, optimizer=optimizer)
-loss = model(torch.ones(1)).square().sum()
-loss.backward()
-optimizer.step()
-run.step(loss)
-print("has stepped")
-time.sleep(600)
+with gm.join(model=model, optimizer=optimizer) as run:
+    loss = model(torch.ones(1)).square().sum()
+    loss.backward()
+    optimizer.step()
+    run.step(loss)
+    print("has stepped")
+    time.sleep(600)
 """
 
 
