@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 from pathlib import Path
 
 import pytest
 
 from gossamer.cluster.coordinator.programs import Programs
-from gossamer.cluster.program_fingerprint import changes_since, of_command
+from gossamer.cluster.program_fingerprint import (
+    changes_since,
+    of_command,
+    record_outputs,
+    record_program,
+    recorded_program,
+)
 from gossamer.membership.protocol import Declaration, ProgramFingerprint, Stage
 from gossamer.membership.spec import EventRefused
 
@@ -69,6 +76,20 @@ def test_arguments_count_unless_a_scheduler_varies_them(
         monkeypatch.setenv("LR", other)
         found.append(taken(command.format(job=job, other=other)))
     assert changes_since({0: found[0]}, 0, found[1]) == "its arguments" * is_changed
+
+
+def test_only_what_the_program_may_have_written_becomes_an_output() -> None:
+    command = "python train.py --config a.json --csv losses.csv old.txt later.txt"
+    for name in "a.json", "losses.csv", "old.txt", "later.txt":
+        Path(name).write_text("first")
+    record_program(taken(command), "outcome")
+    for name, edited_s in ("old.txt", 1), ("train.py", 3), ("a.json", 3), ("losses.csv", 3):
+        Path(name).write_text("second")
+        os.utime(name, (edited_s, edited_s))
+    record_outputs(command.split(), Path("outcome"), began_s=2)
+    Path("later.txt").write_text("second")
+    assert (earlier := recorded_program("outcome"))
+    assert changes_since({0: earlier}, 0, taken(command)) == "train.py, a.json, old.txt, later.txt"
 
 
 def test_secrets_stay_at_the_site() -> None:

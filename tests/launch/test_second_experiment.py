@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 
 from gossamer.launch import places, site_session, supervisor
 from gossamer.launch.later_runs import run_folder, stamp_after, stamp_in
+from gossamer.launch.site_file import read_site_file
 from gossamer.report.followed import read_runs
 from gossamer.report.page import Page
 from harnesses.command_line import folder, gossamer
@@ -64,6 +65,30 @@ def test_later_runs_are_found_from_any_of_their_folders(tmp_path: Path) -> None:
     (tmp_path / "ab-notes").mkdir()
     for out in tmp_path, tmp_path / "ab", later:
         assert run_folder(out, "ab", stamp_in(out, "ab")) == later
+
+
+def test_the_sites_keep_their_files_for_another_method(gossamer: Any, folder: Path) -> None:
+    gossamer("prepare", *RUN, "--workers=2", "--coordinator=127.0.0.1:1")
+    other = "prepare", "--out=run", "--method=recommended"
+    assert "--new-run" in gossamer(*other).error_line
+    steps = gossamer(*other, "--new-run").out
+    assert "coordinator.json --new-run" in steps and "site-" not in steps
+    assert read_site_file(Path(COORDINATOR)).syncers == (0,)
+
+
+@pytest.mark.processes
+def test_a_program_that_writes_its_argument_may_start_again(
+    gossamer: Any, machines: Machines
+) -> None:
+    writes = "import sys; print('began', file=open(sys.argv[3], 'a'))"
+    Path("train.py").write_text(f"{writes}{PROGRAM}{writes}")
+    gossamer("prepare", "--out=run", "--workers=1", "--coordinator", machines.address)
+    for _ in range(2):
+        machines.start(COORDINATOR)
+        machines.await_line(COORDINATOR, "coordinator at")
+        machines.start(SITE, "--", sys.executable, "train.py", "10", "--csv", "losses.csv")
+        assert "error" not in machines.end(SITE, 0) + machines.end(COORDINATOR, 0)
+    assert Path("losses.csv").read_text().count("began") == 4
 
 
 @pytest.mark.processes

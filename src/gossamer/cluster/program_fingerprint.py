@@ -36,6 +36,7 @@ _VARIED = re.compile(
     re.IGNORECASE,
 )
 _OUTPUT = re.compile(r"(?<![a-z])(out|output|log|save|result|metric|report)s?(file)?(?![a-z])")
+_INPUT = re.compile(r"^(@|-c=)|conf|cfg|args|param|setting|deepspeed|data|input|train.file")
 _STARTER = re.compile(r"python|torchrun|srun|mpirun|accelerate|deepspeed")
 _SOURCES = (".py", ".sh", ".yaml", ".yml", ".toml")
 
@@ -69,6 +70,8 @@ def of_this_process() -> ProgramFingerprint:
     # The supervisor's digests come first, as a file may be edited while the model loads.
     paths = {name: path for name, path in paths.items() if path not in outer.files.get(name, ())}
     files = outer.files | _digests(paths, Path(outer.directory))
+    if former := recorded_program(os.environ.get(OUTCOME_VARIABLE)):  # outputs stay outputs
+        files |= {name: (path, "") for name, (path, digest) in former.files.items() if not digest}
     files = dict(islice(files.items(), FILES_COMPARED))
     return outer.model_copy(update={"files": files, "machine": site_name()})
 
@@ -82,8 +85,8 @@ def with_files_of(program: ProgramFingerprint, earlier: ProgramFingerprint) -> P
 
 def differing_files(one: ProgramFingerprint, other: ProgramFingerprint) -> list[str]:
     """Return the names of the files that both programs have, with different content."""
-    both = (name for name in one.files if name in other.files)
-    return [name for name in both if one.files[name][1] != other.files[name][1]]
+    both = ((n, one.files[n][1], other.files[n][1]) for n in one.files if n in other.files)
+    return [name for name, ours, theirs in both if ours and theirs and ours != theirs]
 
 
 def changes_since(
@@ -110,10 +113,26 @@ def changed_message(changes: str) -> str:
     )
 
 
-def record_program(program: ProgramFingerprint) -> None:
+def record_program(program: ProgramFingerprint, outcome: Path | str | None) -> None:
     """Keep a fingerprint beside the outcome file of `gossamer start`, if the disk allows."""
-    with suppress(KeyError, OSError):
-        write_atomically(Path(f"{os.environ[OUTCOME_VARIABLE]}.program"), program.model_dump_json())
+    with suppress(OSError):
+        if outcome:
+            write_atomically(Path(f"{outcome}.program"), program.model_dump_json())
+
+
+def record_outputs(words: Sequence[str], outcome: Path | None, began_s: float) -> None:
+    """Clear the recorded digests of the files that were written while a program ran.
+
+    Code, settings and data keep theirs, as people edit those for the next experiment meanwhile.
+    """
+    if program := recorded_program(outcome):
+        inputs = " ".join(filter(_INPUT.search, _arguments(words)))
+        for name in differing_files(program, with_files_of(program, program)):
+            path = program.files[name][0]
+            is_input = name.endswith(_SOURCES) or name in inputs or _INPUT.search(name)
+            if not is_input and Path(program.directory, path).stat().st_mtime >= began_s:
+                program.files[name] = path, ""
+        record_program(program, outcome)
 
 
 def recorded_program(outcome: Path | str | None) -> ProgramFingerprint | None:

@@ -77,6 +77,9 @@ def prepare(
     add_site: Annotated[
         bool, typer.Option("--add-site", help="Write the file of one more site.")
     ] = False,
+    new_run: Annotated[
+        bool, typer.Option("--new-run", help="Allow any setting, for `gossamer start --new-run`.")
+    ] = False,
     spread_syncers: SpreadOption = False,
     bucket: BucketOption = None,
     relay: Annotated[
@@ -116,6 +119,7 @@ def prepare(
         bucket=bucket,
         has_relay=relay,
         spreads_syncers=spread_syncers,
+        is_for_new_run=new_run,
     )
     if json:
         files = [f"{file.name}.json" for file in done.written]
@@ -124,7 +128,7 @@ def prepare(
         print_note(f"the files in {out} are up to date")
     else:
         only_adds = add_site and not (given or changes or coordinator or revoke or bucket or relay)
-        _print_steps(out, done, only_adds=only_adds, revokes=bool(revoke))
+        _print_steps(out, done, only_adds=only_adds, revokes=bool(revoke), new_run=new_run)
 
 
 def _sizes(workers: str | None) -> dict[str, int]:
@@ -138,7 +142,9 @@ def _sizes(workers: str | None) -> dict[str, int]:
     raise ConfigError(f"--workers {workers}: give a number from 1, or a range such as 2:8")
 
 
-def _print_steps(out: Path, done: Preparation, *, only_adds: bool, revokes: bool) -> None:
+def _print_steps(
+    out: Path, done: Preparation, *, only_adds: bool, revokes: bool, new_run: bool
+) -> None:
     """Print where the written files go, and what a run that is under way needs."""
     files = done.written
     copy = f"Copy each of these files from {out} to its machine, and run there:"
@@ -153,13 +159,13 @@ def _print_steps(out: Path, done: Preparation, *, only_adds: bool, revokes: bool
         copy = f"The run need not stop. {copy}"
     elif revokes:
         copy = f"A running coordinator needs only its new file, in place of the old one. {copy}"
-    elif not done.is_new:
+    elif not (done.is_new or new_run):
         copy = f"Running processes take the changes when they are started again. {copy}"
     typer.echo(copy)
     recipe = done.settings.recipe
     work = ["--", "python", "train.py"] if recipe is None else [Path(recipe).name]
     for file in files:
-        words = [] if file.worker is None else work
+        words = work if file.worker is not None else ["--new-run"] if new_run else []
         command = gossamer_command("start", f"{file.name}.json", *words)
         if file.is_relay:
             command = gossamer_command("relay", "relay.json", "--listen", "HOST:PORT")

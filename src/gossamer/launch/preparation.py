@@ -90,6 +90,7 @@ def prepare_run(
     bucket: str | None = None,
     has_relay: bool = False,
     spreads_syncers: bool = False,
+    is_for_new_run: bool = False,
 ) -> Preparation:
     """Prepare a run, or change the one in `folder` and renew its certificates.
 
@@ -99,6 +100,7 @@ def prepare_run(
         bucket: its URL; None: as before; empty: none.
         has_relay: also write the file of `gossamer relay`.
         spreads_syncers: see `_with_spread_syncers`.
+        is_for_new_run: allow settings with which the run so far could not continue.
 
     Raises `ConfigError`, before anything is written.
     """
@@ -119,7 +121,7 @@ def prepare_run(
     settings = _with_further_site(settings) if adds_site else settings
     recipe, configuration = _resolved(settings)
     needs_stop = False
-    if kept is not None and kept != settings:
+    if kept is not None and kept != settings and not is_for_new_run:
         needs_stop = _differs(folder, kept, recipe, configuration)
     places = _syncers_by_site(recipe, _most_workers(recipe, settings))
     _check_supported(recipe, settings, has_site_syncers=bool(places[0]))
@@ -213,7 +215,7 @@ def _differs(folder: Path, kept: PreparedSettings, recipe: Recipe, new: Mapping[
         check_changes(old, new, has_syncers=recipe.method.num_syncers > 0, is_finished=False)
     except ConfigError as error:
         raise ConfigError(
-            f"{folder} holds another prepared run; give another --out for a new one. {error}"
+            f"{folder} holds another prepared run; give --new-run, or another --out. {error}"
         ) from None
     return bool(changes_between(old, new))
 

@@ -18,6 +18,7 @@ import asyncio
 import math
 import os
 import sys
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
@@ -38,7 +39,7 @@ from gossamer.cluster.outcome import (
     report_outcome,
     resuming_command,
 )
-from gossamer.cluster.program_fingerprint import JOB_IDS
+from gossamer.cluster.program_fingerprint import JOB_IDS, record_outputs
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed
 from gossamer.launch.finished_run import (
@@ -222,7 +223,7 @@ class SiteSession:
         """Return the main process's outcome at the run's end; raises as `start_site` does."""
         note_start(self._path, self._site.file, self._site.folder)
         _note_job(self._site, _this_job() if self._site.options.new_run else b"")
-        earlier = read_run_end(self._program(MAIN).outcome)
+        earlier, began_s = read_run_end(self._program(MAIN).outcome), time.time()
         notify(
             "site_starts",
             f"starting {', '.join(self._names)}; files: {self._site.folder}",
@@ -243,6 +244,7 @@ class SiteSession:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
+        record_outputs(self._site.options.words, self._program(MAIN).outcome, began_s)
         if self._outcome or self._is_by_user:
             _note_job(self._site, b"")
         end = earlier if CHANGED in str(self._failure) else self._missed_end
@@ -457,7 +459,7 @@ class SiteSession:
                 advice = NOT_ATTACHED if self._site.options.attach else advice
                 failure = RunFailed(f"the program of {name} has ended before the run; {advice}")
         self._failure = self._failure or failure
-        late = self._outcome.message if self._outcome and self._outcome.ending == "late" else ""
+        late = outcome.message if outcome and outcome.ending == "late" else ""
         held = self._held.pop(number, "")
         if held.removeprefix("error: ") not in str(self._failure or late):
             self._show(number, held)

@@ -360,7 +360,7 @@ class ProgramFingerprint(Message):
     command: Text  # for people, without secrets
     directory: Text
     arguments: tuple[tuple[Short, Short], ...]  # each as given, and without a scheduler's values
-    files: dict[Text, tuple[Text, Short]]  # path and digest, by name
+    files: dict[Text, tuple[Text, Short]]  # path and digest (empty for an output), by name
     machine: Short = ""
 
 

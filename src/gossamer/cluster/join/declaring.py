@@ -79,7 +79,7 @@ def declare(declaration: Declaration, options: Options, site: Site) -> Declared:
             report_outcome("stopped", str(stop))
             raise
         if program and not declared.is_finished:
-            record_program(program)
+            record_program(program, os.environ.get(OUTCOME_VARIABLE))
         return declared
 
     answer = ask_coordinator(options, site, ask, Declared)
