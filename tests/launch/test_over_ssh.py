@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from safetensors.torch import load_file
 
-from gossamer import __version__, cli
+from gossamer import __version__, cli, exporting
+from gossamer.commands import launch_hosts
+from gossamer.errors import RunFailed
 from gossamer.launch.ssh import working_folder
+from gossamer.launch.ssh.agent import Agent
+from gossamer.launch.ssh.monitor import Monitor
+from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord, parse_hosts
 from gossamer.launch.ssh.working_folder import files_to_copy
 from harnesses.ssh_hosts import ACTIVATE, SshHosts, missing, ssh_hosts
@@ -125,6 +134,73 @@ def test_a_link_out_of_the_folder_is_named(
     (tmp_path / "inner").symlink_to(".")
     assert files_to_copy(tmp_path, []) == ["data", "inner"]
     assert caplog.messages == [f"{tmp_path}/data is a link, so each host needs ../data"]
+
+
+@pytest.fixture
+def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node]]:
+    """A coordinator and two sites on this machine, connected but not started."""
+    if not shutil.which("rsync"):
+        pytest.skip("needs rsync")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    twice = parse_hosts("localhost,localhost")
+    nodes = nodes_of(HostsRecord(directory=tmp_path, hosts=twice, indices=[0, 1], remote="a/b"))
+    for node in nodes:
+        node.connect()
+    yield nodes
+    for node in nodes:
+        node.close()
+
+
+@pytest.mark.processes
+def test_outputs_in_an_empty_folder_and_rewritten_files_come_back(
+    nodes: list[Node], tmp_path: Path
+) -> None:
+    site, work, code = nodes[1], tmp_path / "work", tmp_path / "gossamer-runs/a/b/site-0/code"
+    put(work, {"train.py": "", "old.py": "", "losses.csv": ""})
+    (work / "out").mkdir()
+    site.call("prepare", "", files := files_to_copy(work, []))
+    site.copy(work, "code", files=files)
+    (code / "out/model.pt").touch()
+    site.call("prepare", "", ["train.py", "losses.csv"])  # a resume
+    os.utime(code / "losses.csv", (time.time() + 1,) * 2)
+    assert sorted(site.call("outputs")) == ["losses.csv", "out/model.pt"]
+
+
+@pytest.mark.processes
+def test_a_traceback_of_all_hosts_is_shown_once(
+    nodes: list[Node], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for node in nodes:
+        log = f'Traceback (most recent call last):\n  File "/{node.name}/a.py"\nNameError: x\n'
+        put(tmp_path / "gossamer-runs/a/b" / node.name, {"console.log": log, "exit": "0"})
+    Monitor(nodes).run()
+    output = capsys.readouterr().out
+    assert (output.count("NameError"), output.count("the same traceback")) == (1, 2)
+
+
+@pytest.mark.processes
+def test_a_program_that_fails_after_its_training_keeps_its_files(
+    nodes: list[Node],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    for node, code in zip(nodes, "033", strict=True):
+        left = {"console.log": "typo\n", "exit": code, "code/scores": "0.9", "copied.json": "[]"}
+        put(tmp_path / "gossamer-runs/a/b" / node.name, left | {"run/other": ""})
+    monkeypatch.setattr(exporting, "export_run", lambda _, out: SimpleNamespace(note=out.mkdir()))
+    monkeypatch.setattr(launch_hosts, "write_page", lambda _: None)
+    with pytest.raises(RunFailed, match="site-0: typo"):
+        launch_hosts._follow(tmp_path, nodes)
+    assert (tmp_path / "files/scores").read_text() == "0.9"
+    assert "the trained model is in" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("code", "state"), [("0", 0), ("130", 130), ("137", "killed")])
+def test_a_killed_site_is_told_from_a_stopped_one(tmp_path: Path, code: str, state: object) -> None:
+    (agent := Agent()).folder = tmp_path
+    put(tmp_path, {"exit": code})
+    assert agent.state() == state
 
 
 @pytest.mark.processes

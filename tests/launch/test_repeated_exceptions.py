@@ -55,6 +55,7 @@ def test_no_line_of_an_unfinished_traceback_is_lost() -> None:
         ("report_round(4); modle", 2, 1),
         ("report_round(attempt); modle", 3, 1),
         ("raise ValueError(attempt)", 3, 3),
+        ("raise ValueError(f'<A at 0x7f000{attempt}> is not defined')", 2, 2),
         ("raise ConnectionResetError", 3, 1),
         ("exit(1)", 3, 0),
     ],

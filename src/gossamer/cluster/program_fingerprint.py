@@ -17,7 +17,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from gossamer.cluster.outcome import CHANGED, OUTCOME_VARIABLE
+from gossamer.cluster.outcome import CHANGED, OUTCOME_VARIABLE, is_launched
 from gossamer.cluster.site_name import site_name
 from gossamer.membership.protocol import FILES_COMPARED, ProgramFingerprint
 from gossamer.printing import printable
@@ -26,7 +26,8 @@ from gossamer.utils.urls import HIDDEN, without_secrets
 
 PROGRAM_VARIABLE = "GOSSAMER_PROGRAM"
 JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
-NEW_RUN = "`gossamer start coordinator.json --new-run`"
+_AT_COORDINATOR = "`gossamer start coordinator.json --new-run`"
+NEW_RUN = "`gossamer launch` without --resume" if is_launched() else _AT_COORDINATOR
 _BYTES_MAX = 2**20
 _OF_JOB = (*JOB_IDS, "SLURM_ARRAY_JOB_ID", "HOSTNAME", "SLURMD_NODENAME", "MASTER_ADDR", "TMPDIR")
 _SECRET = r"[\w.-]*(?:token|secret|password|(?:api|access)[-_]?key)"
@@ -108,8 +109,8 @@ def changes_since(
 def changed_message(changes: str) -> str:
     """Return the refusal of a changed program by a finished run."""
     return (
-        f"{CHANGED} (changed: {changes}). To train this one, begin a new run with {NEW_RUN}, and "
-        f"repeat this command; `gossamer export` writes the finished run's model"
+        f"{CHANGED} (changed: {changes}). To train this one, begin a new run with {NEW_RUN}; "
+        f"`gossamer export` writes the finished run's model"
     )
 
 

@@ -15,7 +15,7 @@ from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, GossamerError
 from gossamer.launch.ssh import startup
 from gossamer.launch.ssh.access import fetch_records
-from gossamer.launch.ssh.monitor import Monitor
+from gossamer.launch.ssh.monitor import FAILED, Monitor
 from gossamer.launch.ssh.node import Node, failures_of, nodes_of
 from gossamer.launch.ssh.record import HostsRecord, parse_hosts
 from gossamer.launch.ssh.working_folder import files_to_copy
@@ -99,7 +99,8 @@ def _follow(folder: Path, nodes: list[Node]) -> None:
         monitor.run()
         fetch_records(folder, nodes[0], with_model=True)
         finished, fetched = [site for site in nodes[1:] if monitor.states[site] == 0], set[str]()
-        for site in finished:  # of files with one name, the first host's counts
+        failed = [site for site in nodes[1:] if monitor.states[site] in FAILED]
+        for site in finished or failed:  # of files with one name, the first host's counts
             if files := set(site.call("outputs")) - fetched:
                 site.copy("code", folder / "files", files=sorted(files))
                 fetched |= files
@@ -117,7 +118,7 @@ def _follow(folder: Path, nodes: list[Node]) -> None:
         Path(staging, "model").rename(folder / "model")
     nodes[0].record.model_copy(update={"is_fetched": True}).write(folder)
     write_page(folder)
-    if not finished:  # the program may have failed on all hosts after its training
-        monitor.raise_failure(nodes)
     also = f", and the program's own files in {folder / 'files'}" if fetched else ""
     print_note(f"the trained model is in {folder / 'model'}{also}" + (f"; {note}" if note else ""))
+    if not finished:  # the program may have failed on all hosts after its training
+        monitor.raise_failure(nodes)

@@ -7,6 +7,7 @@ import re
 _HEADER = "Traceback (most recent call last):"
 _RANK = re.compile(r"(\[rank\d+\]: ?|)(.*)", re.DOTALL)
 _TRACEBACK = re.compile(rf"{re.escape(_HEADER)}\n(?: .*\n)+(\w.*)")
+_FOLDER = re.compile(r'(?<=  File ")[^"]*/')
 _OF_LAUNCHER = re.compile(r"ChildFailedError|CalledProcessError")
 _OF_CODE = re.compile(r"(Name|UnboundLocal|Attribute|Type|Key|Index|Import|ModuleNotFound)Error")
 _TRANSIENT = re.compile(
@@ -53,6 +54,7 @@ class TracebackFilter:
         if text.startswith((_HEADER, " ")) and len(held) < _LINES_MAX:
             return []
         whole = "\n".join(part.removeprefix(prefix) for part in self._held.pop(prefix))
+        whole = _FOLDER.sub("", whole)  # which differs from host to host
         if whole in self._shown:
             return [f"{prefix}(the same traceback as above)"]
         self._shown.add(whole)

@@ -88,7 +88,8 @@ class Agent:
         write_atomically(self.folder / f"{self.folder.name}.json", site_file, is_private=True)
         copied = json.loads(listing.read_bytes()) if listing.exists() else []
         for name in {"../exit", *copied}.difference(files):
-            (code / name).unlink(missing_ok=True)
+            with suppress(FileNotFoundError, IsADirectoryError):  # a folder may have outputs by now
+                (code / name).unlink()
         write_atomically(listing, json.dumps(files))
         return [os.path.relpath(c, code) for c in copies if self.folder.parent not in c.parents]
 

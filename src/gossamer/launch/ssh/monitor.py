@@ -5,11 +5,13 @@ import signal
 import threading
 import time
 from contextlib import suppress
+from itertools import chain
 
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.reaper import REFUSED
 from gossamer.launch.ssh.agent import STOPPED
 from gossamer.launch.ssh.node import Node
+from gossamer.launch.tracebacks import TracebackFilter
 from gossamer.notices import notify
 
 POLL_S, RECONNECT_S = 0.25, 3.0
@@ -24,6 +26,8 @@ class Monitor:
         self._first, *self._sites = nodes
         self.states: dict[Node, int | str] = dict.fromkeys(nodes, "running")  # or "unreachable"
         self._errors: dict[Node, str] = {}  # each node's last line
+        shown: set[str] = set()
+        self._filters = {node: TracebackFilter(shown) for node in nodes}
         self._is_interrupted = self._is_stopping = self._is_done = False
         self._signal: tuple[int, bool] | None = None  # the arguments of `Agent.signal`, for all
 
@@ -118,7 +122,7 @@ class Monitor:
 
     def _show_output(self, node: Node) -> None:
         lines, node.offset = node.call("read", node.offset)
-        for line in lines:
+        for line in chain.from_iterable(map(self._filters[node].lines_for, lines)):
             self._errors[node] = f"{node.label}: {line.removeprefix('error: ')}"
             with suppress(BrokenPipeError):  # the end of `| tee log` must not end the restarts
                 print(f"{node.label} | {line}" if node in self._sites else line, flush=True)

@@ -17,7 +17,7 @@ _MARKERS = ("pyvenv.cfg", "conda-meta", "prepared-run.txt", "certs/ca-key.pem")
 
 
 def files_to_copy(root: Path, words: list[str]) -> list[str]:
-    """Return the files' relative paths; warn if they are large, or lack one that `words` name."""
+    """Return files and empty folders; warn if they are large, or lack one that `words` name."""
     sizes, ignored = {}, {root / "runs"}
     for parent, folders, files in os.walk(root):
         if parent == str(root) or ".git" in (*folders, *files):  # a submodule has its own rules
@@ -27,7 +27,9 @@ def files_to_copy(root: Path, words: list[str]) -> list[str]:
         for path in set(paths) - ignored:
             if path.is_symlink() and not Path(os.path.realpath(path)).is_relative_to(root):
                 notify("link_copied", f"{path} is a link, so each host needs {path.readlink()}")
-            if path.is_symlink() or path.is_file():
+            if not (path.is_symlink() or os.access(path, os.R_OK)):
+                notify("file_not_copied", f"{path} is not copied, as you may not read it")
+            elif path.is_symlink() or path.is_file() or (path.is_dir() and not any(path.iterdir())):
                 sizes[str(path.relative_to(root))] = path.lstat().st_size
             elif not (is_launched_folder(path) or any((path / m).exists() for m in _MARKERS)):
                 folders.append(path.name)
