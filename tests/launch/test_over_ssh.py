@@ -233,6 +233,7 @@ def test_a_run_outlives_its_launcher_and_its_model_comes_back(hosts: SshHosts) -
 
     status = json.loads(hosts.gossamer("status", out.name, "--json").output())
     assert [row["name"] for row in status["workers"] if row["alive"]] == ["gpu1", "root@gpu2"]
+    assert status["name"] == "a-run"
     go.touch()
     output = hosts.gossamer("launch", "--resume", out.name).output()
     assert "gossamer-runs" not in output  # the hosts' own advice would mislead here

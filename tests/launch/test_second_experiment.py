@@ -16,6 +16,7 @@ from safetensors.torch import load_file
 from gossamer.launch import places, site_session, supervisor
 from gossamer.launch.later_runs import run_folder, stamp_after, stamp_in
 from gossamer.launch.site_file import read_site_file
+from gossamer.recipe.loading import shipped_recipes
 from gossamer.report.followed import read_runs
 from gossamer.report.page import Page
 from harnesses.command_line import folder, gossamer
@@ -73,6 +74,29 @@ def test_the_sites_keep_their_files_for_another_method(gossamer: Any, folder: Pa
     assert "--new-run" in gossamer(*other).error_line
     steps = gossamer(*other, "--new-run").out
     assert "coordinator.json --new-run" in steps and "site-" not in steps
+    assert read_site_file(Path(COORDINATOR)).syncers == (0,)
+
+
+@pytest.mark.processes
+def test_an_edited_recipe_needs_a_new_run(
+    gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task, recipe = shipped_recipes()["cluster"].read_text().partition("[method]")[0], Path("a.toml")
+    recipe.write_text(f'{task}[method]\nname = "local_sgd"\ninner_steps = 2')
+    sizes = "--workers=1", "--rounds=1"
+    gossamer("prepare", recipe, "--out=run", *sizes, "--coordinator", machines.address)
+    machines.start(COORDINATOR, "--new-run")
+    machines.start(SITE, recipe.name)
+    machines.end(SITE, 0)
+    machines.end(COORDINATOR, 0)
+    monkeypatch.setattr(site_session, "ASK_S", 0.05)
+    monkeypatch.setattr(supervisor, "KILLED_S", 0.05)
+    assert gossamer("start", SITE, recipe).code == 0
+    recipe.write_text(f'{task}[method]\nname = "decoupled_diloco"')
+    refused = gossamer("start", SITE, recipe)
+    assert refused.code == 2 and "changed: a.toml" in refused.err
+    assert "gossamer prepare" in gossamer("start", COORDINATOR, "--new-run").error_line
+    assert "site-" not in gossamer("prepare", "--out=run", "--new-run").out
     assert read_site_file(Path(COORDINATOR)).syncers == (0,)
 
 

@@ -98,7 +98,7 @@ def _latest_stamp(file: SiteFile, folder: Path, bucket: str | None) -> str:
 
 def check_unchanged(site: SitePrograms) -> None:
     """Raise `ConfigError` if a site's program is not the one with which its run has finished."""
-    if not site.options.words or site.file.worker is None:
+    if not site.options.work or site.file.worker is None:
         return
     stored = _newest_state(site.file, site.folder, site.bucket)
     earlier = Programs(stored[0] if stored else {}).by_site
@@ -106,7 +106,7 @@ def check_unchanged(site: SitePrograms) -> None:
         earlier[site.file.worker] = recorded
     if earlier:
         known = earlier.get(site.file.worker, earlier[min(earlier)])
-        program = with_files_of(of_command(site.options.words, Path.cwd()), known)
+        program = with_files_of(of_command(site.options.work, Path.cwd()), known)
         if changes := changes_since(earlier, site.file.worker, program):
             raise ConfigError(changed_message(changes))
 

@@ -144,6 +144,16 @@ def prepare_run(
     return Preparation(settings, written, former is None, needs_stop)
 
 
+def check_syncers(file: SiteFile, path: Path, changes: Sequence[str]) -> None:
+    """Raise `ConfigError` if an edited recipe needs other syncers than a coordinator's file has."""
+    recipe = load_recipe(path, [*changes, "run.world=cluster"])
+    if _syncers_by_site(recipe, recipe.train.workers)[None] != list(file.syncers):
+        raise ConfigError(
+            f"{path}: {recipe.method.name} needs other syncers than were prepared; repeat "
+            f"`gossamer prepare` with --new-run, and copy the files that it lists"
+        )
+
+
 def _former_file(folder: Path) -> SiteFile | None:
     """Return the coordinator's file of an earlier preparation. Raises `ConfigError`."""
     path = folder / COORDINATOR_FILE

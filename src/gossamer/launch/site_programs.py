@@ -18,6 +18,7 @@ from gossamer.cluster.net.addresses import (
 )
 from gossamer.cluster.net.link_options import LinkOptions
 from gossamer.cluster.net.proxy import checked_proxy
+from gossamer.cluster.outcome import is_launched
 from gossamer.errors import ConfigError
 from gossamer.launch.later_runs import run_folder, run_name, stamp_in
 from gossamer.launch.programs import SiteProgram
@@ -61,6 +62,11 @@ class SiteOptions(LinkOptions):
     verbose: bool = False
     new_run: bool = False
 
+    @property
+    def work(self) -> Sequence[str]:
+        """The program's command, or the recipe with its changes."""
+        return (str(self.recipe), *self.changes) if self.recipe else self.words
+
 
 class SitePrograms:
     """The programs of a site or of the coordinator. Raises `ConfigError` for unfitting options.
@@ -95,7 +101,8 @@ class SitePrograms:
             check_dialable(self.coordinator, "--listen")
         out = _local_folder(options.out or str(file.default_folder))
         self.stamp = max(stamp, stamp_in(out, file.run))
-        self.name = run_name(file.run, self.stamp)
+        # Over SSH the run has the name of the launcher's folder, which lacks the keys' digits.
+        self.name = file.run.rpartition("-")[0] if is_launched() else run_name(file.run, self.stamp)
         self.folder = run_folder(out, file.run, self.stamp)
         self._out = options.out if "://" in (options.out or "") else str(self.folder.absolute())
         self.root_bucket = self._out if "://" in str(self._out) else file.bucket

@@ -39,7 +39,7 @@ from gossamer.cluster.outcome import (
     report_outcome,
     resuming_command,
 )
-from gossamer.cluster.program_fingerprint import JOB_IDS, record_outputs
+from gossamer.cluster.program_fingerprint import JOB_IDS, of_command, record_outputs, record_program
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import SPOILT, ConfigError, Interrupted, RunFailed
 from gossamer.launch.finished_run import (
@@ -70,7 +70,7 @@ from gossamer.launch.supervisor import (
     describe_exit,
 )
 from gossamer.membership.drain import DRAINED_AWAY
-from gossamer.membership.protocol import Status
+from gossamer.membership.protocol import ProgramFingerprint, Status
 from gossamer.notices import details_to, notify
 from gossamer.printing import printable
 from gossamer.utils.checkpoint_folders import FolderLock, complete, is_locked
@@ -133,6 +133,10 @@ def _run_to_coordinate(path: Path, site: SitePrograms) -> SitePrograms:
             raise
     if not options.new_run or is_locked(site.own_folder):  # `_claimed` refuses the latter
         return site
+    if file.settings and (recipe := options.recipe or file.settings.recipe):
+        from gossamer.launch.preparation import check_syncers  # only here, as it imports PyTorch
+
+        check_syncers(file, Path(recipe), [*file.settings.changes, *options.changes])
     with suppress(OSError):
         job = (site.folder / _JOB).read_bytes()
     if job != _this_job() or os.isatty(0):
@@ -215,6 +219,7 @@ class SiteSession:
         self._has_begun = asyncio.Event()  # the main process was started
         self._loads = asyncio.Event()  # the worker has died or was started, and has yet to join
         self._before: Status | None = None  # the status at that start
+        self._recipe: ProgramFingerprint | None = None  # a program records its own as it joins
         self._meets_other_run = asyncio.Event()
         self._is_by_user = False  # the interruption: Ctrl-C, and not a scheduler's SIGTERM
         self._is_interrupted = self._is_ending = self._syncer_has_ended = False
@@ -378,6 +383,8 @@ class SiteSession:
         self._supervisor.restarts = site.file.restarts if given is None else given
         with suppress(OSError):  # a full disk, on which the mark of an earlier start stays
             write_atomically(self._site.folder / RUN_NAME, f"{self._site.file.run}\n")
+        if number == MAIN and site.options.recipe:
+            self._recipe = of_command(site.options.work, Path.cwd())
         child = await Child.start(self._program(number), partial(emit, number))
         self._has_begun.set()
         return child
@@ -443,6 +450,8 @@ class SiteSession:
             self._syncer_has_ended |= number != MAIN
         if number == MAIN and outcome is not None and outcome.ending != "refused":
             self._outcome = outcome
+            if self._recipe and outcome.ending == "finished":
+                record_program(self._recipe, self._program(MAIN).outcome)
         failure: Exception | None = None
         match outcome:
             case Outcome("refused", message):
