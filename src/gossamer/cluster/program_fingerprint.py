@@ -29,13 +29,16 @@ JOB_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
 _AT_COORDINATOR = "`gossamer start coordinator.json --new-run`"
 NEW_RUN = "`gossamer launch` without --resume" if is_launched() else _AT_COORDINATOR
 _BYTES_MAX = 2**20
+# Variables whose values a scheduler changes when it starts the same program again.
 _OF_JOB = (*JOB_IDS, "SLURM_ARRAY_JOB_ID", "HOSTNAME", "SLURMD_NODENAME", "MASTER_ADDR", "TMPDIR")
 _SECRET = r"[\w.-]*(?:token|secret|password|(?:api|access)[-_]?key)"
+# Options that may differ between two starts of the same program.
 _VARIED = re.compile(
     rf"-*({_SECRET}|((local|node|machine)[-_])rank|(master|rdzv|main.process)[-_]\w+|host|port"
     r"|dist.url|init.method|(run|job).(name|id)|log(ging)?.dir|cuda_visible_devices)=",
     re.IGNORECASE,
 )
+# Words in an option or a file name which suggest that the program writes the file, or reads it.
 _OUTPUT = re.compile(r"(?<![a-z])(out|output|log|save|result|metric|report)s?(file)?(?![a-z])")
 _INPUT = re.compile(r"^(@|-c=)|conf|cfg|args|param|setting|deepspeed|data|input|train.file")
 _STARTER = re.compile(r"python|torchrun|srun|mpirun|accelerate|deepspeed")

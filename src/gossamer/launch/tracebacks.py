@@ -8,8 +8,11 @@ _HEADER = "Traceback (most recent call last):"
 _RANK = re.compile(r"(\[rank\d+\]: ?|)(.*)", re.DOTALL)
 _TRACEBACK = re.compile(rf"{re.escape(_HEADER)}\n(?: .*\n)+(\w.*)")
 _FOLDER = re.compile(r'(?<=  File ")[^"]*/')
+# With these errors, torchrun and other wrappers only pass on the failure of a rank.
 _OF_LAUNCHER = re.compile(r"ChildFailedError|CalledProcessError")
+# These are mistakes in the code, even if their text has a word such as "socket".
 _OF_CODE = re.compile(r"(Name|UnboundLocal|Attribute|Type|Key|Index|Import|ModuleNotFound)Error")
+# Signs of a fault in the network, the hardware or the memory, which a restart may cure.
 _TRANSIENT = re.compile(
     r"^(gossamer\.|OSError)|connect|time.?out|timed out|broken.?pipe|EOFError|http\w*error|URLError"
     r"|socket|ssl\w*error|boto|unavailable|temporar|try again|out.?of.?memory|MemoryError|allocate"

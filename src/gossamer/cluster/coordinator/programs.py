@@ -52,7 +52,9 @@ class Programs:
         if not is_finished:
             self.by_site.pop(site.worker, None)
             self.by_site = dict([*self.by_site.items(), (site.worker, site.program)][-_SITES_KEPT:])
-        return bool(changes and site.worker in earlier) * (
+        if not changes or site.worker not in earlier:
+            return ""
+        return (
             f"worker {site.worker} has a changed program ({changes}), and continues from the run's "
             f"model; to train from the beginning, start a new run with {NEW_RUN}"
         )
@@ -69,8 +71,9 @@ class Programs:
         low, high = sorted((first, site.worker))
         one, other = known[low], known[high]
         assert one and other
-        names = ", ".join(differing_files(one, other)[:8])
-        return names and (
+        if not (names := ", ".join(differing_files(one, other)[:8])):
+            return ""
+        return (
             f"the program of {with_machine(f'worker {high}', other.machine)} differs from that of "
             f"{with_machine(f'worker {low}', one.machine)} in {names}. Unless that is intended, "
             f"copy the current files to all sites, and start them again"
