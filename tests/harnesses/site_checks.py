@@ -167,7 +167,7 @@ def a_state_that_is_divided_otherwise_is_refused_or_named(address: str) -> None:
             Channel().entered(),
             noticed(
                 "optimizer_state_not_kept",
-                match="SGD has another state on each process of this site",
+                match="SGD has a different state on each process of this site",
             ),
         ):
             assert UserOptimizer(optimizer, site=site).state_tensors() == {}

@@ -350,8 +350,9 @@ def _coordinated(
             method = stored_method(stored_configuration(store))
         if workers is not None:
             method, changes = method_to_store(method, changes)
-            notify("default_method", f"method: {method}", severity="detail")
-        return user_loops_of(method, workers, rounds, changes)
+        checked = user_loops_of(method, workers, rounds, changes)
+        notify("default_method", f"method: {method}", severity="detail")
+        return checked
     if method is not None or workers is not None or rounds is not None:
         raise ConfigError("--method, --workers and --rounds are for runs without a RECIPE")
     loaded = load_cluster_recipe(

@@ -400,7 +400,7 @@ def test_a_schedule_goes_on_at_another_worker(kind: str) -> None:
     rates(0, 7)
     schedules[1].load(json.loads(json.dumps(schedules[0].state())))
     assert rates(0, 12) == rates(1, 12)
-    with pytest.raises(ConfigError, match="is of 1 schedulers and 1 groups"):
+    with pytest.raises(ConfigError, match="has 1 schedulers and 1 parameter groups"):
         UserSchedule([], UserOptimizer(optimizers[1])).load(schedules[0].state())
 
 

@@ -206,7 +206,7 @@ def test_a_schedule_passes_between_sites_that_group_one_rate_differently():
     of_joiner.load(of_donor.state())
     joiner.step()
     assert joiner.get_last_lr() == [1.0, 1.0]
-    with pytest.raises(ConfigError, match="2 groups"):
+    with pytest.raises(ConfigError, match="2 parameter groups"):
         of_donor.load(schedule(0.5, 0.1)[1].state())
 
 
