@@ -2,12 +2,9 @@
 
     python benchmarks/default_method.py
 
-The texts are those of outer_sweep.py. All methods get int8, `outer = "auto"`, and the inner
+The texts are those of outer_sweep.py. The rivals get int8 and `outer = "auto"`, and all the inner
 learning rate that is best for one site. A run ends when it reaches the target, or has taken as long
 as one site. Runs that the file of results holds are not repeated.
-
-Syncers split no tensor, and one of the MLP's five has over half of its values. The large model that
-it stands for has many, so for more than five syncers its matrices are stored as blocks of rows.
 """
 
 from __future__ import annotations
@@ -37,7 +34,7 @@ PARAMETERS = 10**8  # for the times of transfers
 LINKS = {"fast": 1, "slow": 30}  # steps in which a link carries the model in fp32
 RATES = (0.002, 0.004, 0.008, 0.016, 0.032)
 TUNING_SEED = 9
-TENSORS = 5
+MANY_SITES = 8  # from which spread syncers are tried
 PRESET = "recommended"
 # A user's choices of method and H: short rounds on fast links, overlap or long ones on slow links.
 CHOICES = {
@@ -56,25 +53,12 @@ CHOICES = {
 }
 
 
-class RowBlocks(nn.Module):
-    """A linear layer whose weight is stored as many tensors."""
-
-    def __init__(self, layer: nn.Linear) -> None:
-        super().__init__()
-        self.blocks = nn.ParameterList(rows.clone() for rows in layer.weight.detach().split(11))
-        self.bias = layer.bias
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        return nn.functional.linear(inputs, torch.cat(list(self.blocks)), self.bias)
-
-
 @dataclass(frozen=True)
 class Text:
     """An MLP that predicts the next character, trained from scratch or fine-tuned."""
 
     kind: str
     seed: int
-    has_blocks: bool = False
 
     def build(self) -> nn.Module:
         characters = outer_sweep.VOCABULARY
@@ -82,8 +66,6 @@ class Text:
         model = nn.Sequential(nn.Embedding(characters, 16), nn.Flatten(), *layers)
         if self.kind == "fine-tuning":
             model.load_state_dict(pretrained())
-        if self.has_blocks:
-            model[2], model[4] = RowBlocks(model[2]), RowBlocks(model[4])
         return model
 
     def loss(self, model: nn.Module, batch: Tensor) -> Tensor:
@@ -168,7 +150,7 @@ def speed_up(task: str, sites: int, links: str, method: str, seed: int) -> float
     with suppress(Interrupted):
         gm.simulate(
             method=built,
-            task=Text(task, seed, has_blocks=built.num_syncers > TENSORS),
+            task=Text(task, seed),
             seed=seed,
             training=training(sites, built.inner_steps, rate),
             network=gm.Network(bandwidth=f"{bandwidth}bit/s", latency="20ms", workers=own_links),
@@ -212,7 +194,7 @@ def main() -> None:
         cell = {"task": task, "sites": sites, "links": links}
         chosen = [f"{name}:inner_steps={h}" for name, hs in CHOICES[links].items() for h in hs]
         presets = {"": PRESET}
-        if links == "slow" and sites > TENSORS:
+        if links == "slow" and sites >= MANY_SITES:
             presets[", spread syncers"] = f"{PRESET}:syncers={sites},syncers_at=sites"
         others = options.methods or chosen
         found = {
