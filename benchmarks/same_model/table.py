@@ -42,11 +42,21 @@ class Cells:
     def value(self, run: Run, key: str = "loss") -> float | None:
         return (self.results.score(run) or {}).get(key)
 
+    def paired(self, figure: Figure, *runs: Run) -> Cells:
+        """Return the cells of one row, with only the seeds for which all its runs have a figure.
+
+        Runs that take minutes have one seed.
+        """
+        is_slow = any(
+            run.task not in MAIN or run.case == "real" or run.epochs == LONG.epochs for run in runs
+        )
+        wanted = self.seeds[:1] if is_slow else self.seeds
+        seeds = [s for s in wanted if None not in [figure(replace(run, seed=s)) for run in runs]]
+        return replace(self, seeds=seeds or wanted)
+
     def text(self, figure: Figure, run: Run, digits: int = 0) -> str:
-        """Return a figure of a run, for all seeds; those that take minutes have one seed."""
-        is_slow = run.task not in MAIN or run.case == "real" or run.epochs == LONG.epochs
-        seeds = self.seeds[:1] if is_slow else self.seeds
-        values = [figure(replace(run, seed=seed)) for seed in seeds]
+        """Return a figure of a run, for all seeds."""
+        values = [figure(replace(run, seed=seed)) for seed in self.seeds]
         if not (found := [value for value in values if value is not None]):
             return ""
         spread = f"±{(max(found) - min(found)) / 2:.{digits}f} ({len(found)})"
@@ -97,8 +107,9 @@ def print_shares(cells: Cells, names: Sequence[str]) -> None:
         ddp = replace(run, method=DDP, case="job")
         best = replace(ddp, rate=cells.results.best_rate(run.task, run.sites))
         interval = cells.value(run, "interval")
-        shares = (cells.text(cells.share, each) for each in (run, ddp, best))
-        ratios = (cells.text(cells.ratio(key), run, 2) for key in ("moved", "forgot"))
+        row = cells.paired(cells.share, run, ddp, best)
+        shares = (row.text(cells.share, each) for each in (run, ddp, best))
+        ratios = (row.text(cells.ratio(key), run, 2) for key in ("moved", "forgot"))
         _row(*label, f"{interval:.0f}" if interval else "", *shares, *ratios)
 
 
@@ -119,14 +130,17 @@ def _hard_runs(results: Results, names: Sequence[str]) -> Iterator[tuple[list[ob
 def print_former(cells: Cells, names: Sequence[str]) -> None:
     _head("task", "link or case", "sites", "held-out loss", f"with {FORMER}")
     for label, run in (*_main_runs(cells.results, names), *_hard_runs(cells.results, names)):
-        _row(*label, *(cells.text(cells.value, r, 3) for r in (run, replace(run, method=FORMER))))
+        runs = run, replace(run, method=FORMER)
+        row = cells.paired(cells.value, *runs)
+        _row(*label, *(row.text(cells.value, each, 3) for each in runs))
 
 
 def print_real(cells: Cells, names: Sequence[str]) -> None:
     _head("task", "sites", "real processes", "simulated", "simulated as the large job")
     for run in (cells.results.tuned(run) for run in REAL if run.task in names):
         runs = replace(run, case="real"), replace(run, case="true size"), run
-        _row(run.task, run.sites, *(cells.text(cells.share, each) for each in runs))
+        row = cells.paired(cells.share, *runs)
+        _row(run.task, run.sites, *(row.text(cells.share, each) for each in runs))
 
 
 def main() -> None:
