@@ -203,15 +203,6 @@ def test_a_killed_site_is_told_from_a_stopped_one(tmp_path: Path, code: str, sta
     assert agent.state() == state
 
 
-def test_a_resumed_site_forgets_the_former_end_but_not_its_program(tmp_path: Path) -> None:
-    agent = Agent()
-    agent.root, agent.folder = tmp_path, tmp_path / "work/run/site-0"
-    own = agent.folder / "run/site-0"
-    put(own, {"worker-000.outcome": "finished", "worker-000.outcome.program": "{}"})
-    agent.prepare("{}", [])
-    assert [path.name for path in own.iterdir()] == ["worker-000.outcome.program"]
-
-
 @pytest.mark.processes
 def test_each_unfit_host_is_named_before_anything_is_made(hosts: SshHosts) -> None:
     put(hosts.root / "gpu1", {"old/gossamer.py": "__version__ = '0.6.0'"})

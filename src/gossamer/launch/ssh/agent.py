@@ -27,7 +27,6 @@ _KEEPER = 'exec </dev/null 2>&1; trap exit TERM; cd "$0/$1" && shift && "$@"; ec
 _HOST = socket.gethostname()  # in file names, as hosts may share their home
 STOPPED = 130  # the exit code after a stop; higher ones mean that a signal has killed the process
 _TAIL_BYTES = 2000
-_OUTCOMES = "run/*/worker-*.outcome"
 
 
 def main() -> None:
@@ -91,8 +90,6 @@ class Agent:
         for name in {"../exit", *copied}.difference(files):
             with suppress(FileNotFoundError, IsADirectoryError):  # a folder may have outputs by now
                 (code / name).unlink()
-        for outcome in self.folder.glob(_OUTCOMES):  # or a slow coordinator would count as finished
-            outcome.unlink()
         write_atomically(listing, json.dumps(files))
         return [os.path.relpath(c, code) for c in copies if self.folder.parent not in c.parents]
 
@@ -147,7 +144,7 @@ class Agent:
 
     def signal(self, number: int, spares_ended: bool = False) -> None:
         """Signal `gossamer start`, unless `spares_ended` and its program has seen the run's end."""
-        has_ended = any(map(read_outcome, self.folder.glob(_OUTCOMES)))
+        has_ended = any(map(read_outcome, self.folder.glob("run/*/worker-*.outcome")))
         if self.state() == "running" and not (spares_ended and has_ended):
             with suppress(OSError):  # it has just ended
                 os.killpg(int((self.folder / f"{_HOST}.pid").read_text()), number)
