@@ -127,3 +127,13 @@ def test_a_finished_run_takes_only_its_own_programs() -> None:
         site(0), {1: None}
     )
     assert not programs.warning(site(0), {1: site(1, "--part 1")})
+
+
+def test_programs_without_a_length_are_compared_before_either_has_joined() -> None:
+    programs, warnings = Programs({}), []
+    for worker in 0, 1:
+        Path("train.py").write_text(f"version {worker}")
+        declared = site(worker).model_copy(update={"stage": Stage.PROGRAM})
+        programs.admit(declared, is_finished=False, wants_new_run=False)
+        warnings.append(programs.warning(declared, {}))
+    assert not warnings[0] and "in train.py" in warnings[1]

@@ -347,6 +347,7 @@ class Reached(Message):
 class Stage(IntEnum):
     """The stages of a declaration: the batch, then the accumulation, and last the length."""
 
+    PROGRAM = -2  # the only stage of a program without a length or a prepared loader
     DATASET = -1  # of a Trainer, which has yet to learn whether the others have the same
     BATCH = 0
     ACCUMULATION = 1
@@ -374,7 +375,7 @@ class Declaration(Message):
     length: Length | None = None
     yields_to_rounds: bool = False  # with --rounds it may differ from the others, as up to 0.4.0
     saved: Annotated[tuple[Reached, ...], Field(max_length=SERIES_REPORTED)] = ()
-    program: ProgramFingerprint | None = None  # at `Stage.START`
+    program: ProgramFingerprint | None = None  # at `Stage.START` or `Stage.PROGRAM`
     former_program: ProgramFingerprint | None = None  # for a coordinator that has lost its store
 
 

@@ -81,6 +81,8 @@ class Declarations:
         self, own: Declaration, membership: Membership, settings: CoordinatorSettings
     ) -> Agreement:
         """Return the agreement as far as the site has asked. Raises `EventRefused`."""
+        if own.stage == Stage.PROGRAM:
+            return Agreement()
         if membership.is_stopping:
             raise EventRefused(STOPPING, "the run was stopped", permanent=True)
         # The others may have joined, and even ended, before this site asks again.

@@ -11,7 +11,7 @@ from gossamer.cluster.program_fingerprint import (
     changes_since,
     differing_files,
 )
-from gossamer.membership.protocol import Declaration, ProgramFingerprint
+from gossamer.membership.protocol import Declaration, ProgramFingerprint, Stage
 from gossamer.membership.spec import EventRefused
 from gossamer.notices import notify
 from gossamer.printing import with_machine
@@ -27,6 +27,7 @@ class Programs:
             int(site): ProgramFingerprint.model_validate(program, strict=False)
             for site, program in stored.get("programs", {}).items()
         }
+        self._without_length: set[int] = set()  # sites that join without waiting for the others
 
     def dump(self) -> dict[str, Any]:
         """Return what the store keeps, as JSON."""
@@ -65,6 +66,9 @@ class Programs:
         Args:
             others: the sites that are about to join, and with None those that train.
         """
+        if site.stage == Stage.PROGRAM:
+            self._without_length.add(site.worker)
+        others = {**dict.fromkeys(self._without_length), **others}
         known = {w: other.program if other else self.by_site.get(w) for w, other in others.items()}
         first = min((w for w in known if known[w] and w != site.worker), default=site.worker)
         known[site.worker] = site.program

@@ -843,7 +843,7 @@ class Coordinator:
 
     async def _declare(self, request: Declaration, context: Any) -> Declared:
         self._certified(context, request.worker)
-        if self._restart.peers:
+        if self._restart.peers and request.stage != Stage.PROGRAM:  # else the join is refused
             raise EventRefused(STOPPING, RESTARTS, permanent=True)
         declarations = self._declarations
         agreement = declarations.answer(request, self.membership, self.settings)

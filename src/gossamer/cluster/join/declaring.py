@@ -70,7 +70,7 @@ def declare(declaration: Declaration, options: Options, site: Site) -> Declared:
         if declaration.stage == Stage.START and options.folder is not None:
             home = Home.of(options.folder).below("", run_id=(await client.status()).run_id)
             saved = _checkpoint_positions(home.folder, declaration.worker)
-        program = of_this_process() if declaration.stage == Stage.START else None
+        program = of_this_process() if declaration.stage in (Stage.START, Stage.PROGRAM) else None
         former = recorded_program(os.environ.get(OUTCOME_VARIABLE)) if saved else None
         known = {"saved": saved, "program": program, "former_program": former}
         try:

@@ -6,6 +6,7 @@ loader and training length, and waits until all sites agree.
 
 from __future__ import annotations
 
+import os
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -29,6 +30,7 @@ from gossamer.cluster.join.schedule.loop_rates import LoopRates, has_former_sche
 from gossamer.cluster.join.schedule.schedules import check_pace
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.process.position import ENDLESS, DataPlan, has_former_division
+from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.selection import read_label
 from gossamer.errors import ConfigError, Interrupted
@@ -205,6 +207,11 @@ class Registration(Run):
                 self._holder.close()
             self._reserved = self._holder = None
             raise
+
+    def _declare_program(self) -> None:
+        """Under `launch` or `start`, send only the program's fingerprint, and wait for no site."""
+        if self._site.broadcast(lambda: {"sends": PROGRAM_VARIABLE in os.environ})["sends"]:
+            self._declare(Declaration(worker=self.worker, stage=Stage.PROGRAM))
 
     def _declare_length(self) -> None:
         """Agree with the other sites on the training length, and adopt the resulting rounds."""

@@ -285,6 +285,19 @@ class SiteRun(Registration):
         if self._phase is _Phase.AWAITS_LOOP:
             raise ConfigError(declaring.NO_LENGTH)
 
+    def _declare_start(self) -> None:
+        """Declare the program; if it has a length or a loader, set up its data position too."""
+        if self._wanted is not None or self._loader is not None:
+            self._declare_length()
+            if self._loader is not None and self._options.folder is not None:
+                has_cursor = self._loader.cursor or self._began_before_0_6(reads_by_cursor)
+                self._state.add(self._loader.saved_objects() if has_cursor else {})
+            self._engine.position = Position(
+                self._data_plan(), self._site.broadcast, self._site.gather
+            )
+        else:
+            self._declare_program()
+
     def __enter__(self) -> Self:
         self._check_new()
         self._options.events.notices.enter()
@@ -295,14 +308,7 @@ class SiteRun(Registration):
             return self
         self._follow_state_on()
         self._settle_outside()
-        if self._wanted is not None or self._loader is not None:
-            self._declare_length()
-            if self._loader is not None and self._options.folder is not None:
-                has_cursor = self._loader.cursor or self._began_before_0_6(reads_by_cursor)
-                self._state.add(self._loader.saved_objects() if has_cursor else {})
-            self._engine.position = Position(
-                self._data_plan(), self._site.broadcast, self._site.gather
-            )
+        self._declare_start()
         self._engine.rates.is_of_trainer = self._concludes
         self._fit_schedules(self._engine.rates)
         data = self._declared_data
