@@ -74,7 +74,7 @@ class DataPlan:
 
     @property
     def has_loader(self) -> bool:
-        """Whether the program has given its loader to `run.prepare`."""
+        """True if the program has given its loader to `run.prepare`."""
         return self.shares_data or self.cursor is not None
 
     def by_shards(self, count: int) -> DataPlan:
