@@ -7,7 +7,7 @@ those. For the figures of 0.6.0, run this file with that release installed.
 
 Every task runs at one machine's best learning rate. The *gain* is the loss of one machine in the
 sites' steps, less its loss after all steps. A run's *share* is the percentage of the gain that it
-keeps. Figures are means over seeds, with half their range and their number if there are several.
+keeps. Figures are means over seeds, with half their range, and their number unless it is three.
 † marks the tasks that were not used to choose the default's rules.
 """
 
@@ -59,7 +59,9 @@ class Cells:
         values = [figure(replace(run, seed=seed)) for seed in self.seeds]
         if not (found := [value for value in values if value is not None]):
             return ""
-        spread = f"±{(max(found) - min(found)) / 2:.{digits}f} ({len(found)})"
+        spread = f"±{(max(found) - min(found)) / 2:.{digits}f}"
+        if len(found) != len(SEEDS):
+            spread += f" ({len(found)})"
         return f"{mean(found):z.{digits}f}" + spread * (len(found) > 1)
 
     def alone(self, run: Run, epochs: float = 1) -> Run:
