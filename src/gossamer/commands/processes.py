@@ -315,8 +315,8 @@ def _report_end(status: Status, store: Path, *, begin_again: bool) -> None:
     if status.phase != "ended":
         if alive := [w.worker for w in status.workers if w.role == "worker" and w.phase in ALIVE]:
             print_note(
-                f"worker {', '.join(map(str, alive))} may train on without the coordinator; to "
-                f"change settings, end the workers first, as `gossamer stop` does"
+                f"worker {', '.join(map(str, alive))} may still be training, as only the "
+                "coordinator has stopped; end the workers too before you change settings"
             )
         but = " without --begin-again" if begin_again else ""
         advice = "" if is_launched() else f"; the same command{but} continues the run from {store}"

@@ -648,5 +648,5 @@ class SiteSession:
                     trouble = str(error)
                     notify(
                         "revocations_unreadable",
-                        f"the run continues, but sees no new revocation or setting: {error}",
+                        f"training continues without new settings or revoked certificates: {error}",
                     )

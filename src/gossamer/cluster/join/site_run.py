@@ -466,8 +466,8 @@ class SiteRun(Registration):
         self._leave(error)
         if is_early and self._has_asked_to_end:
             raise ConfigError(
-                "run.end_early: this loop has ended before the run, so it lacks the run's model; "
-                "after that call, train on until `run.step` returns False"
+                "the loop was left before the run had finished, so it lacks the final weights; "
+                "after `run.end_early`, keep training until `run.step` returns False"
             )
         if has_counted_steps:  # all workers would leave like this, and none would get the model
             raise ConfigError(

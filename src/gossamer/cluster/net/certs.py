@@ -137,7 +137,7 @@ def issue(
             f"--extend to add what is missing"
         )
     if extend and not {"ca.pem", "ca-key.pem"} <= set(present):
-        raise ConfigError(f"{folder} has no ca.pem and ca-key.pem to extend")
+        raise ConfigError(f"--extend needs the run's ca.pem and ca-key.pem, which {folder} lacks")
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:

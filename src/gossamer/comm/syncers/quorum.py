@@ -132,7 +132,7 @@ class Quorum:
         return True
 
     def leave(self, contributor: int, at_s: float) -> None:
-        """Note that a contributor is lost. A report that it has made still counts."""
+        """Stop waiting for a lost worker. An answer that it has sent counts towards the quorum."""
         if self._is_open(at_s):
             self._missing.pop(contributor, None)
             self._renew(at_s, None)

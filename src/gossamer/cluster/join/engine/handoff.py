@@ -136,7 +136,10 @@ class Handoff:
     # --------------------------------------------------------------------------- the user's thread
 
     def next(self, timeout_s: float | None) -> EngineRequest | EndOfPart | None:
-        """Wait for the next request or the worker's final outcome; return None at the timeout."""
+        """Wait for the network thread's next request to the training loop, such as to take steps.
+
+        Return an `EndOfPart` once this worker has left the run, and None at the timeout.
+        """
 
         def has_news() -> bool:
             return self.outcome is not None or (bool(self._asked) and not self._is_taken)

@@ -86,7 +86,8 @@ class Site(Protocol):
     ) -> None:
         """Overwrite a sharded or replicated tensor from each rank's flat shard `values`.
 
-        `tensor`, `part` and `shape` are as in `read`.
+        `part` is this rank's range of the flattened tensor, and `shape` the shape by whose rows
+        the tensor is sharded; by default that of `tensor`.
         """
 
     def read_all(self, tensors: Sequence[Tensor], shapes: Shapes) -> Tensor:
@@ -344,7 +345,7 @@ def named_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def placed(whole: Tensor, like: Tensor | None) -> Tensor:
-    """Return a replicated tensor with the sharding and memory layout of the parameter `like`.
+    """Give a tensor that all ranks hold whole the sharding and memory layout of `like`.
 
     Scalar counters, such as an optimizer's step, are returned unchanged.
     """

@@ -132,7 +132,7 @@ class ScaledSteps:
         return min(limits, default=math.inf)
 
     def _limits(self) -> list[tuple[str, float, float]]:
-        """Return the name, the peak and the safe learning rate of each group that has an `lr`."""
+        """Return each parameter group's name, its schedule's peak `lr`, and the cap on scaling."""
         return [
             (f"{type(optimizer).__name__} group {number}", rates.peak, self._safe_for(index, group))
             for index, optimizer in enumerate(self._optimizers)
