@@ -4,6 +4,7 @@
 
 PYTHON ?= python3
 TIER := standard
+WORKERS := auto
 BIN := .venv/bin
 STAMP := .venv/.made
 DEMO_STAMP := .venv/.made-for-demo
@@ -21,7 +22,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@echo 'make demo         four processes train on the shipped text; one is killed and returns'
-	@echo 'make test         the tests, with a sample of their cases; TIER=full: all cases'
+	@echo 'make test         the short tests, and each feature once between real processes'
+	@echo '                  TIER=extended: the other tests; TIER=full: all, with all cases; WORKERS=N'
 	@echo 'make quick        the first tests of each file, in about two minutes'
 	@echo 'make sites        site files, SSH, Slurm, Kubernetes and torchtitan (Debian, as root)'
 	@echo 'make lint         ruff and mypy'
@@ -36,11 +38,11 @@ demo: $(if $(wildcard $(STAMP)),$(STAMP),$(DEMO_STAMP))
 	$(BIN)/python examples/demo.py
 
 # Hundreds of processes import the package. Without compiled files each would compile it again.
-# Four workers keep two cores busy, as many tests wait. Each takes whole files, in the order that
-# conftest.py gives them: a file's tests share Ray's nodes, imports and reference runs.
+# tests/harnesses/worker_count.py decides what `auto` means. Each worker takes whole files, in the
+# order of conftest.py: a file's tests share Ray's nodes, imports and reference runs.
 test: $(STAMP)
 	$(BIN)/python -m compileall -q src
-	$(PYTEST) -n 4 --tier $(TIER)
+	$(PYTEST) -n $(WORKERS) --tier $(TIER)
 
 # These tests hardly wait, and each further worker would import all tests once more.
 quick: $(STAMP)
@@ -80,6 +82,9 @@ environment: $(STAMP)
 $(DEMO_STAMP): PACKAGES := -e '.[cluster]' plotext bokeh
 $(STAMP): PACKAGES := -e '.[dev,docs]'
 
+# A third of the installed code. Python compiles the few files that it needs of these on import.
+RARELY_IMPORTED := /(tests|moto|ray/(data|llm|rllib|serve|train|tune))/|/transformers/models/(?!auto/|__)
+
 # compileall uses all cores, and pip only one. Files for another Python fail to compile, harmlessly.
 $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
@@ -92,7 +97,7 @@ $(STAMP) $(DEMO_STAMP): pyproject.toml constraints.txt
 	  echo 'pip could not install what Gossamer needs: its last lines say why. It needs the network'; \
 	  echo '(or PIP_FIND_LINKS=FOLDER with the packages) and some gigabytes of disk.'; \
 	  exit 1; } >&2
-	$(BIN)/python -W ignore -m compileall -qq -j 0 .venv/lib || true
+	$(BIN)/python -W ignore -m compileall -qq -j 0 -x '$(RARELY_IMPORTED)' .venv/lib || true
 	@touch $@
 	@echo 'Made .venv. For the command gossamer in your shell: . .venv/bin/activate'
 

@@ -32,11 +32,18 @@ from harnesses import tiers
 from harnesses import warm_python as warm
 from harnesses.notices import Notices, noticed
 from harnesses.process_marks import ProcessMarks
+from harnesses.worker_count import worker_count
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the same bits on every machine; see benchmarks/gpu.py
 gc.disable()  # until the tests are collected: what is imported stays
 torch.set_num_threads(1)
-_LONG_AND_LATE = ("tests/scenarios/", "tests/sim/test_world_", "tests/training/test_devices.py")
+_LONG_AND_LATE = (
+    "tests/launch/test_on_ray.py",
+    "tests/launch/test_over_ssh.py",
+    "tests/scenarios/",
+    "tests/sim/test_world_",
+    "tests/training/test_devices.py",
+)
 BOUND_S = 200.0  # for a test that is a coroutine
 _ADMIN = ["/usr/sbin", "/sbin"]  # `ip` and `tc`, which shape links; a bare PATH lacks them
 os.environ["PATH"] = os.pathsep.join(
@@ -60,8 +67,14 @@ logging.getLogger("gossamer.notices").addHandler(StderrHandler())
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "see tests/harnesses/tiers.py; default: standard, or full if a test is named with ::"
+    text = "see tests/harnesses/tiers.py; default: standard; ci for a PATH; full for a FILE::TEST"
     parser.addoption("--tier", choices=tiers.TIERS, help=text)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int | None:
+    """Return the number of workers for `-n auto`, unless xdist's own variable gives it."""
+    return None if os.environ.get("PYTEST_XDIST_AUTO_NUM_WORKERS") else worker_count()
 
 
 def pytest_configure(config: pytest.Config) -> None:

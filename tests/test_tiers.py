@@ -1,12 +1,20 @@
-"""The tiers of the suite lose no test, and no value of a matrix."""
+"""The tiers of the suite lose no test, and no value of a matrix; the workers fit the machine."""
 
 from __future__ import annotations
 
 import itertools
+import os
+import re
+import subprocess
+import sys
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
+from harnesses import worker_count
 from harnesses.tiers import QUICK_PER_FILE, select
 
 
@@ -58,3 +66,65 @@ def test_the_quick_tier_has_the_first_cheap_tests_of_each_file() -> None:
     items += [item for name in names for item in cases(name)]
     items += [*cases("chosen", "quick"), *cases("other", path="b.py")]
     assert [item.name for item in select(items, "quick")] == [*names[:-1], "chosen", "other"]
+
+
+CONFTEST = """
+from harnesses import tiers
+def pytest_addoption(parser):
+    parser.addoption("--tier")
+def pytest_collection_modifyitems(config, items):
+    items[:] = tiers.select(items, tiers.tier_of(config))
+"""
+SHORT_FILE = """
+from pytest import mark
+def test_short(): ...
+@mark.extended
+def test_long(): ...
+"""
+LONG_FILE = """
+from pytest import mark, param
+pytestmark = mark.extended
+def test_rare(): ...
+@mark.standard
+def test_feature(): ...
+@mark.standard("a")
+@mark.parametrize("x", ["a", "b", param("aa", marks=mark.scheduled)])
+def test_case(x): ...
+"""
+
+
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("", "short feature case[a]"),
+        ("--tier extended", "long rare case[b]"),
+        ("--tier ci", "short long rare feature case[a] case[b]"),
+        ("test_2.py", "rare feature case[a] case[b]"),
+        ("test_2.py::test_case", "case[a] case[b] case[aa]"),
+    ],
+)
+def test_marks_and_the_command_line_choose_the_tests(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: str, expected: str
+) -> None:
+    for name, text in {"conftest": CONFTEST, "test_1": SHORT_FILE, "test_2": LONG_FILE}.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent))
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    monkeypatch.setenv("PYTEST_ADDOPTS", "--collect-only -q")
+    command = [sys.executable, "-m", "pytest", *words.split()]
+    listed = subprocess.check_output(command, cwd=tmp_path, text=True)
+    assert re.findall(r"::test_(.*)", listed) == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("cores", "free_gib", "expected"),
+    [(2, 20, 4), (8, 60, 10), (8, 7, 3), (8, 0, 1), (128, 500, 16), (8, None, 4)],
+)
+def test_the_workers_follow_cores_and_memory(
+    monkeypatch: pytest.MonkeyPatch, cores: int, free_gib: int | None, expected: int
+) -> None:
+    monkeypatch.setattr(worker_count, "usable_cores", lambda: cores)
+    monkeypatch.setattr(worker_count, "free_host_bytes", lambda: free_gib and free_gib * 2**30)
+    monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": 2**19, "SC_PAGE_SIZE": 2**14}.get)
+    assert worker_count.worker_count() == expected

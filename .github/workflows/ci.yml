@@ -43,6 +43,7 @@ jobs:
           --resolution ${{ matrix.dependencies == 'lowest' && 'lowest-direct' || 'highest' }}
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends prometheus openssh-server rsync iproute2
       - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder
+      - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder --tier extended
       - name: Launch over SSH, as root for the network namespaces
         run: sudo "$(command -v python)" -m pytest tests/launch/test_over_ssh.py
 
@@ -59,7 +60,7 @@ jobs:
       - run: uv pip install --editable '.[dev]'
       - run: gossamer doctor
       - run: gossamer launch cluster --workers 2 --rounds 3
-      - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder -m 'not processes'
+      - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder --tier ci -m 'not processes'
 
   check:
     name: Lint, types, documentation, package

@@ -1,9 +1,12 @@
-"""The tiers of the suite: which tests `--tier quick`, `standard` and `full` run.
+"""The tiers of the suite: which tests each value of `--tier` runs.
 
 - `full` runs everything.
-- `standard` thins the tests with the mark `matrix`: each value of each argument stays, but not each
+- `ci` thins the tests with the mark `matrix`: each value of each argument stays, but not each
   combination. Of a test with the mark `sampled` it runs one case of each main method, and a third
   of the other cases. It leaves out the cases with the mark `scheduled`.
+- `standard` and `extended` divide `ci` between them. A test is in `extended` if the test or its
+  file has the mark `extended`, unless the test has the mark `standard`. With arguments, as in
+  `standard("gasloc")`, only the cases whose ids contain one of the arguments are in `standard`.
 - `quick` runs one case of each file's first tests that start no processes, and one case of each
   test with the mark `quick`. It leaves out those with the mark `slow`.
 """
@@ -19,10 +22,11 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-TIERS = ("quick", "standard", "full")
+TIERS = ("quick", "standard", "extended", "ci", "full")
 QUICK_PER_FILE = 2
 QUICK_PER_CLUSTER_FILE = 1  # these tests start coordinators and workers in threads
-EXAMPLES = {"quick": 10, "standard": 30, "full": 100}  # of a property that names no number
+# The random examples of a property that names no number.
+EXAMPLES = {"quick": 10, "standard": 30, "extended": 30, "ci": 30, "full": 100}
 SAMPLE_EVERY = 3
 _MAIN_METHOD = re.compile(r"\b(diloco|factored_gossip|gasloc|decoupled_diloco|local_mixvr)\d*\b")
 
@@ -39,9 +43,12 @@ def scheduled(*cases: object) -> list[object]:
 
 
 def tier_of(config: pytest.Config) -> str:
-    """Return the tier to run. A test that is named on the command line runs with all cases."""
-    names_tests = any("::" in word for word in config.args)
-    return config.getoption("tier") or ("full" if names_tests else "standard")
+    """Return the tier to run. Without `--tier`, that depends on what the command line names."""
+    if tier := config.getoption("tier"):
+        return tier
+    if named := config.getoption("file_or_dir"):
+        return "full" if any("::" in word for word in named) else "ci"
+    return "standard"
 
 
 def select(items: list[pytest.Item], tier: str) -> list[pytest.Item]:
@@ -55,7 +62,7 @@ def select(items: list[pytest.Item], tier: str) -> list[pytest.Item]:
     if tier == "quick":
         kept = set(_quick(cases[0] for cases in tests.values()))
     else:
-        kept = set(_standard(tests.values()))
+        kept = {item for item in _thinned(tests.values()) if tier in ("ci", _part_of_ci(item))}
     return [item for item in items if item in kept]
 
 
@@ -75,7 +82,17 @@ def _quick(items: Iterable[pytest.Item]) -> Iterable[pytest.Item]:
             yield item
 
 
-def _standard(tests: Iterable[list[pytest.Item]]) -> Iterable[pytest.Item]:
+def _part_of_ci(item: pytest.Item) -> str:
+    """Return "standard" or "extended", by a case's marks."""
+    case = item.nodeid.partition("[")[2]
+    for mark in item.iter_markers():
+        if mark.name == "standard":
+            is_named = not mark.args or any(word in case for word in mark.args)
+            return "standard" if is_named else "extended"
+    return "extended" if _has(item, "extended") else "standard"
+
+
+def _thinned(tests: Iterable[list[pytest.Item]]) -> Iterable[pytest.Item]:
     turns: Counter[Path] = Counter()
     for cases in tests:
         first = cases[0]

@@ -40,7 +40,7 @@ def test_everything_that_trains_on_another_device(pytestconfig: pytest.Config) -
         sys.executable,
         TESTS / "toy_device.py",
         Path(__file__).with_name("on_toy_device.py"),
-        f"--tier={tier_of(pytestconfig)}",
+        "--tier=full" if tier_of(pytestconfig) == "full" else "--tier=ci",
     ]
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ, check=False)
     print(done.stdout)

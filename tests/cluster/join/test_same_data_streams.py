@@ -115,7 +115,7 @@ def draw(case):
     program.is_rebatched = is_web and rng.random() < 0.3
     sites, ranks = rng.choice([1, 2, 2, 3]), rng.choice([1, 1, 1, 2, 2, 3])
     program.processes = 2 * (sites * ranks <= 3 and rng.random() < 0.1 and subject != LMDB)
-    if is_first and case % 6:  # the standard tier has time for few large runs
+    if is_first and case % 6:  # CI has time for few large runs
         return replace(program, processes=0), 2, 1
     return program, sites, ranks
 
