@@ -1,4 +1,4 @@
-"""Commands that look after a run which goes on: `gossamer status`, `stop` and `drain`."""
+"""Commands that look after a run which goes on: `gossamer status`, `watch`, `stop` and `drain`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 import torch
@@ -213,3 +214,22 @@ def test_workers_name_the_rollback_that_has_stopped_them(tmp_path: Path) -> None
             is_asked = False
             while run.step(1.0):
                 is_asked = is_asked or cli.run(["rollback", address, "--to", "1"]) == 0
+
+
+@pytest.mark.standard
+def test_the_live_page_follows_a_run(cluster: Start, warm_python: Path) -> None:
+    run = cluster(**RUN | {"workers": 2})
+    run.start_all({worker: [("training", 2)] for worker in range(2)})
+    run.workers[1].wait("held")
+    command = [warm_python, "-m", "gossamer", "watch", run.address]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as watch:
+        try:
+            url = next(line.strip() for line in watch.stderr if line.startswith("http://127."))
+            with urlopen(url) as page:
+                assert b"worker 1 lost" not in page.read()
+            run.workers[1].kill()
+            run.coordinator.wait("lost", worker=1)
+            with urlopen(url) as page:
+                assert b"worker 1 lost" in page.read()
+        finally:
+            watch.kill()
