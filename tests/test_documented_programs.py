@@ -57,6 +57,7 @@ def blocks(page: str, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", text, flags=re.DOTALL)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("page", PROGRAMS)
 def test_a_written_program_runs(
@@ -98,6 +99,7 @@ def test_the_written_needs_are_the_plans(column: int, capsys: pytest.CaptureFixt
     assert not [figure for figure in figures if f" {figure}" not in needs], needs
 
 
+@pytest.mark.extended
 def test_the_trained_llama_is_loaded_as_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,6 +115,7 @@ def test_the_trained_llama_is_loaded_as_written(
     assert names["model"].config.vocab_size == len(names["tokenizer"])
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("undrawn_figures")
 def test_the_tutorial_can_be_followed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -131,6 +134,7 @@ def test_the_tutorial_can_be_followed(
             assert code == 0 or learned_nothing, (line, capsys.readouterr().err)
 
 
+@pytest.mark.standard
 def test_the_first_tutorials_program_learns_and_its_model_loads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -143,6 +147,7 @@ def test_the_first_tutorials_program_learns_and_its_model_loads(
     assert float(capsys.readouterr().out.split()[-1]) == pytest.approx(math.sin(1), abs=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_alone", [False, True])
 @pytest.mark.parametrize("page", ["README.md", "docs/how-to/own-loop.md"])
 def test_a_written_loop_trains_to_the_end(

@@ -19,6 +19,7 @@ SCRIPTS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("script", sorted(SCRIPTS))
 def test_each_script_finds_its_imports(script: str, tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ assert list(rates[12:]) == [min(2 * rate, 1e-2) for rate in alone[12:]]
 assert score["loss"] < runs.train_data_parallel(runs.Run("short", epochs=0.25))["loss"]
 """
 
-pytestmark = pytest.mark.usefixtures("warm_python")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("warm_python")]
 
 
 def output_of(*arguments: str) -> str:

@@ -48,6 +48,7 @@ def recipe(folder: Path) -> Path:
     return folder / "auto.toml"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", ["diloco", "streaming_diloco", "LocalM1M2", "gasloc", "decoupled_diloco"]
 )
@@ -64,6 +65,7 @@ def test_a_run_trains_with_the_values_that_it_prints_and_stores(
     assert not torch.equal(auto.parameters, default.parameters)
 
 
+@pytest.mark.extended
 def test_a_program_that_resumes_with_more_rounds_keeps_its_values(tmp_path: Path) -> None:
     simulate(AUTO, 4, checkpoint_dir=tmp_path)
     resumed = simulate(AUTO, 20, resume=tmp_path).parameters
@@ -72,6 +74,7 @@ def test_a_program_that_resumes_with_more_rounds_keeps_its_values(tmp_path: Path
     assert not torch.equal(resumed, simulate(AUTO, 20).parameters)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("outer", "values"), [("auto", AUTO.outer_for(2, 4)), ("fixed", (0.7, 0.9))]
 )
@@ -83,6 +86,7 @@ def test_a_recipe_that_resumes_keeps_its_values(
     assert outer_values_in(RunFolder(Path("run")).recipe().method.identity()) == values
 
 
+@pytest.mark.extended
 def test_each_run_of_a_comparison_has_its_own_values(
     gossamer: Callable[..., Outcome], recipe: Path
 ) -> None:
@@ -182,6 +186,7 @@ def test_gasloc_accepts_what_auto_chooses(topology: str, workers: int) -> None:
         gm.GASLoC(topology=topology, **values._asdict()).validate_for(None, workers)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("workers", "rounds", "lines"), [(2, 10, 1), (2, 70, 0)])
 def test_values_far_from_the_rule_get_one_line(
     workers: int, rounds: int, lines: int, capfd: pytest.CaptureFixture[str]

@@ -226,6 +226,7 @@ def test_the_simulator_is_given_the_whole_recipe(
     assert given["resume"] is None
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("undrawn_figures")
 def test_json_is_all_that_is_on_stdout(gossamer: Gossamer, folder: Path, simulation: Any) -> None:
     trained = gossamer("train", "recipe.toml", "--out", "o", "--json")
@@ -256,6 +257,7 @@ def test_compare_keeps_the_order_and_numbers_repeated_labels(
     assert RunFolder(run).recipe().method.inner_steps == 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "command", [["sample"], ["train", "--resume"], ["sensitivity"]], ids=lambda c: c[0]
 )
@@ -268,6 +270,7 @@ def test_a_comparison_given_for_a_run_names_its_runs(
     assert outcome.error_line.endswith("give one of the runs in it: c/GlobalM1, c/diloco")
 
 
+@pytest.mark.extended
 def test_plan_time_trains_nothing(gossamer: Gossamer, folder: Path, simulation: Any) -> None:
     outcome = gossamer("plan", "time", "recipe.toml", "--method", "diloco", "--out", "p")
     assert outcome.code == 0
@@ -575,6 +578,7 @@ def test_two_runs_never_write_to_one_folder(
     assert len(simulation.calls) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("arguments", [("methods",), ("--help",), ("methods", "--json")])
 @pytest.mark.usefixtures("warm_python")
 def test_a_reader_that_leaves_gets_the_code_of_a_broken_pipe(arguments: tuple[str, ...]) -> None:

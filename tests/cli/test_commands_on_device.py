@@ -75,6 +75,7 @@ def test_no_command_that_takes_a_recipe_is_left_out() -> None:
     assert not missing, "add them to COMMANDS in benchmarks/gpu.py"
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("python_with_device")
 @pytest.mark.processes
 def test_all_of_them_run_on_the_device(tmp_path: Path) -> None:
@@ -93,6 +94,7 @@ def test_all_of_them_run_on_the_device(tmp_path: Path) -> None:
     assert math.isfinite(json.loads(first)["eval_loss"])
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(
     ("line", "said"),

@@ -164,6 +164,7 @@ def test_a_url_without_a_run_is_named(gossamer: Command, more: tuple[str, ...]) 
     assert "file:///nowhere/run has no result" in line
 
 
+@pytest.mark.extended
 def test_a_simulation_gives_the_model_of_its_newest_round(gossamer: Command, run: Run) -> None:
     assert gossamer("train", run.recipe, "--out", "sim").code == 0
     trained = gm.load("sim")[0].folder.averaged_model()

@@ -49,6 +49,7 @@ def test_each_kind_of_recipe_can_be_read_as_it_is_written(
     assert "exists already" in again.error_line
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_model_of_ones_own_learns_in_the_run_that_is_proposed(
     here: Path, gossamer: Gossamer
@@ -149,6 +150,7 @@ def test_quantities_are_written_so_that_they_are_read_alike(value: float) -> Non
     assert parse_rate(write_rate(value)) == value
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_the_shell_completes_recipes(tmp_path: Path) -> None:
     asked = {"_GOSSAMER_COMPLETE": "complete_bash", "COMP_CWORD": "2"}

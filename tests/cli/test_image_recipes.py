@@ -23,6 +23,7 @@ def test_every_shipped_recipe_is_understood(name: str) -> None:
     assert load_recipe(Path(name)).train.rounds >= 1
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("undrawn_figures")
 @pytest.mark.slow
 def test_digits_are_trained_compared_and_reported(gossamer: Any, digits: Path) -> None:
@@ -54,6 +55,7 @@ def test_image_recipes_are_planned(gossamer: Any, digits: Path) -> None:
     assert row["bytes_sent"] > 2 * 4 * 11_000_000
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_sensitivity_of_a_run_uses_the_statistics_that_it_has_left(
     gossamer: Any, digits: Path, monkeypatch: pytest.MonkeyPatch

@@ -32,6 +32,7 @@ def _no_launch(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(name, lambda *_: pytest.fail("it was launched"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", CASES)
 def test_a_command_beyond_a_limit_is_refused(
     name: str, gossamer: Gossamer, folder: Path, simulation: Any

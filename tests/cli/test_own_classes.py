@@ -68,6 +68,7 @@ def test_a_recipe_with_classes_of_ones_own_is_read_back_from_anywhere(folder: Pa
     assert build_recipe(read_toml(folder / "again.toml"), base=Path("/")) == recipe
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
 def test_a_method_of_ones_own_trains_in_both_worlds_and_beside_others(
     folder: Path, capsys: pytest.CaptureFixture[str]

@@ -23,6 +23,7 @@ from harnesses.tiers import scheduled
 ASKED = ("plan", "--parameters", "7B", "--site", "8xH100", "--site", "8xA100", "--tokens", "140B")
 
 
+@pytest.mark.extended
 def test_the_recommendation_comes_first(gossamer: Any) -> None:
     outcome = gossamer(*ASKED, "--link", "1Gbit/s", "--price", "2", "--method", "diloco")
     assert outcome.code == 0, outcome.err
@@ -32,6 +33,7 @@ def test_the_recommendation_comes_first(gossamer: Any) -> None:
     assert "40% of their peak" in outcome.err
 
 
+@pytest.mark.extended
 def test_machines_get_the_planned_size(gossamer: Any) -> None:
     content = gossamer(*ASKED, "--link", "1Gbit/s", "--method", "diloco", "--json").json
     assert content["parameters"] == 7e9
@@ -39,6 +41,7 @@ def test_machines_get_the_planned_size(gossamer: Any) -> None:
     assert row["method"] == "diloco" and row["memory"] == pytest.approx(24 * 7e9, rel=1e-3)
 
 
+@pytest.mark.extended
 def test_the_pause_and_host_memory_are_shown(gossamer: Any) -> None:
     asked = (*ASKED, "--site", "4xH200", "--link", "1Gbit/s", "--method", "decoupled_diloco")
     (row,) = gossamer(*asked, "--json").json["rows"]
@@ -52,6 +55,7 @@ def test_the_pause_and_host_memory_are_shown(gossamer: Any) -> None:
     assert f"an outage of all sites loses up to {format_duration(lost_s)}" in out
 
 
+@pytest.mark.extended
 def test_a_file_asks_and_options_replace(gossamer: Any, tmp_path: Path) -> None:
     file = tmp_path / "plan.toml"
     file.write_text(
@@ -79,6 +83,7 @@ def test_a_recipe_is_planned_with_the_tensors_of_the_large_model(gossamer: Any) 
     assert (subset - mix1) / (full - mix1) == pytest.approx(0.43, abs=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("jobs", [1, *scheduled(2)])
 @pytest.mark.processes
 def test_a_stopped_plan_goes_on_with_the_large_model(
@@ -137,6 +142,7 @@ def test_a_plan_needs_no_inner_optimizer() -> None:
         dump_recipe(variant(load_recipe(Path("shakespeare")), "local_mixvr"))
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
 def test_two_sites_measure_their_link(tmp_path: Path) -> None:
     def start(*arguments: str) -> subprocess.Popen[str]:

@@ -37,6 +37,7 @@ def by_bisection(ratio: float, size: float, tokens: float) -> list[float]:
     return sorted(factors)
 
 
+@pytest.mark.extended
 def test_eight_sites_have_the_published_extra_tokens(gossamer: Any) -> None:
     plan = gossamer(
         *UNEQUAL,
@@ -76,6 +77,7 @@ def test_a_few_slow_gpus_do_not_pay_for_the_loss(gossamer: Any) -> None:
     assert row["time_s"] < plan["alone"][0]["time_s"] < row["equal_loss_times_s"][0]
 
 
+@pytest.mark.extended
 def test_equal_sites_pay_and_are_started_with_the_extra_tokens(gossamer: Any) -> None:
     out = gossamer(*ASKED, *["--site", "8xH100"] * 8, *AS_PUBLISHED, "--method", "diloco").out
     ratio = math.log(18.65) / math.log(17.53)
@@ -101,6 +103,7 @@ def test_the_published_losses_are_in_the_order_of_their_paper() -> None:
     assert len(losses) == 5 and losses == sorted(losses)
 
 
+@pytest.mark.extended
 def test_a_loss_may_be_out_of_reach(gossamer: Any) -> None:
     """Endless tokens take 13 % off the loss of 8B after 200B by one fit, and 7 % by the other."""
     low, high = token_factors(0.1, 8e9, 200e9)
@@ -112,6 +115,7 @@ def test_a_loss_may_be_out_of_reach(gossamer: Any) -> None:
     assert "more tokens may never make up for it" in out and "then one site alone" in out
 
 
+@pytest.mark.extended
 def test_five_rows_and_the_preset_come_first_and_unknown_losses_last(gossamer: Any) -> None:
     names = ("local_sgd", "slowmo", "diloco", "GlobalM1", "GlobalM1LocalM2-subset")
     asked = (*UNEQUAL, *AS_PUBLISHED, "--parameters=150M", *(f"--method={name}" for name in names))
@@ -127,6 +131,7 @@ def test_five_rows_and_the_preset_come_first_and_unknown_losses_last(gossamer: A
     assert max(map(len, f"{every}\n{traffic}".splitlines())) <= 80
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "given",
     [
@@ -152,6 +157,7 @@ def test_sparse_messages_are_planned_with_their_own_size(gossamer: Any) -> None:
     assert plan["recommended"] == "sparseloco" and "codec" not in plan["start"]["call"]
 
 
+@pytest.mark.extended
 def test_the_time_with_a_site_that_is_left_out_is_that_of_a_run_with_it(gossamer: Any) -> None:
     links = [f"--link={rate}" for rate in ("1Gbit/s", "1Gbit/s", "1Gbit/s", "1Mbit/s")]
     asked = (*ASKED[:5], *["--site", "8xH100"] * 4, *links, "--method", "diloco", *AS_PUBLISHED)

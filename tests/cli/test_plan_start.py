@@ -39,6 +39,7 @@ def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"gossamer.commands.{module}.cores_to_fork_on", lambda: 1)
 
 
+@pytest.mark.standard
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 def test_the_printed_lines_train_two_closed_sites(gossamer: Any, tmp_path: Path) -> None:

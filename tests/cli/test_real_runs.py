@@ -25,6 +25,7 @@ PROMISED = {
 }  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.usefixtures("undrawn_figures")
 def test_train_sample_report_and_sensitivity_fit_together(gossamer: Gossamer, folder: Path) -> None:
@@ -54,6 +55,7 @@ def test_train_sample_report_and_sensitivity_fit_together(gossamer: Gossamer, fo
     assert gossamer("report", "o").code == 0
 
 
+@pytest.mark.extended
 def test_a_stopped_run_resumes_to_the_same_bits(
     gossamer: Gossamer, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,6 +125,7 @@ def test_divergence_is_a_typed_failure_with_its_seed(gossamer: Gossamer, folder:
     assert "Traceback" not in outcome.err
 
 
+@pytest.mark.extended
 def test_plan_time_agrees_with_training(gossamer: Gossamer, folder: Path) -> None:
     """The same method on the same network takes the same time with numerics and without."""
     options = ["--method", "diloco", "--method", "GlobalM1LocalM2", "--json"]
@@ -142,6 +145,7 @@ def test_doctor_finds_nothing_wrong(gossamer: Gossamer, folder: Path) -> None:
     assert list(folder.iterdir()) == [folder / "recipe.toml"]
 
 
+@pytest.mark.extended
 def test_a_finished_run_goes_on_as_a_longer_one(gossamer: Gossamer, folder: Path) -> None:
     """The learning rate keeps its schedule, whose end is that of the shorter run."""
     assert gossamer("train", "recipe.toml", "--out", "o").code == 0
@@ -161,6 +165,7 @@ def test_a_finished_run_goes_on_as_a_longer_one(gossamer: Gossamer, folder: Path
     assert (shorter.code, "nothing is left to do" in shorter.error_line) == (2, True)
 
 
+@pytest.mark.standard
 @pytest.mark.processes
 def test_a_run_in_another_process_is_the_same_run(gossamer: Gossamer, folder: Path) -> None:
     asked = ["--seeds", "2", "--set", "run.threads=1", "--out", "c", "--json"]

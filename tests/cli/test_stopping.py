@@ -58,6 +58,7 @@ def test_under_nohup_a_closed_terminal_stops_nothing() -> None:
         signal.signal(signal.SIGHUP, before)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_ctrl_c_does_not_end_a_process_that_is_still_starting() -> None:
     """The one that starts it decides what becomes of its work."""
@@ -78,6 +79,7 @@ main(sys.argv[1:])
 """
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_run_whose_terminal_is_closed_is_saved(folder: Path) -> None:
     """Whatever it writes to the terminal from then on fails."""

@@ -77,6 +77,7 @@ def test_edges_of_other_programs(gossamer: Gossamer, tmp_path: Path, text: str) 
     assert told["topology"]["pairs"] == [[0, 1], [1, 2]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["png", "svg"])
 def test_pictures(gossamer: Gossamer, tmp_path: Path, kind: str) -> None:
     files = [tmp_path / f"{k}.{kind}" for k in range(2)]

@@ -155,6 +155,7 @@ def history_in(file: Path) -> list[dict[str, float]]:
     return [row for row in rows if row]
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_wandb_keeps_the_programs_run_and_late_evaluations(tmp_path: Path) -> None:
     environment = {key: value for key, value in os.environ.items() if "WANDB" not in key}

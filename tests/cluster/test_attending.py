@@ -47,6 +47,7 @@ assert cli.run(["status", "run"]) == 0 and "torch" not in sys.modules
 """
 
 
+@pytest.mark.standard
 def test_the_status_of_a_run_is_a_table_for_people_and_json_for_machines(
     cluster: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -101,6 +102,7 @@ def test_what_is_no_run_that_goes_on_is_named(
     assert "up to 600 s" not in caplog.text
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("method", "workers"), [("diloco", 2), *scheduled(("diloco", 4), ("LocalM1M2", 4))]
 )
@@ -126,6 +128,7 @@ def test_a_worker_that_is_drained_costs_the_others_nothing_and_can_come_back(
     assert run.workers[1].wait("joined")["round"] > last
 
 
+@pytest.mark.standard
 def test_a_run_that_is_stopped_goes_on_from_the_round_that_all_have_done(
     cluster: Start, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -147,6 +150,7 @@ def test_a_run_that_is_stopped_goes_on_from_the_round_that_all_have_done(
     assert len(digests) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_launched_run_is_stopped_from_elsewhere(
     folder: Path, capsys: pytest.CaptureFixture[str]
@@ -180,6 +184,7 @@ def test_a_launched_run_is_stopped_from_elsewhere(
     assert WorkerCheckpoints(folder / "run/worker-000").numbers()[-1] == last
 
 
+@pytest.mark.extended
 def test_syncers_end_when_the_workers_of_a_stopped_run_have_saved(cluster: Start) -> None:
     """Their rounds are their own: each worker ends at its next boundary, however far others are."""
     run = cluster(**{**RUN, "method": "decoupled_diloco", "workers": 2, "saves": True})
@@ -194,6 +199,7 @@ def test_syncers_end_when_the_workers_of_a_stopped_run_have_saved(cluster: Start
     assert run.coordinator.wait("end")["status"]["phase"] == "gathering"
 
 
+@pytest.mark.extended
 def test_a_stop_takes_only_the_present_round_of_a_slow_gossip_worker(cluster: Start) -> None:
     run = cluster(**{**RUN, "method": "gasloc", "workers": 2, "saves": True, "deadline_s": 600.0})
     run.start_all({1: [("training", 2)]})

@@ -82,6 +82,7 @@ def python_with_llama(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         yield
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.usefixtures("python_with_llama")
 def test_a_model_of_hugging_face_survives_a_killed_worker_and_writes_in_transformers(

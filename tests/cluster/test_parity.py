@@ -69,6 +69,7 @@ SMALL: list[tuple[str, dict[str, Any], int]] = [
 FURTHER = [(*case, 4) for case in METHODS if (*case, 4) not in SMALL]
 
 
+@pytest.mark.standard
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("method", "hyperparameters", "workers"),
@@ -98,6 +99,7 @@ def test_a_cluster_run_equals_the_simulators_bit_for_bit(
     assert all(end["summary"]["failed_transfers"] == 0 for end in ends.values())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["ad_psgd", *scheduled("a2cid2")])
 def test_steps_that_do_not_wait_hold_the_same_meetings(
     cluster: Callable[..., Cluster], method: str

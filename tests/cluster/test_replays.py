@@ -13,6 +13,7 @@ from harnesses.processes import Cluster
 from harnesses.tiers import scheduled
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "hyperparameters"),
     [

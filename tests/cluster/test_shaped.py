@@ -22,7 +22,7 @@ from gossamer.testing.namespaces import missing, shaped_hosts
 from harnesses.processes import Cluster, Forge, Process
 
 REASON = missing()
-pytestmark = pytest.mark.skipif(REASON is not None, reason=REASON or "")
+pytestmark = [pytest.mark.extended, pytest.mark.skipif(REASON is not None, reason=REASON or "")]
 
 MBIT = 10.0
 INNER_STEPS, STEP_TIME_S = 4, 0.1

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from gossamer.cluster.changes import changes_between, check_changes
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.worker import WorkerProcess
@@ -22,6 +24,7 @@ method = { name = "diloco", inner_steps = 2 }
 """
 
 
+@pytest.mark.standard
 def test_sites_that_differ_train_in_one_run_which_replays(tmp_path: Path) -> None:
     recipe, run = tmp_path / "my.toml", tmp_path / "run"
     recipe.write_text(RECIPE)

@@ -73,6 +73,7 @@ def ends_of(folder: Path, method: Method, *tasks: Still) -> list[Any]:
         return asyncio.run(run(ProcessLink(address)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "method",
     [
@@ -99,6 +100,7 @@ SYSTEMS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("are_same", [True, False])

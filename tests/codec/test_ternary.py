@@ -105,6 +105,7 @@ def test_the_error_is_near_the_least_that_three_levels_allow(shape: str, size: f
     torch.testing.assert_close(result.abs().amax(1), best_scales, rtol=0.015, atol=0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("shape", SHAPES)
 def test_errors_that_are_sent_later_do_not_pile_up(shape: str) -> None:
     step = SHAPES[shape](normal())

@@ -38,6 +38,7 @@ def values_of(worker: int, dtype: torch.dtype = torch.float32) -> Tensor:
     return torch.randn(NUMEL, generator=torch.Generator().manual_seed(worker), dtype=dtype)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("codec", "dtype", "feedback", "weighted"),
     [

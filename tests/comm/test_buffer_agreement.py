@@ -67,6 +67,7 @@ def test_groups_agree_among_themselves_and_one_alone_sends_nothing() -> None:
     assert outcome.ledger.total(sender=4) == outcome.ledger.total(receiver=4) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("unit", ["worker", "step", "transfer", "collective"])
 def test_lost_links_conserve_the_sum_and_never_lower_a_counter(unit: str) -> None:
     left_out = 0.0

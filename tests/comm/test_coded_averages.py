@@ -62,6 +62,7 @@ def averaged(kind: str, values: Tensor, codings: list[Coding], **world: object) 
 KINDS = pytest.mark.parametrize("kind", ["all_reduce", "survivors"])
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @KINDS
 @pytest.mark.parametrize("codec", CODECS)
@@ -160,6 +161,7 @@ def test_of_common_vectors_the_way_that_they_have_gone_is_encoded() -> None:
 # ----------------------------------------------------------------------------------- error feedback
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @KINDS
 @pytest.mark.parametrize(

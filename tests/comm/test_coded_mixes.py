@@ -138,6 +138,7 @@ MIXERS: list[tuple[str, dict[str, object]]] = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize(("name", "given_"), MIXERS)

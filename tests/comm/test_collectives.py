@@ -66,6 +66,7 @@ BOTH = pytest.mark.parametrize("average", [run_all_reduce, run_survivors])
 # ------------------------------------------------------------------------------- when nothing fails
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("num_workers", range(9, 0, -1))
 @pytest.mark.parametrize("size_name", SIZES)
@@ -83,6 +84,7 @@ def test_both_averages_are_the_mean_with_the_same_bits_everywhere(
     assert bool(((ring[0] - values.mean(0)).abs() <= 1e-15 * scale).all())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_the_two_averages_have_the_same_bits_in_narrow_types(dtype: torch.dtype) -> None:
     values = inputs(5, 9001, dtype)
@@ -104,6 +106,7 @@ def test_every_element_of_every_worker_is_counted_exactly_once(
     assert bool((means == 2**num_workers - 1).all())
 
 
+@pytest.mark.extended
 @BOTH
 def test_every_element_stays_in_its_place(average: Any) -> None:
     """Worker m gives position + m / 8, whose mean is exact for M = 8 in fp64."""
@@ -250,6 +253,7 @@ PLANS = {
 }
 
 
+@pytest.mark.extended
 @settings(max_examples=by_tier(50))
 @given(**PLANS)
 def test_an_average_of_survivors_conserves_the_sum_whatever_is_lost(
@@ -286,6 +290,7 @@ def test_an_average_of_survivors_conserves_the_sum_whatever_is_lost(
             assert torch.equal(mine, values[worker])
 
 
+@pytest.mark.extended
 @given(**PLANS)
 def test_a_pair_that_loses_a_message_keeps_its_own_on_both_sides(
     unit: str, num_workers: int, probability: float, seed: int, size: int
@@ -306,6 +311,7 @@ def test_a_pair_that_loses_a_message_keeps_its_own_on_both_sides(
         assert torch.equal(mine, expected[0]) and torch.equal(theirs, expected[1])
 
 
+@pytest.mark.extended
 @given(**PLANS)
 def test_an_all_reduce_is_all_or_nothing(
     unit: str, num_workers: int, probability: float, seed: int, size: int
@@ -327,6 +333,7 @@ def test_an_all_reduce_is_all_or_nothing(
     assert torch.equal(results, run_all_reduce(values) if all(done) else values)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("unit", "probability"),
     [("worker", 0.15), ("step", 0.15), ("transfer", 0.03), ("collective", 0.15)],

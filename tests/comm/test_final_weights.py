@@ -12,6 +12,8 @@ from gossamer.methods import RECOMMENDED
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import TinyMLP
 
+pytestmark = pytest.mark.extended
+
 SYNCER = 2
 
 

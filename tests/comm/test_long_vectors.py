@@ -66,6 +66,7 @@ def test_an_outer_gradient_that_overflows_in_any_block_ends_its_worker(
     assert run_workers(1, work, task=TinyMLP()).results == {0: None}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("codec", ["none", "int4"])
 def test_means_that_are_taken_early_change_no_result_and_leave_nothing_of_a_failure(
     codec: str, monkeypatch: pytest.MonkeyPatch

@@ -87,6 +87,7 @@ def test_a_mean_that_overflows_is_not_adopted() -> None:
     assert torch.equal(averaged("all_reduce", values=values)[0], values)
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("numel", [10**5, 10**7, 10**8, 2 * 10**8, 10**9])
 @pytest.mark.parametrize("bandwidth", ["100Mbit/s", "100Gbit/s"])

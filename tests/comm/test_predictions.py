@@ -52,6 +52,7 @@ def agreed_distance(logits: list[Tensor]) -> float:
     return distance
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("shape", [(4, 128, 1000), (20000, 10), (64, 20000)], ids=str)
 @pytest.mark.parametrize(("spread", "apart"), [(0, 0.3), (4, 0.01), (4, 3)])

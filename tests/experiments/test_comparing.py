@@ -94,6 +94,7 @@ def test_single_runs_stay_what_they_are() -> None:
     assert over_seeds([[run] for run in runs]) == runs
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("undrawn_figures")
 def test_a_sweep_runs_every_combination_with_every_seed(
     gossamer: Gossamer, folder: Path, simulation: Any
@@ -115,6 +116,7 @@ def test_a_sweep_runs_every_combination_with_every_seed(
     assert gossamer("report", "c").code == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("baseline", "key"),
     [("local_sgd", "method.outer_momentum"), ("minibatch_sgd", "train.weight_decay")],
@@ -285,6 +287,7 @@ def test_a_diverged_run_exits_with_3(gossamer: Gossamer, folder: Path, simulatio
     assert "the run has diverged: its eval loss rose from 3.000 to 4.000" in outcome.err
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("undrawn_figures")
 def test_tuning_finds_the_same_when_it_is_stopped(
     gossamer: Gossamer, folder: Path, simulation: Any

@@ -72,6 +72,7 @@ def test_a_worker_that_has_failed_or_not_ended_sets_no_target(row: dict[str, Any
     assert found["target_loss"] is None
 
 
+@pytest.mark.extended
 def test_the_worker_alone_is_tuned_as_often_and_runs_once_for_all_links(
     gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:
@@ -86,6 +87,7 @@ def test_the_worker_alone_is_tuned_as_often_and_runs_once_for_all_links(
     assert "add --set measure.every=1" in outcome.err
 
 
+@pytest.mark.extended
 def test_a_resumed_comparison_and_its_report_have_the_same_times(
     gossamer: Gossamer, folder: Path
 ) -> None:

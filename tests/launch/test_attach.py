@@ -52,6 +52,7 @@ def test_a_program_without_a_trainer_and_a_recipe_are_errors(tmp_path, monkeypat
     assert "--attach is for a program" in capsys.readouterr().err
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
 def test_an_unedited_trainer_joins_also_at_a_resume(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

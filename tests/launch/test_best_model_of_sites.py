@@ -50,6 +50,7 @@ def start(gossamer: Any, machines: Machines, *options: str) -> None:
         machines.start(site, "--out=sites", "--", sys.executable, "train.py")
 
 
+@pytest.mark.extended
 def test_the_coordinator_gets_the_best_model(gossamer: Any, machines: Machines) -> None:
     Path("hold").touch()
     start(gossamer, machines)

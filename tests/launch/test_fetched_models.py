@@ -58,6 +58,7 @@ def model_of_sites(about: dict[str, Any], method: str, *, is_stopped: bool) -> t
     return read_average([max(own.glob("round-*/worker.safetensors")) for own in folders])[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["recommended", *scheduled("factored_gossip", *OTHERS[:2])])
 def test_closed_sites_give_their_model_at_any_time(
     gossamer: Any, machines: Machines, method: str
@@ -106,6 +107,7 @@ def test_closed_sites_give_their_model_at_any_time(
         assert torch.equal(model["weight"], load_file("trained-1.safetensors")["weight"])
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("method", "has_bucket"),
     [("gasloc", False), *scheduled(("gasloc", True), *((method, False) for method in OTHERS[1:]))],

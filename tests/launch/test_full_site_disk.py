@@ -40,6 +40,7 @@ def test_a_cleared_outcome_keeps_its_room(tmp_path: Path, monkeypatch: pytest.Mo
     assert outcome.read_outcome(path) == outcome.Outcome("finished")
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("command", "fails"), [("start --help", False), ("--version", True)])
 def test_a_log_may_lose_lines_and_a_result_may_not(command: str, fails: bool) -> None:

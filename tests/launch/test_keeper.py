@@ -67,6 +67,7 @@ def test_nothing_of_a_program_stays(tmp_path: Path, how: str) -> None:
     wait_until(lambda: not left.exists())
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("script", "signalled"),

@@ -25,6 +25,8 @@ from harnesses.joining import with_syncers
 from harnesses.launching import PATIENCE_S
 from harnesses.polling import wait_for
 
+pytestmark = pytest.mark.extended
+
 # Worker 1 gets a round further than worker 0, and both go on when they have the signal.
 PROGRAM = """
 import time, torch, gossamer as gm

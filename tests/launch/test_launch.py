@@ -592,6 +592,7 @@ def command(*arguments: str) -> int:
     return cli.run(list(arguments))
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("warm_python", "undrawn_figures")
 def test_a_launched_run_leaves_what_the_simulated_one_does(
     folder: Path, capsys: pytest.CaptureFixture[str]
@@ -631,6 +632,7 @@ def test_a_launched_run_leaves_what_the_simulated_one_does(
     assert "has finished" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_launched_run_that_diverged_exits_with_3(
     folder: Path, capsys: pytest.CaptureFixture[str]
@@ -639,6 +641,7 @@ def test_a_launched_run_that_diverged_exits_with_3(
     assert "the run has diverged: its" in capsys.readouterr().err
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
 def test_a_signal_saves_the_rounds_since_the_last_checkpoint(folder: Path) -> None:
     log = folder / "log"
@@ -662,6 +665,7 @@ def test_a_signal_saves_the_rounds_since_the_last_checkpoint(folder: Path) -> No
     assert saved >= RunFolder(folder / "run").events("round")[-1]["round"] >= 2
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_killed_worker_comes_back_and_a_stopped_run_goes_on_with_more(folder: Path) -> None:
     log = folder / "log"

@@ -121,6 +121,7 @@ def test_a_copy_beside_the_checkpoints_is_no_checkpoint(tmp_path: Path) -> None:
     assert SyncerCheckpoints(tmp_path).numbers() == (3,)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_port_that_is_taken_is_one_plain_line_and_the_folder_is_free_again(folder: Path) -> None:
     with socket.socket() as other:

@@ -13,6 +13,8 @@ from gossamer.commands.watch import _follow
 from harnesses.joining import coordinator
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 PROGRAM = """
 import torch, gossamer as gm
 model = torch.nn.Linear(1, 1)

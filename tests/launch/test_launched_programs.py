@@ -32,6 +32,7 @@ from harnesses.polling import wait_for
 ASKED = ["--method", "diloco:inner_steps=1", "--workers", "2", "--rounds", "6"]
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
 def test_programs_find_their_run_and_go_on_after_a_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -80,6 +81,7 @@ for _ in run.epochs(1):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("verbose", [False, True])
 def test_routine_lines_go_to_the_logs_unless_verbose(tmp_path: Path, *, verbose: bool) -> None:
@@ -116,6 +118,7 @@ open("went on", "w").close()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(
     ("number", "at", "saved", "end"),
@@ -184,6 +187,7 @@ def test_programs_that_die_leave_no_advice_that_cannot_work(
     assert "no checkpoint was saved in run" in told and "--resume" not in told
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_refusal_is_known_without_exit_code_or_traceback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -321,6 +325,7 @@ def test_each_worker_on_this_machine_has_gpus_of_its_own(
         assert [places.devices(place) for place in range(3)] == ["4", "5", "6"]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_run_that_can_never_begin_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -22,6 +22,7 @@ def demo(python: Path, folder: Path, *changes: str) -> subprocess.CompletedProce
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.standard
 def test_the_demo_survives_its_kill_and_shows_the_results(
     tmp_path: Path, warm_python: Path
 ) -> None:

@@ -21,6 +21,8 @@ from gossamer.membership.records import SPOILT
 from harnesses.command_line import folder, gossamer
 from harnesses.relays import closed_address
 
+pytestmark = pytest.mark.extended
+
 __all__ = ["folder", "gossamer"]
 
 FINISHED = Path(__file__).parents[1] / "releases/stored/b150a6f6/launch-default/coordinator.sqlite"

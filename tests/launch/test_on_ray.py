@@ -23,6 +23,8 @@ from harnesses.polling import wait_for
 from harnesses.ray_nodes import HOSTS, kill_node, three_nodes
 from harnesses.recipes import RECIPE
 
+pytestmark = pytest.mark.extended
+
 PATIENCE_S = 600.0  # ends what hangs; on a busy machine Ray alone takes minutes to start a process
 
 
@@ -64,6 +66,7 @@ def test_a_recipes_workers_are_placed(tmp_path: Path, environment: dict[str, str
     assert re.fullmatch(r"process \d+ on 127.0.0.\d", event["place"])
 
 
+@pytest.mark.standard
 @pytest.mark.processes
 def test_programs_have_a_node_each_and_come_back_from_one_that_is_killed(
     tmp_path: Path, environment: dict[str, str]

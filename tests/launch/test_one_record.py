@@ -13,6 +13,7 @@ from gossamer import cli
 from harnesses.recorded_run import ROUNDS, Scenario
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python", "undrawn_figures")
 def test_a_run_with_a_death_and_a_resume_has_one_record(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

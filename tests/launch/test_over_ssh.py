@@ -151,6 +151,7 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Node
         node.close()
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_outputs_in_an_empty_folder_and_rewritten_files_come_back(
     nodes: list[Node], tmp_path: Path
@@ -166,6 +167,7 @@ def test_outputs_in_an_empty_folder_and_rewritten_files_come_back(
     assert sorted(site.call("outputs")) == ["losses.csv", "out/model.pt"]
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_traceback_of_all_hosts_is_shown_once(
     nodes: list[Node], tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -178,6 +180,7 @@ def test_a_traceback_of_all_hosts_is_shown_once(
     assert (output.count("NameError"), output.count("the same traceback")) == (1, 2)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_program_that_fails_after_its_training_keeps_its_files(
     nodes: list[Node],
@@ -203,6 +206,7 @@ def test_a_killed_site_is_told_from_a_stopped_one(tmp_path: Path, code: str, sta
     assert agent.state() == state
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_each_unfit_host_is_named_before_anything_is_made(hosts: SshHosts) -> None:
     put(hosts.root / "gpu1", {"old/gossamer.py": "__version__ = '0.6.0'"})
@@ -217,6 +221,7 @@ def test_each_unfit_host_is_named_before_anything_is_made(hosts: SshHosts) -> No
     assert not [*hosts.work.iterdir(), *hosts.root.glob("*/gossamer-runs")]
 
 
+@pytest.mark.standard
 @pytest.mark.processes
 def test_a_run_outlives_its_launcher_and_its_model_comes_back(hosts: SshHosts) -> None:
     words, token = ["a b", "$HOME", "'\"`", "--", "-x", ""], "hf_s3cret 'of' $mine"

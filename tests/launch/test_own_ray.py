@@ -46,6 +46,7 @@ print(home)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_it_asks_no_other_host_and_keeps_the_users_home(tmp_path: Path) -> None:
     if not shutil.which("unshare") or subprocess.call([*ISOLATED, "true"]):

@@ -127,6 +127,7 @@ async def test_a_refused_program_does_not_end_those_that_train(
         assert not other.was_killed and not launch.result.done()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("saves", [False, True])
 async def test_a_stop_waits_for_a_program_that_has_said_that_it_will_save(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, saves: bool

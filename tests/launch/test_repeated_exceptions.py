@@ -47,6 +47,7 @@ def test_no_line_of_an_unfinished_traceback_is_lost() -> None:
     assert [shown for line in lines for shown in output.lines_for(line)] + output.rest() == lines
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(
     ("code", "starts", "tracebacks"),

@@ -77,6 +77,7 @@ def test_the_sites_keep_their_files_for_another_method(gossamer: Any, folder: Pa
     assert read_site_file(Path(COORDINATOR)).syncers == (0,)
 
 
+@pytest.mark.standard
 @pytest.mark.processes
 def test_an_edited_recipe_needs_a_new_run(
     gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyPatch
@@ -100,6 +101,7 @@ def test_an_edited_recipe_needs_a_new_run(
     assert read_site_file(Path(COORDINATOR)).syncers == (0,)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_program_that_writes_its_argument_may_start_again(
     gossamer: Any, machines: Machines
@@ -115,6 +117,7 @@ def test_a_program_that_writes_its_argument_may_start_again(
     assert Path("losses.csv").read_text().count("began") == 4
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize(("workers", "site"), [("1", SITE), *scheduled(("1:1", "run/site.json"))])
 def test_a_finished_run_is_followed_by_another(
@@ -177,6 +180,7 @@ def test_a_finished_run_is_followed_by_another(
     assert gossamer("start", "--json", *command).json["run"] == second.name
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_sites_leave_an_unfinished_run_and_a_restart_begins_no_third(
     gossamer: Any, machines: Machines

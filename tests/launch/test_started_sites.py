@@ -53,6 +53,7 @@ def machines(folder: Path) -> Iterator[Machines]:
         yield Machines(stack)
 
 
+@pytest.mark.extended
 def test_only_a_crash_is_restarted(gossamer: Any, machines: Machines) -> None:
     run = ("--method=diloco:inner_steps=2", "--workers=1", "--rounds=100000")
     for out in "run", "other":
@@ -94,6 +95,7 @@ def test_only_a_crash_is_restarted(gossamer: Any, machines: Machines) -> None:
     assert "has died" not in machines.end(COORDINATOR, 130)
 
 
+@pytest.mark.extended
 def test_a_recipe_with_a_syncer_finishes_and_trains_on(
     gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -115,6 +117,7 @@ def test_a_recipe_with_a_syncer_finishes_and_trains_on(
     assert gossamer("export", again["folder"], "--json").json["round"] == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("run", "work", "change"),
     [
@@ -155,6 +158,7 @@ def test_a_rollback_and_new_settings_are_one_command_each(
     assert "has died" not in log + machines.end(COORDINATOR, 130)
 
 
+@pytest.mark.extended
 def test_a_spare_continues_a_killed_machines_work(gossamer: Any, machines: Machines) -> None:
     run = ("--method=diloco:inner_steps=2", "--workers=1:1", "--rounds=100000", "--out=run")
     gossamer("prepare", *run, "--coordinator", machines.address)
@@ -261,6 +265,7 @@ with gm.join(model=model, optimizer=optimizer) as run:
 """
 
 
+@pytest.mark.extended
 def test_a_spread_syncer_outlasts_its_worker_and_moves_to_another_machine(
     gossamer: Any, machines: Machines
 ) -> None:

@@ -295,6 +295,7 @@ def act(rig: Rig, event: str, worker: int) -> None:
     rig.check()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.sampled
 @pytest.mark.parametrize("third", range(3))
@@ -520,6 +521,7 @@ def test_the_one_that_no_other_reaches_leaves() -> None:
     assert phases(rig) == ["lost", "running", "running", "running"]
 
 
+@pytest.mark.extended
 def test_one_that_is_cut_off_from_many_leaves_and_the_reason_fits_a_message() -> None:
     rig = begun(100)
     told = {f"w{worker}": {"repeats": True, "unreached": (0,)} for worker in range(1, 100)}

@@ -53,6 +53,7 @@ class InEventLoop(TorchDispatchMode):
             frame = frame.f_back
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "options"),
     [

@@ -154,6 +154,7 @@ def test_steps_are_proportional_to_measured_speed() -> None:
     assert equal.summary["utilization"] == pytest.approx(1.0, abs=0.01)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("reached", [1.0, *scheduled(0.1, 0.5)])
 def test_the_defaults_converge_however_far_inner_steps_get(reached: float) -> None:
     """DiLoCo's 0.7 and 0.9 are unstable where outer gradients are up to M arrivals old."""

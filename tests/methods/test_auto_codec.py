@@ -40,6 +40,7 @@ def test_the_preset_sends_few_bits_and_keeps_errors(settings: str, rounds: int, 
     assert method.codec_risk() is None and method.identity()["codec_down"] == "auto"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "setting",
     [

@@ -81,6 +81,7 @@ CASES = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize(("name", "settings"), CASES, ids=str)
 def test_every_method_keeps_its_gain(name: str, settings: dict[str, Any]) -> None:
@@ -90,6 +91,7 @@ def test_every_method_keeps_its_gain(name: str, settings: dict[str, Any]) -> Non
     assert gain(run(name, "int4", settings)) > 0.9 * plain
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     "trouble",
@@ -130,6 +132,7 @@ def test_a_sparse_update_carries_over_what_it_leaves_out() -> None:
     assert gain_with() > gain_with(error_feedback=False) + 0.05
 
 
+@pytest.mark.extended
 def test_a_joiner_catches_up_on_a_link_that_only_fits_the_codec() -> None:
     """A round's encoded updates take three quarters of the syncer's link."""
     result = run(

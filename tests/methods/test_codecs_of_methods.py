@@ -47,6 +47,7 @@ def plain(name: str) -> SimulationResult:
     return run(name)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", [name for name in METHODS if name not in (*ALONE, "sparseloco")])
 def test_a_method_runs_with_a_codec_and_sends_about_its_bits(name: str) -> None:
     """4 bits for 32, and 16 for each block of 8; letters have a note beside."""
@@ -95,6 +96,7 @@ def test_the_largest_values_alone_with_what_was_left_out_later(name: str) -> Non
     assert not torch.equal(result.parameters, plain(name).parameters)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "settings", "rounds"),
     [

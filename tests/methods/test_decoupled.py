@@ -100,6 +100,7 @@ def test_in_steady_state_counters_are_h_minus_tau(quorum: int) -> None:
     assert mean(result, "discarded_tokens") == 2 * 16
 
 
+@pytest.mark.standard
 def test_unequal_learners_with_a_quorum_of_all_one_and_one_with_grace() -> None:
     changes: list[dict[str, Any]] = [{"quorum": 4}, {"grace": 0.0}, {}]
     methods = [AccountedDiLoCo(inner_steps=24, fragments=4, **change) for change in changes]
@@ -117,6 +118,7 @@ def test_unequal_learners_with_a_quorum_of_all_one_and_one_with_grace() -> None:
         method.accounts.check(result)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("syncers", [1, 3])
 def test_shards_share_the_fragments(syncers: int) -> None:
     result = timed(DecoupledDiLoCo(inner_steps=8, fragments=4, syncers=syncers), rounds=6)
@@ -214,6 +216,7 @@ faults = st.builds(
 )  # fmt: skip
 
 
+@pytest.mark.extended
 @settings(max_examples=by_tier(10))
 @given(faults=faults, seed=st.integers(0, 1000), quorum=st.sampled_from([1, 2, 4]))
 def test_under_any_faults_no_token_counts_twice_and_nothing_hangs(
@@ -328,6 +331,7 @@ def test_an_update_on_its_way_is_not_replaced_by_itself_for_ever(fragment_s: flo
     assert merged >= 60 / (5 * fragment_s)  # three transfers are needed for each
 
 
+@pytest.mark.extended
 def test_a_learner_of_which_nothing_is_merged_says_so_once() -> None:
     cut = Faults(broken_paths=[BrokenPath(source=1, destination=2, start=5, duration=100)])
     for fragment_s, faults, warnings in ((0.01, Faults(), 0), (0.01, cut, 1), (300, Faults(), 2)):

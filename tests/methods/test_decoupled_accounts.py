@@ -18,6 +18,7 @@ from harnesses.decoupled_cases import random_case, with_default_rule, with_rare_
 from harnesses.tiers import by_tier, scheduled
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @settings(max_examples=by_tier(10))
 @given(seed=st.integers(0, 2**32))
@@ -29,12 +30,14 @@ def test_under_any_plan_every_token_is_accounted_for(seed: int) -> None:
     random_case(seed).run()
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("seed", [79, 281, *scheduled(1, 2, 3, 5)])
 def test_the_default_rule_accounts_for_every_token_too(seed: int) -> None:
     """In 79 a merge is lost with its syncer; in 281 its update reaches learners all the same."""
     with_default_rule(random_case(seed)).run()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [159, *scheduled(18)])
 def test_so_do_syncers_that_return_from_old_checkpoints(seed: int) -> None:
     """In 159 a syncer's steps go back behind a first pull."""

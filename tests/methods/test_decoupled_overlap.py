@@ -13,6 +13,8 @@ from harnesses.decoupled_runs import mean, run, total, while_training
 from harnesses.goodput_cases import LoadedLinks, marked_steps
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 AVERAGING = {"outer_learning_rate": 1.0, "outer_momentum": 0.0, "merge": "average"}
 
 
@@ -46,6 +48,7 @@ def test_the_work_that_is_not_recorded_as_discarded_is_in_the_model(due_steps: i
     assert (discarded == 0) == (due_steps is None)
 
 
+@pytest.mark.standard
 def test_each_step_is_in_the_model_once() -> None:
     result = LoadedLinks(workers=2, rounds=4, tensors=2).run(AVERAGING)
     for tensor in result.averaged.values():

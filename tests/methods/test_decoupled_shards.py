@@ -60,6 +60,7 @@ def sharded(method: DecoupledDiLoCo, **given: Any) -> SimulationResult:
     return run(method, workers=M, timing=STEADY, **given)
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("settings", [{"quorum": M}, {}, {"merge": "average", "syncers": 2}])
 @pytest.mark.parametrize("due_steps", [None, 2])
@@ -77,6 +78,7 @@ def test_without_a_codec_it_is_the_one_syncer_bit_for_bit(
         assert (total(one, name) > 0) == (overwrites or name == "merged_tokens")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("due_steps", [None, 2])
 def test_int4_goes_both_ways_between_syncers_and_nowhere_else(due_steps: int | None) -> None:
     method = Copied(**SHARDED, fragments=4, codec="int4", error_feedback=True, due_steps=due_steps)
@@ -92,6 +94,7 @@ def test_int4_goes_both_ways_between_syncers_and_nowhere_else(due_steps: int | N
     assert kinds["update"] > M * (cycles - 1) * 8 * size  # fp64, as the model is
 
 
+@pytest.mark.extended
 def test_a_syncer_that_dies_stops_nobody_and_catches_up() -> None:
     """The next one serves its learner and merges its fragments meanwhile."""
     away = Faults(crashes=(CrashAt(worker=M + 1, start=12.5, return_after=20.0),))
@@ -177,6 +180,7 @@ def with_a_narrow_link(settings: dict[str, Any], rate: str, **more: Any) -> Simu
     return sharded(DecoupledDiLoCo(**settings), rounds=8, network=network, **more)
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("settings", [SHARDED, {"inner_steps": H}])
 @pytest.mark.parametrize(("due_steps", "rate"), [(2, "3kbit/s"), (None, "0.5kbit/s")])
@@ -189,6 +193,7 @@ def test_an_answer_that_is_late_is_not_taken_for_damaged(
     assert total(result, "damaged_letters") == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("codec", ["none", "int8"])
 def test_a_codec_is_advised_only_to_a_run_without_one(codec: str) -> None:
     late = Warnings()
@@ -197,6 +202,7 @@ def test_a_codec_is_advised_only_to_a_run_without_one(codec: str) -> None:
     assert ("codec" in line) == (codec == "none")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("settings", [SHARDED, {"inner_steps": H}])
 def test_a_learner_that_is_always_late_for_a_fragment_names_a_remedy_that_works(
     settings: dict[str, Any],

@@ -15,6 +15,8 @@ from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.training.settings import Training
 from harnesses.decoupled_runs import QUIET
 
+pytestmark = pytest.mark.extended
+
 
 class Corners:
     """Site m pulls entry m of each tensor to 1 and the others to 0, so they end at the shares."""

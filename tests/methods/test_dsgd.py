@@ -64,6 +64,7 @@ def by_matrices(method: DSGD, *, workers: int, steps: int) -> np.ndarray:
 TOPOLOGIES = ["ring", "star", "exponential", "one_peer_exponential", "random_pairs", "random_ring"]
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("topology", TOPOLOGIES)
@@ -161,6 +162,7 @@ def test_the_mean_is_conserved_whatever_fails(
     assert torch.allclose(result.parameters.mean(0), -LR * total / 5, rtol=0, atol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("order", ORDERS)
 def test_the_bytes_are_one_vector_to_each_neighbour_and_gossip_step(order: Any) -> None:
     ring = run(DSGD(inner_steps=6, order=order), rounds=2)

@@ -77,6 +77,7 @@ def test_one_worker_is_diloco() -> None:
     assert torch.equal(eager.parameters, diloco.parameters)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("reached", [1.0, *scheduled(0.1, 0.5)])
 def test_the_defaults_converge_however_far_inner_steps_get(reached: float) -> None:
     """DiLoCo's 0.7 and 0.9 are unstable with a late average where they get half of the way."""
@@ -132,6 +133,7 @@ def test_who_returns_goes_on_from_its_donor() -> None:
     assert apart < 3 * float((whole - whole.mean(0)).abs().max())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("megabits", "share"), [(100, 0.561), (200, 1.0)])
 def test_it_hides_what_global_mix1_hides(megabits: int, share: float) -> None:
     """The published utilisation of GlobalM1 (algorithms 7.1): max(T, C) in place of T + C."""

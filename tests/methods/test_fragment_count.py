@@ -50,6 +50,7 @@ def test_stored_settings_keep_their_count_through_changes_of_the_steps() -> None
         assert with_former_defaults(given, stored).identity() == stored  # at the next resume
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_stored_run_goes_on_with_fewer_steps_than_fragments(tmp_path: Path) -> None:
     run = shutil.copytree(STORED, tmp_path / "run")

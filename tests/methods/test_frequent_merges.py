@@ -31,6 +31,7 @@ def test_merges_take_a_twentieth_of_the_loops_time_at_most(step_s: float, steps:
     assert mean(result, EFFECTIVE_STEPS) == pytest.approx(steps, rel=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("ranks", "steps"), [(None, 21), (8, 4)])
 def test_a_small_model_merges_as_the_one_that_it_is_timed_as(ranks: int | None, steps: int) -> None:
     # Copies of 8e9 values take 4 s, which the ranks share, and 24 hand-offs 0.14 s.

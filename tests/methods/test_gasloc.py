@@ -100,6 +100,7 @@ def algorithm_1(task: Started, topology: str, *, rounds: int, lr: float, mu: flo
     return torch.stack(x)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("topology", "lr", "mu"),
     [
@@ -137,6 +138,7 @@ def test_where_degrees_differ_the_mean_of_all_is_kept() -> None:
 # ------------------------------------------------------------------------------- what it reduces to
 
 
+@pytest.mark.standard
 def test_on_the_complete_graph_it_is_diloco() -> None:
     given_ = {"inner_steps": 3, "outer_learning_rate": 0.7, "outer_momentum": 0.9}
     diloco = run(DiLoCo(**given_))
@@ -144,6 +146,7 @@ def test_on_the_complete_graph_it_is_diloco() -> None:
     assert distance(run(GASLoC(topology="ring", **given_)), diloco) > 1e-3
 
 
+@pytest.mark.standard
 def test_on_the_complete_graph_without_an_outer_optimizer_it_is_local_sgd() -> None:
     method = GASLoC(inner_steps=4, topology="complete", outer_learning_rate=1, outer_momentum=0)
     assert distance(run(method), run(LocalSGD(inner_steps=4))) < 1e-14
@@ -160,6 +163,7 @@ def test_with_one_step_and_no_outer_optimizer_it_is_adapt_then_combine(topology:
     assert float(gasloc.parameters.std(0).max()) > 1e-4
 
 
+@pytest.mark.standard
 def test_without_an_outer_optimizer_it_is_factored_gossip_with_one_matching() -> None:
     pairs = GASLoC(inner_steps=3, topology="random_pairs", outer_learning_rate=1, outer_momentum=0)
     gossip = FactoredGossip(

@@ -56,6 +56,7 @@ def by_matrices(method: AcceleratedGASLoC, *, workers: int, rounds: int) -> np.n
     return x
 
 
+@pytest.mark.standard
 @pytest.mark.sampled
 @pytest.mark.parametrize("topology", sorted(set(TOPOLOGIES) - {"edges"}))
 def test_the_update_on_every_topology(topology: str) -> None:
@@ -81,6 +82,7 @@ def test_an_edge_list_and_other_weights() -> None:
 # ------------------------------------------------------------------------------- what it reduces to
 
 
+@pytest.mark.extended
 def test_without_momentum_on_the_complete_graph_it_is_diloco_without_momentum() -> None:
     one = run(AcceleratedGASLoC(inner_steps=3, topology="complete", alpha=1, gamma=0, eta=0.6))
     two = run(DiLoCo(inner_steps=3, outer_learning_rate=0.6, outer_momentum=0))
@@ -163,6 +165,7 @@ def disagreement(gamma: float | str, *, workers: int, rounds: int) -> np.ndarray
     return np.array([event["consensus_l2"] for event in measured])
 
 
+@pytest.mark.extended
 def test_workers_agree_on_a_ring_as_fast_as_its_eigenvalues_allow() -> None:
     """`test_gossip_stability.py` has the ring of 32, and random graphs."""
     low, high = 2 - 2 * math.cos(2 * math.pi / 8), 4

@@ -138,6 +138,7 @@ def test_a_worker_that_hangs_blocks_nobody_for_longer_than_the_deadline() -> Non
     assert min(per_round(result, "workers")) == 7
 
 
+@pytest.mark.extended
 @settings(max_examples=by_tier(10), phases=(Phase.explicit, Phase.generate))
 @given(
     crashes=st.lists(
@@ -194,6 +195,7 @@ class Remembers:
         return (batch * model()).sum()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "method", [GASLoC(inner_steps=4), AcceleratedGASLoC(inner_steps=4, alpha=1, gamma=0.7)]
 )
@@ -256,6 +258,7 @@ class TwoCamps:
         return (batch * model()).sum()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slow_half", [0.5, *scheduled(1.0)])
 def test_both_halves_go_on_by_themselves_report_it_and_mix_when_they_meet(
     slow_half: float,
@@ -348,6 +351,7 @@ def test_blocking_equal_links_change_nothing() -> None:
     assert per_round(result, "local_steps") == [50] * 15
 
 
+@pytest.mark.extended
 def test_blocking_a_slow_link_holds_nobody_up() -> None:
     """Over the slow link an exchange takes 40 s; rounds take 1.5 times 50 s, and not 90 s."""
     # More than 90 s, as those who are ahead send to worker 6 before it has what it waits for.

@@ -116,6 +116,7 @@ class OnePush(PureNoise):
         return torch.full((SIZE,), float((worker, step) == (3, 2 * STEPS)), dtype=torch.float64)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("topology", "rate"), [("random_ring", 0.1), *scheduled(("ring", 0.03))])
 def test_a_straggler_s_work_reaches_every_value_of_every_replica(
     topology: str, rate: float
@@ -143,6 +144,7 @@ class Forgetful(PureNoise):
         return 5 * (next(model.parameters()) - batch).square().sum()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rates", [{2: 0.1, 3: 0.1, 4: 0.1}, *scheduled({3: 0.1})])
 def test_stale_differences_do_not_build_up(rates: dict[int, float]) -> None:
     task = Forgetful(SIZE, dtype=torch.float64)

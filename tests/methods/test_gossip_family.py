@@ -57,6 +57,7 @@ def run(method: Method, **given_: Any) -> SimulationResult:
     return simulate(method=method, seed=5, **given_)
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @every_method
 def test_a_worker_crashes_and_returns_and_every_boundary_can_be_gone_on_from(
@@ -80,6 +81,7 @@ def test_a_crash_for_good_leaves_the_others_running(method: Method) -> None:
     assert bool(torch.isfinite(result.parameters).all())
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @every_method
 def test_a_partition_and_a_hang_end_and_all_go_on(method: Method) -> None:
@@ -165,6 +167,7 @@ class Poisoned(TinyMLP):
         return inputs, targets * (float("nan") if worker == 1 and step >= 7 else 1.0)
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @every_method
 def test_a_worker_that_diverges_ends_and_reaches_nobody(method: Method) -> None:

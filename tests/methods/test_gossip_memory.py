@@ -40,6 +40,7 @@ def fresh(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "settings"),
     [

@@ -34,6 +34,7 @@ def distance(a: SimulationResult, b: SimulationResult) -> float:
     return float((a.parameters - b.parameters).abs().max())
 
 
+@pytest.mark.standard
 def test_both_mixes_global_is_diloco():
     gossip = run(FactoredGossip(inner_steps=3, mix1="global", mix2="global"), rounds=5)
     diloco = run(DiLoCo(inner_steps=3), rounds=5)
@@ -64,6 +65,7 @@ def test_batches_of_unequal_size_are_one_large_batch():
     assert float((found.parameters - joint.parameters[0]).abs().max()) < 1e-14
 
 
+@pytest.mark.standard
 def test_unit_outer_step_is_local_sgd():
     plain = {"outer_learning_rate": 1.0, "outer_momentum": 0.0}
     gossip = run(FactoredGossip(inner_steps=4, mix1="global", mix2="global", **plain))
@@ -102,6 +104,7 @@ CASES += [("pair", "pair", "worker"), ("global", "global", "worker"), ("pair", "
 CASES += [("global", "pair", "step"), ("pair", "global", "collective")]
 
 
+@pytest.mark.standard
 @pytest.mark.sampled
 @pytest.mark.parametrize(("mix1", "mix2", "failure_unit"), CASES)
 def test_the_mean_is_conserved_by_any_mixers_with_and_without_failures(mix1, mix2, failure_unit):
@@ -126,6 +129,7 @@ def test_the_mean_is_conserved_by_any_mixers_with_and_without_failures(mix1, mix
         assert result.summary["failed_transfers"] > 0
 
 
+@pytest.mark.standard
 def test_in_fp32_and_over_several_segments():
     task = PureNoise(20_000)
     result = run(
@@ -142,6 +146,7 @@ def test_in_fp32_and_over_several_segments():
     assert (result.parameters.double().mean(0) - expected).abs().max() < 5e-6
 
 
+@pytest.mark.standard
 def test_global_mix1_alone_is_diloco_in_the_mean_only_where_gradients_are_affine():
     alone = FactoredGossip(inner_steps=4, mix1="global", mix2="none")
     sgd = Training(optimizer="sgd", learning_rate=0.05, schedule="constant", clip_norm=0)
@@ -252,6 +257,7 @@ def test_data_parallel_with_sgd_is_one_big_batch():
         assert torch.allclose(result.averaged[name], value, rtol=0, atol=1e-13), name
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     "method",
     [

@@ -69,6 +69,7 @@ def without_trend(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outer_step, "_TREND_MAX", 0.0)
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("without_trend")
 @pytest.mark.parametrize("size", [2000, 5 * BLOCK_VALUES + 7])
 @pytest.mark.parametrize("settings", [{}, {"codec": "int8", "codec_down": "ternary"}])
@@ -76,6 +77,7 @@ def test_rounding_errors_reach_the_final_model(size: int, settings: dict[str, An
     assert error_of_sgd(Slope(size), 1, settings) < (1 if settings else 0.2)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("without_trend")
 def test_a_slow_link_ends_with_few_bits_and_lacks_less_than_two_merges() -> None:
     # Two payloads take about six steps each way, and an answer waits for half as many new ones.
@@ -83,6 +85,7 @@ def test_a_slow_link_ends_with_few_bits_and_lacks_less_than_two_merges() -> None
     assert 1 < error_of_sgd(Slope(), 8, {}, network=slow) < 2 * 18
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("without_trend")
 def test_only_the_merge_after_an_outage_and_the_last_are_precise(monkeypatch) -> None:
     precise = []
@@ -109,6 +112,7 @@ DISTURBANCES: dict[str, tuple[dict[str, Any], dict[str, Any], float]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("without_trend")
 @pytest.mark.parametrize("name", list(DISTURBANCES))
 def test_few_bits_give_the_model_of_exact_merges(name: str) -> None:
@@ -123,6 +127,7 @@ def test_few_bits_give_the_model_of_exact_merges(name: str) -> None:
     assert (moved(task, training, {}, **more) - exact).norm() / step < most
 
 
+@pytest.mark.extended
 def test_a_resumed_run_has_the_errors_and_the_answers_under_way(tmp_path: Path) -> None:
     training = {"workers": 2, "rounds": 3}
     slow = {"network": gm.Network(bandwidth="2400bit/s", latency="1ms")}
@@ -130,6 +135,7 @@ def test_a_resumed_run_has_the_errors_and_the_answers_under_way(tmp_path: Path) 
     assert torch.equal(moved(Slope(), training, {}, resume=tmp_path, **slow), whole)
 
 
+@pytest.mark.extended
 def test_buffers_are_not_rounded() -> None:
     class Summing(Slope):
         def build(self) -> nn.Module:
@@ -155,6 +161,7 @@ def test_a_full_link_gets_more_bits_only_for_much_of_the_run() -> None:
     assert [is_overdue(100, usual_steps=n, round_steps=H) for n in (0, 3, 90)] == [0, 1, 0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("workers", "settings"),
     [
@@ -171,6 +178,7 @@ def test_sites_move_as_far_as_one_machine(workers: int, settings: dict[str, Any]
     assert 0.9 < float(found[10:].mean()) / steps < 1.05
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("former_rules", "least", "most"), [(None, 0.8, 1.0), (True, 1.0, 1.2)])
 def test_the_trend_has_what_the_factor_leaves_of_the_speed_up(former_rules, least, most) -> None:
     training = {"workers": 4, "rounds": 6, "tokens": 720, "learning_rate": 3.4 * RATE}  # factor 3
@@ -178,6 +186,7 @@ def test_the_trend_has_what_the_factor_leaves_of_the_speed_up(former_rules, leas
     assert least < float(found[10:].mean()) / (3.4 * 720) < most
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("last_rate", "least", "most"), [(1.0, 1.35, 1.55), (0.1, 1.0, 1.15)])
 def test_the_trend_falls_with_the_learning_rate(last_rate, least, most, monkeypatch) -> None:
     def rate_at(step: int, *_: object) -> float:

@@ -69,6 +69,7 @@ SHARDS = {"fragments": 2, "syncers": 2}
 COPIES = {**SHARDS, "syncers_divide": "learners"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "given", "crashing", "disk"),
     [
@@ -114,6 +115,7 @@ def test_a_syncer_without_its_disk_merges_each_fragment_in_each_round_again(
     ProgressCase(0, method, WORKERS, network, Faults(crashes=[crash]), quiet_s=13.5).verify()
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("down", ["none", "int8"])
 @pytest.mark.parametrize("given", [{}, {"due_steps": 1}, {"quorum": 2}, COPIES], ids=str)
@@ -150,6 +152,7 @@ def test_syncers_recover_the_merges_since_their_checkpoints(
         assert result.summary["records"]["discarded_tokens"]["mean"] == 0
 
 
+@pytest.mark.extended
 def test_where_syncers_hold_copies_another_one_gives_the_momentum_too() -> None:
     given = {"inner_steps": 4, **COPIES}
     kept, _ = run(DecoupledDiLoCo(**given), crashing=(0,))
@@ -187,6 +190,7 @@ def spoilt(method: Method, faults: Faults, *, deadline: str, rounds: int = 12) -
     return [warning for warning in heard.said if "without a merge" in warning]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "syncer"),
     [

@@ -147,6 +147,7 @@ def test_steps_never_wait_for_the_network_but_at_a_rounds_end(
     assert end > 15  # the meetings took longer than the steps
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("task", [BOWL, TinyMLP(dtype=torch.float64)])
 @pytest.mark.parametrize("network", [FAST, SLOW])
@@ -276,6 +277,7 @@ def test_the_bytes_are_one_vector_a_meeting_and_side(method: type[Method]) -> No
     assert result.ledger.by_kind() == {"meetings": 2 * count * 12 * 8}
 
 
+@pytest.mark.extended
 def test_the_flow_accelerates_agreement_on_a_ring() -> None:
     """Pure gossip from a common kick: A2CiD2's copies agree sooner than plain pair averages."""
 

@@ -31,6 +31,7 @@ def test_long_work_beside_the_merges_is_overwritten_and_recorded() -> None:
     assert marked_steps(result) < STEPS
 
 
+@pytest.mark.extended
 def test_the_effective_h_grows_on_overloaded_links_and_is_shown() -> None:
     runs = (LoadedLinks(busy=busy, rounds=16).run(numerics="none") for busy in (0.1, 3))
     fast, slow = (mean(result, EFFECTIVE_STEPS) for result in runs)

@@ -115,6 +115,7 @@ def theory(t: int) -> tuple[float, float, float]:
     return 1 / t, 2 / (t + 2), float(t)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("settings_", "momenta"),
     [
@@ -266,6 +267,7 @@ NOISE_FREE: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("settings_", [NOISE_FREE[1], THEORY, *scheduled(NOISE_FREE[0])])
 def test_without_noise_the_estimator_is_the_gradient_after_a_synchronisation(
     settings_: Any,
@@ -455,6 +457,7 @@ def test_it_runs_without_numerics_in_the_same_time() -> None:
     assert none.parameters.is_meta
 
 
+@pytest.mark.extended
 def test_links_that_fail_change_nothing_but_the_time() -> None:
     method = LocalMixVR(inner_steps=4, alpha=0.3)
     calm = run(method, rounds=6)
@@ -464,6 +467,7 @@ def test_links_that_fail_change_nothing_but_the_time() -> None:
     assert torch.equal(stormy.parameters, calm.parameters)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("return_after", [15.0, *scheduled(None)])
 def test_the_others_go_on_without_a_crashed_worker_and_take_it_back(return_after: Any) -> None:
     faults = Faults(crashes=[CrashAt(worker=2, start=9.0, return_after=return_after)])
@@ -481,6 +485,7 @@ def test_the_others_go_on_without_a_crashed_worker_and_take_it_back(return_after
     assert all(torch.equal(result.parameters[0], result.parameters[w]) for w in alive)
 
 
+@pytest.mark.extended
 def test_a_partition_only_delays() -> None:
     method = LocalMixVR(inner_steps=4, alpha=0.3)
     calm = run(method, workers=4, rounds=6)

@@ -214,6 +214,7 @@ def growth_per_round(alpha: float, gamma: float) -> float:
     return float((totals[20] / totals[5]) ** (1 / 15))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("alpha", "gamma"), [(0.5, 0.7), (0.7, 1.4), *scheduled((0.9, 0.7))])
 def test_disagreement_grows_or_shrinks_as_computed(alpha: float, gamma: float) -> None:
     # The last one is inside the range that is quoted from the paper, and grows.

@@ -68,6 +68,7 @@ def run_on(
     return result
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize(("before", "after"), [(2, 3), (3, 2)])

@@ -197,6 +197,7 @@ TEXTBOOKS: list[tuple[Method, Callable[[Plain], Tensor]]] = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "textbook"), TEXTBOOKS, ids=[named(method) for method, _ in TEXTBOOKS]
 )
@@ -259,6 +260,7 @@ def test_storm_without_momentum_is_plain_sgd() -> None:
 # -------------------------------------------------------------------------------- costs and faults
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize("method", [*TOGETHER, *ALONE, LocalMixVR(inner_steps=K)], ids=named)
 def test_all_use_the_same_samples(method: Method) -> None:
@@ -274,6 +276,7 @@ def test_all_use_the_same_samples(method: Method) -> None:
     assert result.summary["samples"] == WORKERS * ROUNDS * K * TASK.batch_size
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "values"), list(zip(TOGETHER, VALUES_SENT, strict=True)), ids=map(named, TOGETHER)
 )
@@ -307,6 +310,7 @@ def test_without_numerics_time_and_bytes_are_the_same(method: Method) -> None:
     assert none.ledger.entries() == real.ledger.entries()
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize("method", TOGETHER, ids=named)
 def test_links_that_fail_change_nothing_but_the_time(method: Method) -> None:
@@ -322,6 +326,7 @@ MIXVR = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize("method", [*TOGETHER, *ALONE, *MIXVR], ids=named)
 def test_a_crashed_worker_takes_its_donors_state_and_every_boundary_can_be_gone_on_from(

@@ -66,6 +66,7 @@ def by_matrices(topology: str, *, workers: int, steps: int) -> tuple[np.ndarray,
     return x / q[:, None], q
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     "topology",
@@ -130,6 +131,7 @@ class Kick(PureNoise):
         return batch if step == 0 else torch.zeros_like(batch)
 
 
+@pytest.mark.extended
 def test_failures_shift_weight_and_leave_the_average_where_it_is() -> None:
     kick = Kick(12, dtype=torch.float64)
     result = run(

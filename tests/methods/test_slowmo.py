@@ -38,6 +38,7 @@ def assert_close(one: SimulationResult, other: SimulationResult, tolerance: floa
     assert float(one.parameters.std()) > 0.05  # it went somewhere
 
 
+@pytest.mark.extended
 def test_without_slow_momentum_it_is_local_sgd() -> None:
     decaying = Training(  # to exactly 0, before the end
         learning_rate=0.02, clip_norm=0, warmup_steps=5, final_learning_rate=0.0, schedule_steps=18

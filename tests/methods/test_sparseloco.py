@@ -116,6 +116,7 @@ def textbook(*, overlap: bool, mean_over: str, workers: int, rounds: int) -> dic
     return {name: x[name] - 0.8 * late[name] for name in x} if overlap else x
 
 
+@pytest.mark.extended
 @BOTH_FORMS
 @pytest.mark.parametrize("mean_over", ["senders", "workers"])
 def test_it_is_the_textbook_loop(overlap: bool, mean_over: Any) -> None:

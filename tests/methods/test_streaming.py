@@ -43,6 +43,7 @@ def test_in_one_fragment_without_delay_or_blend_it_is_diloco() -> None:
     assert float(diloco.parameters.std()) > 0.1
 
 
+@pytest.mark.standard
 @pytest.mark.sampled
 @pytest.mark.parametrize(("fragments", "scheme"), [(1, "balanced"), (3, "balanced"), (2, "layer")])
 def test_decoupled_with_all_learners_and_no_delay_is_streaming(fragments: int, scheme: str) -> None:
@@ -88,6 +89,7 @@ def textbook(
     return tensors
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fragments", "tau", "blend"), [(2, 0, 0.5), (2, 1, 0.5), (3, 2, 0.3), (1, 4, 0.0), (1, 6, 0.5)]
 )
@@ -108,6 +110,7 @@ def test_it_is_the_textbook_loop(fragments: int, tau: int, blend: float) -> None
             assert torch.allclose(mine[name], tensor, rtol=0, atol=1e-13), (worker, name)
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize(("megabits", "tau"), [(100, 4), (50, 4), (400, 1)])
 def test_it_hides_tau_steps_of_each_fragment(megabits: int, tau: int) -> None:
@@ -127,6 +130,7 @@ def test_it_hides_tau_steps_of_each_fragment(megabits: int, tau: int) -> None:
     assert sent == pytest.approx(2 * 7 / 8, rel=1e-3)
 
 
+@pytest.mark.extended
 def test_workers_hold_the_same_anchor_whatever_fails() -> None:
     """Without a blend each fragment is the same everywhere when it arrives: fragment 0 at last."""
     faults = Faults(crashes=(CrashAt(worker=2, start=9.0, return_after=7.0),))

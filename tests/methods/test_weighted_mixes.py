@@ -77,6 +77,7 @@ def assert_shares(result: SimulationResult, shares: Sequence[float]) -> None:
     assert not kinds(result) & {"update_rejected", "diverged"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "shares", [[0.8, 0.2], *scheduled([0.01, 0.99], [0.99, 0.01], [0.3, 0, 0.7])]
 )
@@ -87,6 +88,7 @@ def test_each_method_gives_the_stated_shares(method: gm.Method, shares: Sequence
     assert_shares(run(method, shares), shares)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "settings", "shares"),
     [
@@ -145,6 +147,7 @@ def test_the_guard_keeps_a_site_whose_updates_are_far_larger_also_after_a_rejoin
     assert "update_rejected" not in kinds(result)
 
 
+@pytest.mark.extended
 def test_a_light_site_whose_loss_rises_has_not_diverged() -> None:
     class Steep(Corners):
         def loss(self, model: Any, batch: Tensor) -> Tensor:

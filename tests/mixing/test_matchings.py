@@ -81,6 +81,7 @@ def test_uniform_over_seeds_as_over_rounds() -> None:
     assert sum((n - expected) ** 2 / expected for n in seen.values()) < CHI_SQUARE_14_AT_0_001
 
 
+@pytest.mark.extended
 def test_streams_are_independent() -> None:
     """Two names give the same matching of 6 in one round of 15, as chance has it."""
     rounds = 6000

@@ -113,6 +113,7 @@ def test_drawn_matchings_contract_as_expected() -> None:
     assert np.mean(after) == pytest.approx(3 / 7, abs=0.005)
 
 
+@pytest.mark.extended
 def test_independent_matchings_multiply() -> None:
     """E||W2 W1 X||^2 = rho^2 ||X||^2 when mix1 and mix2 are independent, rho when they are one."""
     both, same = [], []

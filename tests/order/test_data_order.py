@@ -167,6 +167,7 @@ def disturb(world, rng, event):
     return 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_asynchronous", [False, True])
 def test_no_example_is_skipped_and_only_lost_ones_are_repeated(is_asynchronous):
     events = [
@@ -194,6 +195,7 @@ def test_no_example_is_skipped_and_only_lost_ones_are_repeated(is_asynchronous):
         assert counts.total() - len(counts) <= allowed, seed
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("keeps_steps", "ahead"), [(False, 0), (False, 1), (True, 0), (True, 1)])
 def test_any_sites_come_and_go_and_the_run_keeps_its_examples_and_rounds(keeps_steps, ahead):
     events = ["join", "join", "kill", "kill", "straggler", "coordinator away", "outage"]

@@ -170,6 +170,7 @@ def test_steps_that_are_lost_after_the_last_are_trained_again(is_cut):
     assert late.seen == sorted(late.seen) and late.seen[-1] == (299, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_received", [False, True])
 @pytest.mark.parametrize("losses", ["site syncer", "syncer site", "site hub", "hub site", "site"])
 def test_a_merge_is_trained_again_only_if_nobody_has_it(losses, is_received):
@@ -192,6 +193,7 @@ def test_a_merge_is_trained_again_only_if_nobody_has_it(losses, is_received):
     assert run.repeated_steps == (0 if is_received or losses == "site" else 5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("restarts", "is_received", "holder_merges", "repeated"),
     [
@@ -287,6 +289,7 @@ def test_own_data_goes_on_after_its_last_merged_step():
     assert back.position.queue.settings.read == 80 * SIZE
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cut", [(0, 1, 3, 4), (1,), (4,)])
 def test_sites_without_the_coordinator_repeat_nothing_and_then_take_their_part_again(cut):
     run = Run(steps=900)

@@ -100,6 +100,7 @@ def test_a_plan_has_at_least_one_round() -> None:
 # ---------------------------------------------------------------------------------- the estimates
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "rounds"), [("diloco", 8), ("eager_diloco", 40), ("LocalM1M2", 20), ("fedac", 3)]
@@ -121,6 +122,7 @@ def test_a_plan_is_what_a_long_simulation_shows(method: str, rounds: int) -> Non
     assert planned.num_bytes == pytest.approx(num_bytes, rel=0.1)  # the first round may have none
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "parameters", "network"),
     [
@@ -143,6 +145,7 @@ def test_a_plan_counts_the_end_that_a_simulation_shows(
     assert estimate(asked, method).end_s == pytest.approx(end_s, rel=0.25)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("network", "rounds"), [("50Mbit/s", 3), ("5Mbit/s", 20)])
 def test_a_plan_has_the_interval_and_the_last_merge_of_the_preset(
     network: str, rounds: int

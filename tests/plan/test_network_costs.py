@@ -87,6 +87,7 @@ def test_only_paths_that_no_probe_has_judged_are_at_risk() -> None:
 
 
 # Each of three sites sends a third of the model to each other one, twice.
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("inbound", "changes", "seconds"),
     [

@@ -34,6 +34,7 @@ def question(**changes: Any) -> Question:
     return build_question({**asked, "network": "1Gbit/s", **changes})
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("changes", [LORA, {}, LARGE], ids=["lora", "7B", "70B"])
 @pytest.mark.parametrize("method", ["GlobalM1", "decoupled_diloco", "diloco", "sparseloco"])
@@ -46,6 +47,7 @@ def test_no_hand_set_value_beats_the_search(changes: dict[str, Any], method: str
         assert best.equal_loss_time_s <= 1.02 * other.equal_loss_time_s
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("expected", "sites", "changes"),
     [
@@ -123,6 +125,7 @@ def test_the_slowest_gpu_gets_a_whole_sequence() -> None:
         question(sites=sites, sequence_length=4096, step_tokens="2M")
 
 
+@pytest.mark.extended
 def test_merges_are_as_rare_as_in_a_simulation() -> None:
     asked = question(network="250Mbit/s", inner_steps=30, codec="int8", coordinator_host="other")
     summary = simulate(
@@ -188,6 +191,7 @@ def test_syncers_are_spread_only_where_their_link_is_the_limit() -> None:
         assert "--method" not in prepare
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("size", "rate", "is_spread"),
     [("30M", "100Gbit/s", False), ("7B", "100Gbit/s", False), ("1B", "250Mbit/s", True)],

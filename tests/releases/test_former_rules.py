@@ -64,6 +64,7 @@ def test_a_launched_program_has_its_rules_before_any_worker_joins(tmp_path: Path
     assert method.former_rules and method.due_steps == 2
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_stored_run_takes_the_new_codec(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = shutil.copytree(STORED / "c930f9e8/launch-default", tmp_path / "run")

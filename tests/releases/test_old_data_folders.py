@@ -50,6 +50,7 @@ def remove_newer_settings(folder: str) -> None:
         )
 
 
+@pytest.mark.extended
 def test_a_simulation_resumes_unless_its_files_have_changed() -> None:
     assert cli.run(["train", *AS_THEN, "--out=whole"]) == 0
     assert cli.run(["train", *AS_THEN, "--out=old", "--set=train.rounds=1"]) == 0
@@ -63,6 +64,7 @@ def test_a_simulation_resumes_unless_its_files_have_changed() -> None:
     assert cli.run(["train", "r.toml", "--resume=old"]) == 2
 
 
+@pytest.mark.extended
 def test_all_runs_of_a_comparison_keep_the_files() -> None:
     assert cli.run(["compare", *AS_THEN, "--method=diloco", "--method=local_sgd", "--out=old"]) == 0
     remove_newer_settings("old")

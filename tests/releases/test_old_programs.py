@@ -29,6 +29,7 @@ from gossamer.training.replica import Replica
 STORED = Path(__file__).parent / "stored"
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("names", sorted(STORED.glob("*/names.txt")), ids=lambda p: p.parent.name)
 def test_no_name_argument_or_flag_is_gone(names: Path) -> None:
     assert sorted(set(names.read_text().splitlines()) - surface()) == []
@@ -108,6 +109,7 @@ def simulate(method: Method, rounds: int = 4, **more: Any) -> gm.SimulationResul
     )
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("codec", ["none", "int4", "topk:0.2"])
 def test_a_method_of_the_first_release_equals_today_s_and_resumes(
     codec: str, tmp_path: Path

@@ -61,6 +61,7 @@ SIMULATIONS = set(stored("*/train-*"))
 PAUSED = ("dc24eb6f", "train-decoupled")  # its later checkpoints changed the run; today's do not
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(("release", "name"), sorted(SIMULATIONS - {PAUSED}))
 def test_a_simulation_goes_on(
     release: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -95,6 +96,7 @@ def test_a_simulation_goes_on(
         )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["gossip", "gasloc", "decoupled"])
 def test_a_run_that_rounds_its_weights_names_the_correction(
     method: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -117,6 +119,7 @@ def test_a_simulation_with_syncers_goes_on_from_the_pause_of_its_checkpoint(tmp_
     torch.testing.assert_close(load_file(run / "workers.safetensors"), load_file(ended))
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("undrawn_figures")
 @each_release
 def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
@@ -124,6 +127,7 @@ def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
     assert cli.run(["report", *runs]) == 0
 
 
+@pytest.mark.standard("c930f9e8")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("release", "name"), stored("*/launch-gossip*"))
 def test_a_launched_run_goes_on(release: str, name: str, tmp_path: Path) -> None:
@@ -133,6 +137,7 @@ def test_a_launched_run_goes_on(release: str, name: str, tmp_path: Path) -> None
     torch.testing.assert_close(parameters, expected(release, name))
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_launched_run_with_codecs_in_both_directions_goes_on(tmp_path: Path) -> None:
     run = copy("6e1ad2e7", "launch-decoupled-int8", tmp_path)
@@ -150,6 +155,7 @@ def test_a_launched_run_with_codecs_in_both_directions_goes_on(tmp_path: Path) -
     torch.testing.assert_close(replayed, ended)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_launched_run_goes_on_from_its_rollback(tmp_path: Path) -> None:
     run = copy("6e1ad2e7", "rollback", tmp_path)
@@ -159,6 +165,7 @@ def test_a_launched_run_goes_on_from_its_rollback(tmp_path: Path) -> None:
     torch.testing.assert_close(parameters, expected("6e1ad2e7", "launch-gossip"))
 
 
+@pytest.mark.extended
 @pytest.mark.quick
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("has_store", [True, False])
@@ -185,6 +192,7 @@ def test_site_files_start_a_run_from_its_rollback_with_its_loader(
     torch.testing.assert_close(weights, expected("6e1ad2e7", "join"))
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_launched_run_changes_what_it_is_told_and_keeps_its_rule(tmp_path: Path) -> None:
     run = copy("4d306f81", "launch-gasloc-by-time", tmp_path)
@@ -231,6 +239,7 @@ def test_a_coordinator_goes_on_with_its_store(release: str, tmp_path: Path) -> N
     assert [seat.phase for seat in coordinator.membership.seats] == ["finished"] * 2
 
 
+@pytest.mark.standard("c930f9e8")
 @pytest.mark.usefixtures("warm_python")
 @each_release
 def test_a_loop_of_one_s_own_goes_on(release: str, tmp_path: Path) -> None:
@@ -260,6 +269,7 @@ def test_a_checkpoint_without_checksums_that_is_cut_short_is_left_out(
     assert len(notices.problems) == 1 and f"{file} is damaged" in notices.problems[0]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("has_store", [True, False])
 def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool) -> None:
@@ -289,6 +299,7 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 
 
+@pytest.mark.standard("c930f9e8")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("kept", ["stopped", "bucket"])
 @since_0_5
@@ -323,6 +334,7 @@ def test_the_default_method_goes_on_with_a_prepared_loader(
     assert now > merges
 
 
+@pytest.mark.standard("c930f9e8")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("workers", "inner_steps"), [(2, 4), (1, 2), (3, 50)])
 @since_0_5
@@ -372,6 +384,7 @@ TAPED = [("b94ab781", "launch-gossip"), *stored("4d306f81/launch-*"), *stored("6
 TAPED += stored("b150a6f6/launch-*") + stored("c930f9e8/launch-*")
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(("release", "name"), TAPED)
 def test_a_tape_is_replayed(
     release: str, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

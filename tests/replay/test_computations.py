@@ -27,6 +27,7 @@ from gossamer.sim.clock import VirtualLoop
 TODAYS = CASES | {"decoupled-overlapped": Case("decoupled_diloco", {"fragments": 2})}
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", TODAYS)
 def test_a_replay_holds_when_calls_are_added_or_removed(

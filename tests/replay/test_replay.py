@@ -99,6 +99,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["diloco", "gasloc", *scheduled("factored_gossip", "local_mixvr")])
 def test_a_replay_has_the_bits_of_a_run_that_only_newcomers_finish(name: str, run: Path) -> None:
     job = job_of(name, workers=1, rounds=12)
@@ -109,6 +110,7 @@ def test_a_replay_has_the_bits_of_a_run_that_only_newcomers_finish(name: str, ru
     assert torch.equal(stacked(outcomes), parameters[1:])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", HYPERPARAMETERS)
 def test_a_replay_has_the_runs_bits(name: str, run: Path) -> None:
     """On links that lose messages, with a worker and a syncer that are killed and return."""
@@ -126,6 +128,7 @@ class OneBadBatch(Quadratic):
         return super().noise_at(worker, step) + 1e6 * ((worker, step) == (1, 5))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["gasloc", "local_mixvr", "streaming_diloco", "decoupled_diloco"])
 def test_a_replay_drops_the_updates_that_the_run_dropped(name: str, run: Path) -> None:
     job = replace(job_of(name, optimizer="sgd", clip_norm=0), task=OneBadBatch())
@@ -143,6 +146,7 @@ def test_a_replay_sends_the_same_slices_over_a_slow_link(run: Path) -> None:
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_early", [False, True])
 def test_a_replay_takes_the_means_of_segments_when_the_run_did(
     is_early: bool, run: Path, monkeypatch: pytest.MonkeyPatch
@@ -158,6 +162,7 @@ def test_a_replay_takes_the_means_of_segments_when_the_run_did(
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("by_blocks", [False, True])
 def test_a_replay_clips_long_gradients_as_the_run_did(
     by_blocks: bool, run: Path, monkeypatch: pytest.MonkeyPatch
@@ -202,6 +207,7 @@ def test_large_models_of_releases_that_merged_in_the_event_loop(name: str, run: 
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("estimates", [True, False])
 def test_a_run_by_tokens_with_a_long_silence_of_its_syncer(
     estimates: bool, run: Path, monkeypatch: pytest.MonkeyPatch
@@ -272,6 +278,7 @@ def test_a_worker_that_the_others_went_on_without_can_be_replayed(run: Path) -> 
     assert torch.equal(stacked(replayed(run, job)), parameters)
 
 
+@pytest.mark.extended
 def test_learners_that_join_later_are_replayed_as_far_as_a_slow_one_needs_them(run: Path) -> None:
     """Worker 2 comes back in a round after those that are wanted, and is merged from then on."""
     job = job_of("decoupled_diloco", rounds=12)

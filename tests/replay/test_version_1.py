@@ -31,6 +31,7 @@ def check_replay(name: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> No
         torch.testing.assert_close(own.vectors[0], stored[own.worker])
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("name", CASES)
 def test_a_released_tape_is_replayed(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

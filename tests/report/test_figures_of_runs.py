@@ -48,6 +48,7 @@ def run(
     )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_run_has_one_colour_everywhere_and_is_named_where_it_is_outside_the_axes() -> None:
     records = [run("slow", round_s=90), run("alone", is_alone=True), run("one"), run("other")]

@@ -105,6 +105,7 @@ def test_rounds_that_a_journal_has_twice_count_once(tmp_path: Path) -> None:
     assert [event["worker"] for event in loaded.runs[0].of("lost")] == [0]  # seen by no peer
 
 
+@pytest.mark.extended
 def test_a_report_reads_some_rounds_of_long_journals_and_has_the_same_figures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

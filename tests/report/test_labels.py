@@ -56,6 +56,7 @@ def texts_of(svg: bytes) -> str:
     return "\n".join(ElementTree.fromstring(svg).itertext())
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "shown"), [(MARKUP, MARKUP), (CONTROLS, ESCAPED)], ids=["a", "b"])
 def test_a_folders_name_is_text_in_a_report(
@@ -72,6 +73,7 @@ def test_a_folders_name_is_text_in_a_report(
     assert html.unescape(re.findall(r"<h1>([^<]*)</h1>", page)[0]) == f"Gossamer: {shown}, plain"
 
 
+@pytest.mark.extended
 def test_the_names_of_a_task_are_text_in_tables_and_figures(
     gossamer: Gossamer, folder: Path, simulation: Any
 ) -> None:

@@ -66,6 +66,7 @@ def crashed(folder: Path, gossamer: Gossamer) -> Record:
     return record
 
 
+@pytest.mark.extended
 def test_the_figures_have_the_numbers_of_the_run(crashed: Record) -> None:
     columns = json.loads(Page("x", [crashed]).news())["columns"]
     rounds, label = lines_of("o", "round"), crashed.label
@@ -104,6 +105,7 @@ def test_the_figures_have_the_numbers_of_the_run(crashed: Record) -> None:
     assert 1e6 * sum(by_kind.values()) == pytest.approx(rounds[-1]["bytes_sent_total"])
 
 
+@pytest.mark.extended
 def test_the_table_has_the_numbers_of_the_run(crashed: Record) -> None:
     html = json.loads(Page("x", [crashed]).news())["results"]
     last, measured = lines_of("o", "round")[-1], lines_of("o", "measure")[-1]
@@ -133,6 +135,7 @@ def test_the_timeline_tells_how_each_worker_spent_its_time(crashed: Record) -> N
     assert absent[0].end_s == absent[1].start_s
 
 
+@pytest.mark.extended
 def test_the_time_axis_names_both_kinds_of_time(crashed: Record) -> None:
     real = replace(crashed, label="real", row={**crashed.row, "world": "cluster"})
     for records, named in (
@@ -156,6 +159,7 @@ def test_a_jump_of_the_loss_is_told_from_its_noise(crashed: Record) -> None:
     assert [point.round for point in replace(crashed, events=rounds).spikes()] == [61]
 
 
+@pytest.mark.extended
 def test_who_sent_to_whom_is_what_the_pairs_were(folder: Path, gossamer: Gossamer) -> None:
     """With one fixed neighbour on each side everybody sends to these in every round."""
     method = ("--set", "method.name=gasloc", "--set", "method.topology=ring")
@@ -166,6 +170,7 @@ def test_who_sent_to_whom_is_what_the_pairs_were(folder: Path, gossamer: Gossame
     assert {pair: counts[pair] for pair in ring} == ring
 
 
+@pytest.mark.extended
 def test_the_page_needs_no_network_and_escapes_what_it_shows(crashed: Record) -> None:
     html = Page("<script>x", [crashed]).html()
     assert "<script>x" not in html and "&lt;script&gt;x" in html
@@ -173,6 +178,7 @@ def test_the_page_needs_no_network_and_escapes_what_it_shows(crashed: Record) ->
     assert len(html) < 3e6
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("undrawn_figures")
 def test_seeds_are_one_curve_with_a_range(folder: Path, gossamer: Gossamer) -> None:
     for seed in (1, 2, 3):  # from commands with other threads, as `compare --jobs` has
@@ -286,6 +292,7 @@ def test_a_program_is_told_where_the_live_page_is(
     assert gossamer("watch", "o", "--json").json["url"].startswith("http://127.0.0.1:")
 
 
+@pytest.mark.extended
 def test_a_live_page_gets_what_is_new_and_shows_nobody_else(crashed: Record) -> None:
     with served(lambda: Page("x", read_records([Path("o")]), live=True)) as server:
         with urllib.request.urlopen(server.url) as answer:
@@ -307,6 +314,7 @@ def test_a_live_page_gets_what_is_new_and_shows_nobody_else(crashed: Record) -> 
                 urllib.request.urlopen(refused)
 
 
+@pytest.mark.extended
 def test_each_update_of_a_live_page_names_one_part_of_its_figure(crashed: Record) -> None:
     """Bokeh raises an error for a name that two parts have, and the page then stands still."""
     page = Page("x", [crashed], live=True)

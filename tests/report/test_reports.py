@@ -95,6 +95,7 @@ def test_a_table_wraps_sentences_between_words_and_folds_only_what_cannot_fit() 
     assert "".join(lines).count("z") == 100 and max(map(len, lines)) <= 60
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # matplotlib's own
 def test_a_picture_for_a_page_names_its_curves_and_says_what_it_shows(
     gossamer: Gossamer, folder: Path, simulation: Any

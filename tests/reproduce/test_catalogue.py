@@ -17,6 +17,7 @@ from gossamer.reproduce.tuned import Results
 CONTESTS = {name: table.make for name, table in TABLES.items() if isinstance(table.make, Contest)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", CONTESTS)
 def test_all_runs_of_a_tuned_comparison_can_begin(name: str, tmp_path: Path) -> None:
     contest = CONTESTS[name]
@@ -83,6 +84,7 @@ def test_an_unknown_table_is_refused_with_the_nearest() -> None:
         find_tables("gaslok")
 
 
+@pytest.mark.extended
 def test_decoupled_diloco_has_its_tables_too(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -97,6 +99,7 @@ def test_decoupled_diloco_has_its_tables_too(
     assert bandwidth["rows"][0]["50%"].endswith("(49)")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("option", ["--set=train.rounds=7", "--recipe=paper-images"])
 def test_only_a_table_without_a_recipe_says_that_it_ignores_an_option(
     option: str, capsys: pytest.CaptureFixture[str], tmp_path: Path

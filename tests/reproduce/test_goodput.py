@@ -38,6 +38,7 @@ def test_the_closed_form_with_the_fitted_times_is_near_every_cell() -> None:
             assert uptime == pytest.approx(PUBLISHED_UPTIME[learners][chips], abs=3.5)
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize("learners", [0, 1])
 def test_data_parallel_cells(learners: int) -> None:
@@ -47,6 +48,7 @@ def test_data_parallel_cells(learners: int) -> None:
     assert found.merged_learners is None
 
 
+@pytest.mark.extended
 def test_the_headline_cell_by_the_real_loops() -> None:
     """88 % at 1.2M chips and 8 learners, against 58 and 27 for data parallel."""
     found = measure(Cell(1.2e6, 8, learner_steps=1536))
@@ -83,6 +85,7 @@ def test_learners_lose_nothing_but_their_own_stops() -> None:
     assert while_training(quiet) == pytest.approx(1.0)
 
 
+@pytest.mark.extended
 def test_the_command_prints_one_json_object(capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["plan", "goodput", "--chips", "1.2M", "--learners", "8", "--learner-steps", "192"]
     assert cli.run([*arguments, "--jobs", "1", "--json"]) == 0

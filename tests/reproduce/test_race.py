@@ -31,6 +31,7 @@ SLOW = (
 )
 
 
+@pytest.mark.extended
 def test_each_entrant_gets_the_rounds_that_fit_into_the_first_ones_time(tmp_path: Path) -> None:
     plain = {"optimizer": "sgd", "weight_decay": 0, "clip_norm": 0, "learning_rate": 0.002}
     tables = {

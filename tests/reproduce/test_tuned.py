@@ -82,6 +82,7 @@ def comparison(path: Path, *contenders: Contender, **given: Any) -> TunedCompari
     return TunedComparison(given.pop("recipe", recipe()), contenders, Results(path), **given)
 
 
+@pytest.mark.extended
 def test_a_stopped_comparison_goes_on_and_runs_nothing_twice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +136,7 @@ def test_the_search_does_not_depend_on_how_many_runs_end_together(
     assert tried(1) == tried(100)
 
 
+@pytest.mark.extended
 def test_a_learning_rate_that_diverges_loses(tmp_path: Path) -> None:
     wild = comparison(tmp_path / "r", Contender("a", "local_sgd"), recipe=recipe(learning_rate=1e3))
     run_comparison(wild, 30, StopFlag())
@@ -147,6 +149,7 @@ def test_a_learning_rate_that_diverges_loses(tmp_path: Path) -> None:
     assert any("end of the learning rates" in remark for remark in findings_of(wild, "").remarks)
 
 
+@pytest.mark.extended
 def test_a_worse_method_is_called_worse_and_the_paper_stands_beside_it(tmp_path: Path) -> None:
     short = Contender("short", "local_sgd:inner_steps=1")
     both = comparison(tmp_path / "r", Contender("long", "local_sgd:inner_steps=20"), short)

@@ -165,6 +165,7 @@ JOINABLE = [
 ]  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "settings"), JOINABLE, ids=["-".join([name, *given]) for name, given in JOINABLE]
@@ -196,6 +197,7 @@ def test_no_round_passes_over_the_model_in_the_networks_thread(
 # ------------------------------------------------------------------------------------ joiners
 
 
+@pytest.mark.extended
 def test_state_that_is_said_to_equal_the_parameters_does(monkeypatch: pytest.MonkeyPatch) -> None:
     """And no other does, or it would be sent twice, but for one that need not."""
     boundary = SimWorker._boundary
@@ -233,6 +235,7 @@ def with_joiner(
     )  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("name", "settings", "most"),
@@ -253,6 +256,7 @@ def test_a_joiner_receives_at_most_three_times_the_parameters(
     assert most * size - 3000 <= received <= most * size * 1.003
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("codec", ["none", "bf16", "int4"])
 def test_a_joiner_of_diloco_goes_on_with_the_same_bits(codec: str) -> None:
     parameters = with_joiner(DiLoCo(inner_steps=2, codec=codec)).parameters

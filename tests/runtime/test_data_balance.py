@@ -67,6 +67,7 @@ def simulated(name: str, task: Mean, train: dict[str, Any] | None = None, **more
     return gm.simulate(method=method, task=task, training=gm.Training(**given), **more)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", METHODS)
 def test_the_shown_weight_is_the_share_of_the_model_and_is_warned_of(name: str) -> None:
     result = simulated(name, Mean(), listener=(heard := Heard()))
@@ -77,6 +78,7 @@ def test_the_shown_weight_is_the_share_of_the_model_and_is_warned_of(name: str) 
     assert "train.data_weights" in warning
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("train", "weight"), [({"batch_sizes": (4, 4)}, 0.5), ({"data_weights": (9, 1)}, 0.1)]
 )
@@ -86,6 +88,7 @@ def test_equal_or_stated_weights_raise_nothing(train: dict[str, Any], weight: fl
     assert not heard.warnings
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(s, marks=pytest.mark.scheduled) for s in (1, 2))]
 )

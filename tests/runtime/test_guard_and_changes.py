@@ -82,6 +82,7 @@ def set_rates(monkeypatch: pytest.MonkeyPatch, before: float, after: tuple[float
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SYSTEMS)
 @pytest.mark.parametrize(("optimizer", "since"), [("sgd", 68), ("adamw", 60)])
 @pytest.mark.matrix
@@ -94,6 +95,7 @@ def test_a_new_class_at_one_site_is_learnt(name: str, optimizer: str, since: int
     assert result.summary["eval_loss"] < 0.9 * sum(losses) / len(losses)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SYSTEMS[:3])
 @pytest.mark.slow
 def test_a_wild_update_during_a_trial_is_dropped(name: str) -> None:
@@ -123,6 +125,7 @@ def test_only_a_falling_loss_passes_a_trial(losses: list[float], cause: str | No
     assert Trial(norm=1, first_loss=0.2, losses=losses).verdict() == cause
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_the_end_of_a_warm_up_is_no_alarm(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     set_rates(monkeypatch, 2e-5, (0.02,) * 3)
@@ -130,6 +133,7 @@ def test_the_end_of_a_warm_up_is_no_alarm(name: str, monkeypatch: pytest.MonkeyP
     assert not alarms(result)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SYSTEMS[:3])
 def test_a_ruinous_rate_at_one_site_is_no_excuse(
     name: str, monkeypatch: pytest.MonkeyPatch

@@ -75,6 +75,7 @@ def _keep(plan: MemoryPlan, plans: list[MemoryPlan]) -> MemoryPlan:
 CRASH = Faults(crashes=({"worker": 1, "start": "1000s"},))
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.slow
 @pytest.mark.parametrize(

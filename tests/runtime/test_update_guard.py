@@ -69,6 +69,7 @@ def is_sound(result: SimulationResult) -> bool:
     return bool(result.summary["eval_loss"] < 1.0)
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", SYSTEMS + OTHERS)
 @pytest.mark.parametrize("step", [0, 5 * H + 2])
@@ -86,6 +87,7 @@ def test_without_the_guard_a_wild_update_spoils_the_run_and_that_is_said() -> No
     assert sorted(alarms(result)) == [("diverged", worker, 9) for worker in range(3)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_a_healthy_run_keeps_its_bits_and_times_and_takes_no_copy(
     name: str, monkeypatch: pytest.MonkeyPatch
@@ -110,6 +112,7 @@ def test_a_healthy_run_keeps_its_bits_and_times_and_takes_no_copy(
     assert not alarms(guarded)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_a_jump_at_all_workers_is_reported_and_kept(name: str) -> None:
     task = Scaled(lambda worker, step: 300.0 if step >= 5 * H else 1.0)
@@ -118,6 +121,7 @@ def test_a_jump_at_all_workers_is_reported_and_kept(name: str) -> None:
     assert found == {("updates_jumped", 6)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SYSTEMS)
 def test_a_worker_whose_batches_get_ever_worse_leaves(name: str) -> None:
     task = Scaled(lambda worker, step: 1.12 ** max(0, step - 4 * H) if worker == 1 else 1.0)
@@ -178,6 +182,7 @@ def test_clipping_names_the_worker() -> None:
     assert any("worker 1" in line and "norm_ratio_max" in line for line in told)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", SYSTEMS[:2])
 def test_the_measured_update_is_the_outer_gradient_unless_it_is_dropped(
     name: str, monkeypatch: pytest.MonkeyPatch

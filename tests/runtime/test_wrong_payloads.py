@@ -228,6 +228,7 @@ def test_a_state_that_begins_with_no_header_is_refused(head: bytes) -> None:
     run_workers(2, work)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "wrong",
     [{"state": {"rounds_completed": 11}}, {"state": {"more": 1}}, {"steps_completed": "7"}],
@@ -259,6 +260,7 @@ def run(method: Method) -> SimulationResult:
     return simulate(method=method, task=TinyMLP(), workers=3, rounds=4, measure=Measure(every=0))
 
 
+@pytest.mark.extended
 @damages
 def test_diloco_repeats_what_a_wrong_payload_has_spoilt(
     monkeypatch: pytest.MonkeyPatch, damage: Damage
@@ -268,6 +270,7 @@ def test_diloco_repeats_what_a_wrong_payload_has_spoilt(
     assert torch.equal(run(DiLoCo(inner_steps=2)).parameters, undisturbed.parameters)
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @damages
 @pytest.mark.parametrize("codec", ["none", "int8"])
@@ -293,6 +296,7 @@ def test_a_damaged_letter_is_a_lost_one(
     assert result.summary["lost"] == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "number", "due_steps"),
     [("fragment", -1, None), ("fragment", -1, 2), ("pull", -1, None), ("pull", 99, 2)],

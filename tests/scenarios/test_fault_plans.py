@@ -17,11 +17,14 @@ from harnesses.progress_cases import KINDS, random_progress_case, with_turnover
 from harnesses.rollback_cases import RollbackCase
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 PLANS, AT_ONCE = 200, 10
 FIRSTS = range(0, PLANS, AT_ONCE)
 each_batch = pytest.mark.parametrize("seeds", [range(4), *scheduled(range(20))], ids=str)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("first", [FIRSTS[0], *scheduled(*FIRSTS[1:])])
 def test_after_any_fault_plan_the_rules_hold(first: int) -> None:
     for seed in range(first, first + AT_ONCE):

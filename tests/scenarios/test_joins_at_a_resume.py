@@ -15,6 +15,7 @@ from gossamer.sim.faults.settings import Faults
 from harnesses.model_plans import Marks, Trial, marking, random_plan
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("origin", [(), (0, 99, 1)], ids=["checkpoint", "another generation"])
 def test_a_joiner_waits_until_the_syncer_has_heard_a_learner(
     origin: tuple[int, ...], monkeypatch: pytest.MonkeyPatch

@@ -25,6 +25,8 @@ from harnesses.programs import make_job
 from harnesses.scenario_runs import RUN
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 Start = Callable[..., Cluster]
 DEADLINE_S = 8.0
 TIMING = Timing(step_time=1, parameters=4e6, payload_dtype="fp32")

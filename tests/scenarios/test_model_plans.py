@@ -28,6 +28,8 @@ from harnesses.model_plans import (
     random_plan,
 )
 
+pytestmark = pytest.mark.extended
+
 SAYS_SO = "says that examples are missing"
 
 

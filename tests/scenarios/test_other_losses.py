@@ -42,6 +42,7 @@ def test_a_simulated_run_whose_state_nobody_has_kept_says_so() -> None:
         simulated(Faults(crashes=crashes), rounds=20)
 
 
+@pytest.mark.extended
 def test_processes_whose_state_nobody_has_kept_say_so_and_can_begin_again(cluster: Start) -> None:
     run = cluster(**{**RUN, "deadline_s": 1.0})
     run.start_all()
@@ -61,6 +62,7 @@ def test_processes_whose_state_nobody_has_kept_say_so_and_can_begin_again(cluste
         process.wait("boundary", round=1)
 
 
+@pytest.mark.extended
 def test_a_simulated_step_longer_than_the_deadline_costs_nobody_a_place() -> None:
     slow = SlowPhase(worker=1, start=3 * ROUND_S, duration=200, factor=50)
     result = simulated(Faults(slow=[slow]), rounds=10)
@@ -68,6 +70,7 @@ def test_a_simulated_step_longer_than_the_deadline_costs_nobody_a_place() -> Non
     assert not [event for event in result.history if event["kind"] == "lost"]
 
 
+@pytest.mark.extended
 def test_a_process_that_saves_for_longer_than_the_deadline_keeps_its_place(cluster: Start) -> None:
     """Evaluation, and a first step that compiles: `test_join.py`."""
     run = cluster(**{**RUN, "deadline_s": 0.8, "saves": True, "checkpoint_every": 1})
@@ -81,6 +84,7 @@ def test_a_process_that_saves_for_longer_than_the_deadline_keeps_its_place(clust
     assert not run.coordinator.find("lost")
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("world", ["simulated", "processes"])
 @pytest.mark.parametrize("damage", ["one value too many", "NaN"])
@@ -106,6 +110,7 @@ def test_a_peer_that_sends_nonsense_once_changes_nothing(
         assert end["summary"]["records"]["retries"]["count"] > 0
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("world", ["simulated", "processes"])
 @pytest.mark.parametrize("fault", ["one value too many", "NaN", "a later round"])
@@ -132,6 +137,7 @@ def test_a_peer_that_keeps_sending_nonsense_ends_alone(
         assert process.wait("end")["parameters"] == bytes(crashed.parameters[0].numpy()).hex()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("world", ["simulated", "processes"])
 def test_a_peer_whose_votes_are_malformed_is_outvoted(
     cluster: Start, monkeypatch: pytest.MonkeyPatch, world: str
@@ -151,6 +157,7 @@ def test_a_peer_whose_votes_are_malformed_is_outvoted(
         assert end["parameters"] == bytes(undisturbed[worker].numpy()).hex()
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("codec", ["none", "bf16"])
 @pytest.mark.parametrize(("workers", "faulty"), [(2, 1), (3, 0)])
@@ -192,6 +199,7 @@ def test_a_method_that_returns_early_has_not_finished_between_processes(cluster:
     assert "returned after 2 of 4 rounds" in run.workers[0].wait("error")["message"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("workers", [3, *scheduled(2)])
 def test_a_process_that_votes_against_and_goes_on_is_removed(cluster: Start, workers: int) -> None:
     """It notices nothing. The others believed it, left the round, and it trained alone."""
@@ -203,6 +211,7 @@ def test_a_process_that_votes_against_and_goes_on_is_removed(cluster: Start, wor
         assert not process.find("out_of_sync")
 
 
+@pytest.mark.extended
 def test_a_process_that_mixes_without_a_faulty_peer_says_so_once(cluster: Start) -> None:
     run = cluster(**{**RUN, "method": "LocalM1M2", "workers": 2, "rounds": 4})
     run.start_all(lasting_fault=(1, "one value too many", 1))
@@ -243,6 +252,7 @@ def test_a_joiner_whose_only_donor_is_faulty_does_not_ask_without_a_pause(
     assert next(calls) > 1
 
 
+@pytest.mark.extended
 def test_a_process_whose_messages_never_fit_is_left_out(cluster: Start) -> None:
     run = cluster(**{**RUN, "deadline_s": 2.0})
     run.start_all(lasting_fault=(1, "an earlier round", 2))
@@ -256,6 +266,7 @@ def test_a_simulated_worker_that_returns_in_the_last_round_has_no_result() -> No
     assert simulated(Faults(crashes=[crash]), rounds=6).workers == (0, 2)
 
 
+@pytest.mark.extended
 def test_a_process_that_comes_in_the_last_round_is_told_where_the_result_is(
     cluster: Start,
 ) -> None:
@@ -273,6 +284,7 @@ def test_a_process_that_comes_in_the_last_round_is_told_where_the_result_is(
     run.workers[0].wait("end")
 
 
+@pytest.mark.extended
 def test_a_worker_that_comes_back_when_all_others_have_ended_says_what_to_do(
     cluster: Start,
 ) -> None:
@@ -295,6 +307,7 @@ def test_a_worker_that_comes_back_when_all_others_have_ended_says_what_to_do(
 LAST_VOTES = {"kind": "outer", "phase": 2, "round_index": 1, "attempt": 0}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("others", ["finish", "die"])
 def test_a_process_that_was_given_up_before_it_finished_has_the_result_only_if_nobody_else_has(
     cluster: Start, others: str
@@ -324,6 +337,7 @@ def test_a_process_that_was_given_up_before_it_finished_has_the_result_only_if_n
     assert model.parent.name == ("worker-000" if others == "die" else "superseded")
 
 
+@pytest.mark.extended
 def test_a_checkpoint_of_a_last_average_that_others_repeated_is_no_result(cluster: Start) -> None:
     """Worker 0 hears all votes and saves; the others do not hear it."""
     run = cluster(**{**RUN, "rounds": 2, "checkpoint_every": 1, "saves": True})
@@ -341,6 +355,7 @@ def test_a_checkpoint_of_a_last_average_that_others_repeated_is_no_result(cluste
     assert len({end["summary"]["digest"] for end in run.finish(1, 2).values()}) == 1
 
 
+@pytest.mark.extended
 def test_a_signal_saves_the_round_without_a_coordinator_although_a_peer_is_slow(
     cluster: Start,
 ) -> None:

@@ -193,6 +193,7 @@ SCENARIOS = [
 IDS = [scenario.name.replace(" ", "-") for scenario in SCENARIOS]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=IDS)
 def test_in_the_simulator(scenario: Scenario) -> None:
     result = simulated(scenario.faults, rounds=36)
@@ -215,6 +216,7 @@ def hosts_of(scenario: Scenario) -> Iterator[Hosts | None]:
         yield hosts
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "scenario", [scheduled(s)[0] if s.is_variant else s for s in SCENARIOS], ids=IDS
 )
@@ -276,6 +278,7 @@ def test_a_simulated_worker_that_hears_late_of_a_joiner_waits_for_the_news(
     assert case.run(Steps(3)).workers == (0, 1, 2)
 
 
+@pytest.mark.extended
 def test_a_simulated_hang_beside_a_broken_link_is_a_hang_and_ends() -> None:
     """Gossip goes around that link. The worker was kept out until the link was back."""
     path = BrokenPath(source=0, destination=1, both_ways=True, start=1, duration=10_000)
@@ -285,6 +288,7 @@ def test_a_simulated_hang_beside_a_broken_link_is_a_hang_and_ends() -> None:
     assert len(result.workers) == 6
 
 
+@pytest.mark.extended
 def test_where_all_training_hangs_at_once_somebody_keeps_the_state() -> None:
     """All evicted, they would have nothing to go on from, though each had it in its memory."""
     stuck = [StuckTraining(worker=w, **AT, duration=50) for w in range(3)]
@@ -313,6 +317,7 @@ def test_two_that_die_in_the_last_two_rounds_do_not_end_the_run_in_the_simulator
     assert [event["worker"] for event in result.summary["lost"]] == [1, 2]
 
 
+@pytest.mark.extended
 def test_two_that_die_in_the_last_two_rounds_do_them_from_checkpoints_between_processes(
     cluster: Callable[..., Cluster],
 ) -> None:
@@ -344,6 +349,7 @@ def test_a_simulated_checkpoint_of_an_average_that_others_repeated_is_not_used()
     case.verify()
 
 
+@pytest.mark.extended
 def test_a_checkpoint_of_an_average_that_others_repeated_is_not_used_between_processes(
     cluster: Callable[..., Cluster],
 ) -> None:
@@ -365,6 +371,7 @@ def test_a_checkpoint_of_an_average_that_others_repeated_is_not_used_between_pro
     assert not run.coordinator.find("entry", worker=0, start="checkpoint")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("every", [1, 3])
 def test_a_simulated_run_that_is_killed_as_a_whole_goes_on_from_the_last_survivors_state(
     every: int,
@@ -387,6 +394,7 @@ def test_a_simulated_run_that_is_killed_as_a_whole_goes_on_from_the_last_survivo
 # ------------------------------------------------------------------------ other broken links
 
 
+@pytest.mark.extended
 def test_a_joiner_that_its_donor_cannot_reach_does_not_stop_the_run_again_and_again() -> None:
     path = BrokenPath(source=0, destination=1, start=13, duration=200)
     crash = CrashAt(worker=1, start=10, return_after=9)

@@ -42,6 +42,7 @@ class Regression:
         return [torch.arange(4000, 4200)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("asleep_s", [1.05, *scheduled(1.07, 1.09, 1.11, 1.13, 1.15)])
 def test_its_steps_on_old_weights_stay_out_of_the_final_model(asleep_s: float) -> None:
     """At 1.05 s its answer has left, and the update with that answer has not come yet."""

@@ -74,6 +74,7 @@ def simulated(
     )
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "slow"),
@@ -89,6 +90,7 @@ def test_the_result_with_a_slow_worker_does_not_depend_on_the_deadline(
     assert result.summary["time_s"] == patient.summary["time_s"]
 
 
+@pytest.mark.extended
 def test_a_slow_worker_is_waited_for_along_a_ring_and_without_the_coordinator() -> None:
     """Most workers wait for one that waits itself, up to six rounds ahead of the slow one."""
     warnings = Warnings()
@@ -162,6 +164,7 @@ def test_the_first_repeated_average_is_warned_of_with_its_cause() -> None:
     assert all("in round 0: worker 2 " in line for line in repeats)
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("method", ["gasloc", "GlobalM1LocalM2", "LocalM1M2", "sgp"])
 @pytest.mark.parametrize(
@@ -219,6 +222,7 @@ def test_a_stop_does_not_make_a_worker_that_is_behind_catch_up_alone() -> None:
     assert ends[0] == ends[1] >= 10 and ends[2] <= 4  # a round of it takes 30 s
 
 
+@pytest.mark.extended
 def test_a_run_with_a_slow_worker_is_resumed_bit_for_bit(tmp_path: Path) -> None:
     """The slow worker passes each saved boundary long after the others have begun to wait."""
     run = partial(simulated, "LocalM1M2", **SLOW["steps"])

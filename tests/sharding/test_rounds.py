@@ -14,6 +14,8 @@ from harnesses.thread_sites import train_sites
 from harnesses.tiers import scheduled
 from harnesses.turns import merging_during_steps
 
+pytestmark = pytest.mark.extended
+
 # With the blocking calls and all commands that a round of two steps may take. Timing adds a call
 # to some messages, and moves others into the next round; usually there are half as many calls.
 SYSTEMS = [

@@ -59,6 +59,7 @@ def advised(method: str, line: str) -> list[str]:
     return [choice if ":" in choice else f"{method}:{choice}" for choice in choices]
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "load"),
@@ -84,6 +85,7 @@ def test_links_that_cannot_carry_a_run_get_one_line_whose_settings_fit(
         assert not lines and goodput >= 0.8, choice
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["diloco", "gasloc", "GlobalM1LocalM2"])
 @pytest.mark.parametrize(
     ("slow", "steps"), [({"speed": 0.5}, "by_speed"), ({"link": 0.1}, "by_time")]
@@ -112,6 +114,7 @@ def test_a_link_that_is_too_slow_for_slices_is_told_of() -> None:
         assert not lines and after > 5 * before
 
 
+@pytest.mark.extended
 def test_merges_that_take_longer_than_the_run_are_told_of() -> None:
     (line,), _ = run("decoupled_diloco", 3, rounds=4)
     assert "fall behind" in line and "4.8 min" in line  # four models, in three rounds each
@@ -119,6 +122,7 @@ def test_merges_that_take_longer_than_the_run_are_told_of() -> None:
     assert spread >= 2 * 4.5 * H / 8 and min(others) >= 2 * 12 * H / 8  # int4
 
 
+@pytest.mark.extended
 def test_a_written_overlap_that_is_too_short_is_named() -> None:
     (line,), before = run("decoupled_diloco:due_steps=2", 0.1)
     assert "due_steps" in line and before < 0.85 < run("decoupled_diloco", 0.1)[1]
@@ -131,6 +135,7 @@ TROUBLE = Faults(
 )
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "load", "given"),
@@ -147,6 +152,7 @@ def test_no_false_alarm(method: str, load: float, given: dict[str, Any]) -> None
     assert run(method, load, rounds=8, **given)[0] == []
 
 
+@pytest.mark.extended
 def test_frequent_merges_may_fill_a_link_until_they_are_rarer_than_rounds() -> None:
     method = "decoupled_diloco:merge_every=auto,outer=auto"
     assert run(method, 0.2)[0] == []

@@ -56,6 +56,7 @@ def longest_pause_s(method: AccountedDiLoCo) -> float:
 FIVE_JOIN = (JoinAt(start=5.5), JoinAt(start=10.5, count=2), JoinAt(start=15.5, count=2))
 
 
+@pytest.mark.extended
 def test_five_join_and_three_leave_and_no_merge_waits_for_them() -> None:
     leaves = tuple(
         LeaveAt(worker=w, start=s) for w, s in ((1, 21.5), (FIRST, 25.5), (FIRST + 1, 29.5))
@@ -80,6 +81,7 @@ def test_five_join_and_three_leave_and_no_merge_waits_for_them() -> None:
         assert "shut down" in ended[worker] and f"after {count} rounds" in ended[worker]
 
 
+@pytest.mark.extended
 def test_a_newcomer_replays_what_was_merged_while_its_state_was_on_the_way() -> None:
     """Its line takes three cycles for the state; all fragments are merged meanwhile."""
     thin = Network(
@@ -93,6 +95,7 @@ def test_a_newcomer_replays_what_was_merged_while_its_state_was_on_the_way() -> 
     assert min(share.base for share in first.values()) > joined["round"] * H
 
 
+@pytest.mark.extended
 def test_a_run_ends_with_the_tokens_of_all_however_many_there_are() -> None:
     tokens = M * 48 * BATCH
     training = Training(learning_rate=0.02, rounds=12, tokens=tokens)
@@ -104,6 +107,7 @@ def test_a_run_ends_with_the_tokens_of_all_however_many_there_are() -> None:
         assert tokens <= result.summary["samples"] <= tokens + 2 * len(result.workers) * BATCH
 
 
+@pytest.mark.extended
 def test_one_planned_learner_and_a_faster_newcomer_are_both_in_the_merges() -> None:
     method = AccountedDiLoCo(inner_steps=H, grace=0.0)
     simulate(
@@ -115,6 +119,7 @@ def test_one_planned_learner_and_a_faster_newcomer_are_both_in_the_merges() -> N
     assert merged.count(0) > len(merged) / 3 and 2 in merged
 
 
+@pytest.mark.extended
 def test_a_newcomer_that_crashes_comes_back_to_its_place() -> None:
     crash = CrashAt(worker=FIRST, start=15.5, return_after=3.0)
     method, result = run(Faults(joins=(JoinAt(start=5.5),), crashes=(crash,)))
@@ -134,12 +139,14 @@ def test_a_run_with_newcomers_can_be_saved(tmp_path: Path) -> None:
     assert result.summary["samples"] == (3 * 12 + 8 + (12 - 1) + (12 - 6)) * H * BATCH
 
 
+@pytest.mark.extended
 @settings(max_examples=3)
 @given(seed=st.integers(0, 2**32))
 def test_every_token_is_accounted_for_whoever_comes_and_goes(seed: int) -> None:
     with_newcomers(random_case(seed)).run()
 
 
+@pytest.mark.extended
 def test_replacements_do_not_grow_the_syncers_tables(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes, keep = [], Boundaries.keep
 
@@ -155,6 +162,7 @@ def test_replacements_do_not_grow_the_syncers_tables(monkeypatch: pytest.MonkeyP
     assert max(sizes) == max(sizes[: len(sizes) // 3])
 
 
+@pytest.mark.extended
 def test_a_retired_learner_no_longer_lowers_goodput() -> None:
     faults = Faults(crashes=[CrashAt(worker=1, start=4.5)])
     _, retired = run(faults, fragments=2, founding=FoundingSettings(retire_after=10))

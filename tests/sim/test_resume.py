@@ -89,6 +89,7 @@ def undisturbed(method: Method) -> SimulationResult:
     return run(method)
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_a_run_that_is_stopped_at_every_boundary(method, tmp_path):
@@ -96,6 +97,7 @@ def test_a_run_that_is_stopped_at_every_boundary(method, tmp_path):
     assert_same(stopped_again_and_again(short, tmp_path), short())
 
 
+@pytest.mark.extended
 def test_a_run_through_a_relay_that_is_stopped_at_every_boundary(tmp_path):
     far = {"connections": 4, "outbound_only": [1, 2, 4], "relay": {"worker": 0}}
     relayed = partial(run, METHODS[3], rounds=4, network=Network(**{**NETWORK.model_dump(), **far}))
@@ -109,6 +111,7 @@ def test_a_stop_before_the_start_saves_the_first_boundary(tmp_path):
         run(METHODS[2], checkpoint_dir=tmp_path, stop=stop)
 
 
+@pytest.mark.standard
 def test_resume_from_periodic_checkpoints(tmp_path):
     method = METHODS[3]
     run(method, checkpoint_dir=tmp_path, checkpoint_every=2)
@@ -130,6 +133,7 @@ PLANS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("plan", range(len(PLANS)))
 @pytest.mark.parametrize("method", [METHODS[2], METHODS[3]], ids=lambda m: m.name)
@@ -164,6 +168,7 @@ def test_a_worker_that_returns_after_a_resume_gets_its_donation_in_the_same_orde
 FAST = NETWORK.model_copy(update={"bandwidth": 1e9, "failure_probability": 0.0, "workers": ()})
 
 
+@pytest.mark.extended
 def test_a_resumed_run_has_its_workers_own_checkpoints_where_all_are_lost(tmp_path):
     """It was stopped between two planned ones, and one worker was away with older ones."""
     crashes = [CrashAt(worker=w, start=20.5, return_after=2) for w in range(5)]
@@ -185,11 +190,13 @@ def test_a_worker_that_died_before_it_could_leave_holds_up_no_checkpoint(tmp_pat
     assert list(tmp_path.glob("round-*"))
 
 
+@pytest.mark.extended
 def test_resume_around_the_last_boundary_of_a_worker_that_leaves(tmp_path):
     leaves = partial(run, METHODS[2], faults=Faults(leaves=[LeaveAt(worker=1, start=5.5)]))
     assert_same(stopped_again_and_again(leaves, tmp_path), leaves())
 
 
+@pytest.mark.extended
 def test_a_worker_is_told_to_leave_after_a_resume_too_where_it_had_to_be_told_again(tmp_path):
     """The coordinator was away, and is back shortly before the boundary of the stop."""
     calm = run(METHODS[2], network=FAST)
@@ -209,6 +216,7 @@ spans = st.floats(min_value=0.5, max_value=40, allow_nan=False)
 victims = st.integers(0, 4)
 
 
+@pytest.mark.extended
 @settings(max_examples=by_tier(12), derandomize=True, phases=[Phase.explicit, Phase.generate])
 @given(
     method=st.sampled_from(METHODS[1:]),
@@ -273,6 +281,7 @@ def test_damaged_checkpoints_are_refused(tmp_path):
         run(METHODS[2], resume=tmp_path)
 
 
+@pytest.mark.extended
 def test_a_flipped_bit_in_the_newest_checkpoint_makes_a_run_go_on_from_the_older_one(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -285,6 +294,7 @@ def test_a_flipped_bit_in_the_newest_checkpoint_makes_a_run_go_on_from_the_older
     assert f"{worker} is damaged" in caplog.text
 
 
+@pytest.mark.extended
 def test_a_full_disk_leaves_the_older_checkpoints_and_nothing_half_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -111,6 +111,7 @@ def test_syncers_beside_learners_go_on(tmp_path: Path) -> None:
     assert result.summary["rounds"] == ROUNDS and torch.isfinite(result.parameters).all()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "after"), [*AFTER.items()])
 def test_resumed_is_uninterrupted(name: str, after: int, tmp_path: Path) -> None:
     interrupted(METHODS[name], tmp_path, after, every=0)
@@ -134,6 +135,7 @@ PLANS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("plan", PLANS)
 @pytest.mark.parametrize("name", ["loose", "default", "async"])
@@ -145,6 +147,7 @@ def test_resumed_is_uninterrupted_under_faults(name: str, plan: str, tmp_path: P
     assert_same(run(method, parts, every=1, faults=faults, resume=parts), whole)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["loose", "async"])
 def test_saving_changes_nothing_and_every_checkpoint_can_be_gone_on_from(
     name: str, tmp_path: Path
@@ -206,6 +209,7 @@ def test_the_command_goes_on_and_says_what_may_not_change(
     assert told == [(e["kind"], e["round"]) for e in events if e["kind"] in kinds]
 
 
+@pytest.mark.extended
 def test_a_syncer_that_is_back_tells_what_it_had_merged_and_told_nobody() -> None:
     """It crashes while its update is on its way, and learners in step wait for just that."""
     network = NETWORK.model_copy(update={"failure_probability": 0.0})

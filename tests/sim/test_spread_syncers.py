@@ -32,6 +32,7 @@ def records(method: DecoupledDiLoCo, network: Network) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.extended
 def test_a_site_carries_its_worker_and_its_syncer() -> None:
     found = records(SPREAD, Network(bandwidth=RATE))["effective_inner_steps"]
     assert found["mean"] == pytest.approx(20 * 2 * 3 / 4, rel=0.15)

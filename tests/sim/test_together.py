@@ -46,6 +46,7 @@ def assert_like_alone(found: list[Any], runs: list[dict[str, Any]]) -> None:
         assert together.summary["time_s"] == alone.summary["time_s"]
 
 
+@pytest.mark.extended
 def test_runs_of_any_method_and_length_give_what_they_give_alone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -74,6 +74,7 @@ METHODS = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.matrix
 @pytest.mark.parametrize("policy", ["donor", "reset", "keep"])
@@ -91,6 +92,7 @@ def test_a_crashed_worker_returns_with_its_donors_state(method, policy):
         assert all(torch.equal(result.parameters[0], row) for row in result.parameters)
 
 
+@pytest.mark.extended
 def test_a_returning_worker_has_the_moments_that_were_asked_for():
     """Its own are those of its last checkpoint: what was in memory ended with its process."""
 
@@ -109,6 +111,7 @@ def test_a_returning_worker_has_the_moments_that_were_asked_for():
     assert moments_after("keep", None) == none
 
 
+@pytest.mark.extended
 def test_a_crash_for_good_leaves_the_others_running():
     faults = Faults(crashes=[CrashAt(worker=1, start=10.0)])
     for method in METHODS:
@@ -240,6 +243,7 @@ def test_an_average_whose_last_vote_is_lost_is_repeated_without_a_worker_that_ha
     assert 0 < result.summary["retries"] < 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("start", "loses_store"), [(3.0, False), (9.5, True)])
 def test_workers_that_were_all_lost_find_their_syncer_after_the_coordinators_restart(
     start, loses_store
@@ -272,6 +276,7 @@ def test_a_restart_of_the_coordinator_within_another_can_lose_the_store(monkeypa
     assert rebuilt == [8.0]
 
 
+@pytest.mark.extended
 def test_a_short_hang_only_delays_and_a_long_one_costs_the_membership():
     short = run(DiLoCo(inner_steps=4), faults=Faults(hangs=[Hang(worker=3, start=1, duration=20)]))
     assert not [e for e in short.history if e["kind"] in ("lost", "joined")]
@@ -302,6 +307,7 @@ def test_the_coordinator_has_the_patience_of_the_networks_keepalive(keepalive, c
     assert [lost["cause"] for lost in result.summary["lost"]] == causes
 
 
+@pytest.mark.extended
 @pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
 def test_a_partition_ends_and_both_sides_go_on(method):
@@ -400,6 +406,7 @@ networks = st.builds(
 )
 
 
+@pytest.mark.extended
 @settings(max_examples=by_tier(15), derandomize=True, phases=[Phase.explicit, Phase.generate])
 @given(
     faults=fault_plans,
@@ -450,6 +457,7 @@ class DonorsTasks(NullListener):
             self.most = max(self.most, sum(task.get_name() == "donor" for task in tasks))
 
 
+@pytest.mark.extended
 def test_what_a_donor_has_sent_takes_no_memory_afterwards():
     crashes = [CrashAt(worker=2, start=13.0 + 80 * k, return_after=9.0) for k in range(5)]
     seen = DonorsTasks()

@@ -23,6 +23,8 @@ from gossamer.tasks.toy import PureNoise, TinyMLP
 from gossamer.training.settings import Training
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 PUBLISHED = {  # percent at 100 and 200 Mbit/s; algorithms: T / (max(T, mix1) + mix2)
     "diloco": (35.9, 52.9),
     "GlobalM1": (56.1, 100.0),

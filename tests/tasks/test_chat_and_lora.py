@@ -218,6 +218,7 @@ def check_run(folder: Path) -> None:
     assert max(file.stat().st_size for file in folder.rglob("*.safetensors")) < frozen_bytes / 2
 
 
+@pytest.mark.extended
 def test_a_simulated_adapter_resumes_is_exported_and_answers(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -258,6 +259,7 @@ def test_a_simulated_adapter_resumes_is_exported_and_answers(
         make(model="out")
 
 
+@pytest.mark.standard
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 def test_a_launched_adapter_is_the_simulated_one() -> None:

@@ -308,6 +308,7 @@ def test_gradient_descent_on_the_hard_problem_converges_like_one_over_the_rounds
     assert np.log(values[1] / values[0]) / np.log(4) == pytest.approx(-2, abs=0.06)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("asymmetry", "is_biased"), [(1.0, False), (0.2, True)])
 def test_local_steps_are_biased_exactly_where_curvature_differs(
     asymmetry: float, is_biased: bool

@@ -250,6 +250,7 @@ def test_batch_statistics_are_averaged_and_never_reach_the_outer_optimizer(
 # ---------------------------------------------------------------------------------- whole trainings
 
 
+@pytest.mark.extended
 def test_the_digits_are_learned_and_the_summary_says_how_well() -> None:
     task = ImageTask.from_files("digits", batch_size=8)
     for protocol in (Task, Counts, Predicts, Prepares, Scores):

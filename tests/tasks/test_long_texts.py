@@ -80,6 +80,7 @@ def trained(kind: str) -> Any:
     return made
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_long_line_has_the_tokens_of_the_whole(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str

@@ -131,6 +131,7 @@ FORMS: dict[str, tuple[str, Any, Any]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", FORMS)
 def test_tokens_and_labels_are_those_of_trl(name: str) -> None:
     template, row, standard = FORMS[name]
@@ -309,6 +310,7 @@ def test_the_first_revision_has_its_tokens() -> None:
     assert r'"{\"pier\": 0}"' in text_of(make(CALLS, revision=1))
 
 
+@pytest.mark.extended
 def test_a_simulation_of_the_first_revision_resumes_as_it_began() -> None:
     task = make(CALLS, batch_size=1, sequence_length=64, eval_sequences=2)
     task.eval_batches()

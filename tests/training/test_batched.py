@@ -72,6 +72,7 @@ def assert_close(alone: SimulationResult, together: SimulationResult) -> None:
         assert together.summary[name] == pytest.approx(alone.summary[name], rel=1e-5), name
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", ["diloco", "factored_gossip", "gasloc", "local_mixvr", "a2cid2", "decoupled_diloco"]
 )
@@ -104,6 +105,7 @@ def test_buffers_are_each_replicas_own() -> None:
         torch.testing.assert_close(together.averaged[name], value, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.extended
 def test_a_pass_is_compiled_once_though_workers_take_unequal_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -33,6 +33,7 @@ from harnesses.tiers import tier_of
 TESTS = Path(__file__).parents[1]
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_everything_that_trains_on_another_device(pytestconfig: pytest.Config) -> None:
     """In a process of its own, as a device cannot be taken back; see `on_toy_device.py`."""

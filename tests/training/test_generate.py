@@ -93,6 +93,7 @@ def test_temperature_zero_takes_the_likeliest(model: Writer) -> None:
     assert greedy == generate(model, "a", length=10, temperature=0.0, seed=1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("temperature", [0.5, 1.0, 2.0])
 def test_frequencies_follow_the_softmax(temperature: float) -> None:
     logits = torch.full((256,), -1e9)

@@ -119,6 +119,7 @@ def test_updates_have_the_bits_of_pytorchs_classes(name: Literal["adamw", "sgd"]
     assert torch.equal(mine, torch.cat([part.detach() for part in theirs]))
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_worker_does_not_import_pytorchs_compiler() -> None:
     """Importing it would take each process seconds."""

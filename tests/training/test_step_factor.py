@@ -89,6 +89,7 @@ def simulated_factors(monkeypatch, settings, tokens, train=None, **more):
     return [round(factor, 2) for factor in factors]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("settings", "tokens", "speeds", "factor"),
     [
@@ -120,6 +121,7 @@ def test_frequent_merges_delay_the_decay_of_any_optimizer(monkeypatch, settings,
     assert (max(factors), factors[-10]) == (1, last)
 
 
+@pytest.mark.extended
 def test_the_factor_follows_workers_that_join_and_leave(monkeypatch):
     faults = Faults(joins=[{"start": "12s"}], crashes=[{"worker": 1, "start": "45s"}])
     factors = simulated_factors(monkeypatch, {}, 4000, timing=Timing(step_time=1), faults=faults)

@@ -36,6 +36,7 @@ class Knot:
         self.me = self
 
 
+@pytest.mark.extended
 def test_what_is_there_is_left_alone_and_what_comes_is_not() -> None:
     old = weakref.ref(Knot())
     with light_collector():

@@ -111,6 +111,7 @@ def test_the_sources_of_a_clone_install_their_extras(
     assert pasted(shell.install_command("cluster"))[-1] == f"{ROOT}[cluster]"
 
 
+@pytest.mark.extended
 def test_a_missing_package_is_named_with_what_installs_it(installed: Path) -> None:
     with (
         pytest.raises(ConfigError, match=r"^a run needs no_such; .* -m pip install 'grpcio>=.*'$"),

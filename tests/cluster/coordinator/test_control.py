@@ -137,6 +137,7 @@ def test_a_huge_message_is_refused_before_it_is_read(monkeypatch: pytest.MonkeyP
         decode(b" " * (MAX_MESSAGE_BYTES + 1), Report)
 
 
+@pytest.mark.extended
 @given(st.binary(max_size=400) | st.text(max_size=200).map(str.encode))
 def test_any_bytes_are_a_message_or_refused(data: bytes) -> None:
     for kind in KINDS.values():

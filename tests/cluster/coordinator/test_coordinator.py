@@ -362,6 +362,7 @@ async def test_all_are_told_what_a_run_without_checkpoints_waits_for(tmp_path: P
     await coordinator.close(0.1)
 
 
+@pytest.mark.extended
 async def test_a_worker_says_what_it_waits_for_and_takes_part_when_the_run_begins_again(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -81,6 +81,7 @@ def run(tmp_path: Path) -> Iterator[Run]:
     run.store.close()
 
 
+@pytest.mark.standard
 async def test_every_round_of_real_workers_reaches_page_and_tracker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +171,7 @@ def test_the_held_out_loss_weights_sites_by_their_counts(run: Run) -> None:
     }
 
 
+@pytest.mark.extended
 def test_abandoned_rounds_stay_visible_and_do_not_count(run: Run) -> None:
     for index in range(1, 6):
         run.boxes[0].put("boundary", boundary(index, float(index)), 0)
@@ -193,6 +195,7 @@ def test_abandoned_rounds_stay_visible_and_do_not_count(run: Run) -> None:
             assert json.dumps(items[figure]).count(f'"name": "{items["source"]}{name}"') == 1
 
 
+@pytest.mark.extended
 def test_a_long_history_is_thinned_and_keeps_its_spikes(run: Run) -> None:
     for index in range(1, 3001):
         norm = 50.0 if index == 1234 else 1 + math.sin(index)

@@ -86,6 +86,7 @@ def test_a_large_site_is_told_that_one_epoch_leaves_half_of_it_unread():
     assert unread_warning(small, length) is None
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_programs_with_their_own_data_learn_the_mean_of_all_examples(tmp_path):
     def site(worker):

@@ -45,6 +45,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("statement", "version"),

@@ -60,6 +60,7 @@ def test_the_written_adapter_trains_alone():
     assert part.schedule.is_fixed() and not part.is_own(part.mark())
 
 
+@pytest.mark.standard
 def test_two_sites_of_the_written_adapter_divide_the_data_and_pool_their_losses(tmp_path):
     method = gm.LocalSGD(inner_steps=4)
     with (

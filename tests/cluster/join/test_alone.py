@@ -98,6 +98,7 @@ def test_one_variable_of_a_launcher_forbids_it(monkeypatch, name):
         gm.join(model=nn.Linear(1, 1))
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_launcher_is_seen_through_wrappers_that_drop_all_variables():
     program = [sys.executable, "-c", "import gossamer; gossamer.join()"]
@@ -129,6 +130,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_ranks_with_ddp_or_fsdp2_train_as_one_process_with_their_whole_batch(tmp_path):
     on_cpu = os.environ | {"GLOO_SOCKET_IFNAME": "lo", "CUDA_VISIBLE_DEVICES": ""}

@@ -22,6 +22,8 @@ from gossamer.training.layout import BLOCK_VALUES
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 H, ROUNDS, STEP = 6, 5, 2.0**-10
 
 

@@ -66,6 +66,7 @@ def exported(gossamer: Any, run: str, option: str = "--best") -> tuple[int, floa
     return outcome.json["round"], weight, outcome.json.get("eval_loss")
 
 
+@pytest.mark.extended
 def test_the_best_round_outlasts_fast_rounds_and_all_disks(folder: Path, gossamer: Any) -> None:
     url = (folder / "bucket").as_uri()
     (warning,) = train(12, url)
@@ -77,6 +78,7 @@ def test_the_best_round_outlasts_fast_rounds_and_all_disks(folder: Path, gossame
     assert exported(gossamer, url, "--round=18") == (18, 18.0, None)
 
 
+@pytest.mark.extended
 def test_saved_rounds_are_evaluated(folder: Path, gossamer: Any) -> None:
     train(21, every=4, checkpoint_every=5)
     assert exported(gossamer, "run") == (5, 5.0, 5.0)
@@ -91,6 +93,7 @@ def test_the_final_model_may_be_the_best(folder: Path, gossamer: Any) -> None:
     assert exported(gossamer, "run") == (3, 3.0, 5.0)
 
 
+@pytest.mark.extended
 def test_a_final_model_that_was_not_compared_is_named(folder: Path, gossamer: Any) -> None:
     train(6)
     assert "not compared" not in gossamer("export", "run", "--best", "--out=all").err

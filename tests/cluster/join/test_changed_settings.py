@@ -125,6 +125,7 @@ def session(
     return rates, changes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "kind", [gm.FactoredGossip, gm.DecoupledDiLoCo, *scheduled(gm.GASLoC, gm.LocalMixVR)]
 )
@@ -145,6 +146,7 @@ def test_a_loop_continues_with_other_steps_codec_and_rate(kind: Any, tmp_path: P
     assert changes == {"train.rounds": (4, 4, 6), "scheduler.T_max": (4, 20, 32)}
 
 
+@pytest.mark.extended
 def test_more_tokens_move_the_schedule_back(tmp_path: Path) -> None:
     method = gm.DecoupledDiLoCo(inner_steps=10, waits=True)
     session(tmp_path, method, 2, 0.01, tokens=20)

@@ -38,6 +38,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(
@@ -70,6 +71,7 @@ def test_only_a_clean_exit_saves_a_model(tmp_path, method, ending, code, saved):
     assert len(weights) == saved and len(set(weights)) <= 1
 
 
+@pytest.mark.extended
 def test_a_break_under_a_named_bar_gives_the_runs_model_at_once(tmp_path, notices):
     def loop(site, run):
         bar = tqdm(run.steps(100))
@@ -94,6 +96,7 @@ def test_a_named_loop_can_be_continued_after_a_break():
     assert run.steps_completed == 3 and not run.over
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rounds", [None, 20])
 @pytest.mark.parametrize("method", [DILOCO, *scheduled(DECOUPLED)], ids=lambda each: each.name)
 @pytest.mark.parametrize("has_loader", [False, True])
@@ -111,6 +114,7 @@ def test_with_ends_any_loop(tmp_path, method, rounds, has_loader):
     assert_one_saved_model(tmp_path, together(tmp_path, method, rounds, loop))
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:this worker has left")
 def test_the_others_train_on_when_one_site_leaves_its_block(tmp_path):
     def loop(site, run):

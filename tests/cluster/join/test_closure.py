@@ -102,6 +102,7 @@ def assert_simulated(
     torch.testing.assert_close(flat(model), expected, rtol=0, atol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("error::UserWarning")
 @pytest.mark.parametrize(
     ("method", "workers"),
@@ -136,6 +137,7 @@ def test_a_loop_reaches_the_simulators_parameters(
         assert model[2].num_batches_tracked == ROUNDS * 4  # one for each batch, not for each point
 
 
+@pytest.mark.extended
 def test_a_restart_continues_the_method_and_the_schedule(tmp_path: Path) -> None:
     task = Dropping()
     for rounds, expected in ((1, 0), (ROUNDS, 4)):
@@ -145,6 +147,7 @@ def test_a_restart_continues_the_method_and_the_schedule(tmp_path: Path) -> None
     assert_simulated(model, MIXVR, task, COSINE, 1)
 
 
+@pytest.mark.extended
 def test_mistakes_in_the_loop_are_refused_and_change_nothing(tmp_path: Path) -> None:
     task = Normalised()
     model = task.build()

@@ -55,6 +55,7 @@ def sample(dataset, size=2, **options):
     return sample_of_map(user, Sampling(user, 0))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", [Examples, Streamed])
 @pytest.mark.parametrize("kind", EXAMPLES)
 def test_another_order_is_found_but_no_augmentation_machine_or_batch_size(kind, make):
@@ -65,6 +66,7 @@ def test_another_order_is_found_but_no_augmentation_machine_or_batch_size(kind, 
     assert torch.equal(before, torch.get_rng_state())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", [Examples, Streamed])
 @pytest.mark.parametrize("kind", ["global generators", "its generator"])
 @pytest.mark.processes

@@ -70,6 +70,7 @@ def together(folder, method, rounds, loop, workers=2):
         return list(threads.map(site, range(workers), timeout=PATIENCE_S))
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     "method", [*METHODS[::3], *scheduled(*METHODS[1:3])], ids=lambda method: method.name
 )
@@ -90,6 +91,7 @@ def test_an_epoch_is_one_pass_of_all_sites_and_the_last_round_is_short(tmp_path,
     assert a.run.summary["samples"] + b.run.summary["samples"] == 210
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "method", [*METHODS[:2], *scheduled(METHODS[2])], ids=lambda method: method.name
 )
@@ -111,6 +113,7 @@ def test_a_lost_sites_examples_are_trained_by_the_other_at_the_runs_rates(tmp_pa
     assert sorted({step for _, step, *_ in a.notes}) == list(range(30))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", METHODS[::3], ids=lambda method: method.name)
 def test_steps_are_for_each_planned_site(tmp_path, method):
     def loop(program, run):

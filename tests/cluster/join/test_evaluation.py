@@ -115,6 +115,7 @@ def unmerged(monkeypatch: pytest.MonkeyPatch) -> set[int]:
     return learners
 
 
+@pytest.mark.extended
 def test_evaluation_changes_no_bit_of_the_training(tmp_path: Path) -> None:
     results = []
     for every, due in ((0, [5]), (2, [2, 4, 5])):
@@ -127,6 +128,7 @@ def test_evaluation_changes_no_bit_of_the_training(tmp_path: Path) -> None:
     assert torch.equal(*results)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "method", [*METHODS[1::2], *scheduled(*METHODS[::2])], ids=lambda method: method.name
 )
@@ -147,6 +149,7 @@ def test_one_site_ends_the_run_for_all(tmp_path: Path, method: Method, unmerged:
         assert last["loss_sum"] == loop.model.eval()(HELD_OUT).square().sum().item()
 
 
+@pytest.mark.extended
 def test_disagreement_is_that_of_the_evaluated_replicas(tmp_path: Path) -> None:
     loops = [Loop(gm.FactoredGossip(inner_steps=4), worker) for worker in range(3)]
     first, last = together(tmp_path, loops, 3, 2)["disagreement"]
@@ -190,6 +193,7 @@ class Straggler(Loop):
         return super().closure()
 
 
+@pytest.mark.extended
 def test_a_slow_learner_does_not_catch_up_before_an_early_end(
     tmp_path: Path, unmerged: set[int]
 ) -> None:
@@ -234,6 +238,7 @@ os._exit(index == 2 and any(os.waitpid(child, 0)[1] for child in children))
 """
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_sharded_site_is_evaluated_and_compared_with_a_plain_one(tmp_path: Path) -> None:
     events = Events(list)

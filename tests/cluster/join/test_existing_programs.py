@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader
 import gossamer as gm
 from harnesses.joining import PATIENCE_S, coordinator
 
+pytestmark = pytest.mark.extended
+
 METHOD = gm.FactoredGossip(inner_steps=5)
 
 

@@ -26,10 +26,13 @@ from gossamer.runtime.context import WorkerContext
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:(resuming run|the coordinator holds run|the run is over|the final average)",
-    "ignore:worker . repeats an average",
-)
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings(
+        "ignore:(resuming run|the coordinator holds run|the run is over|the final average)",
+        "ignore:worker . repeats an average",
+    ),
+]
 
 State = dict[str, Tensor]
 STREAMING = build_method("streaming_diloco", {"inner_steps": 4, "fragments": 2, "due_steps": 1})

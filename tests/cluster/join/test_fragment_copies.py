@@ -167,6 +167,7 @@ def test_the_loops_time_for_copies_counts_as_a_merges_cost(
     assert progress.overhead_s() >= 1e6  # at least for the last merge
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "settings",
     [{"codec": "int8", "codec_down": "int8"}, {"due_steps": 2}, *scheduled({"quorum": 2}, {})],

@@ -154,6 +154,7 @@ def test_beyond_the_copies_an_iterable_is_read_again_and_a_generator_needs_a_res
         Learner(one_buffer()).train([11, 1])
 
 
+@pytest.mark.extended
 def test_memory_holds_only_what_is_not_in_the_model():
     site = Learner(np.zeros(200_000, np.uint8) for _ in itertools.count())
     site.enter(range(0, 120, 2))

@@ -47,6 +47,7 @@ EXAMPLE = Path(__file__).parents[3] / "examples" / "own_loop.py"
 pytestmark = pytest.mark.filterwarnings("ignore:this worker has left the run after")
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_grpc_before_gossamer_is_warned_of() -> None:
     """It has read its settings by then, and crashes processes that a data loader forks."""
@@ -60,6 +61,7 @@ def test_grpc_before_gossamer_is_warned_of() -> None:
     assert "import gossamer first" in ended.stderr
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
 def test_two_processes_agree(tmp_path: Path) -> None:
     """The example as it is, beside the same loop in this process, from other initial weights."""
@@ -90,6 +92,7 @@ def test_two_processes_agree(tmp_path: Path) -> None:
     assert run.summary["rounds_completed"] == 3
 
 
+@pytest.mark.extended
 def test_an_own_loop_does_what_the_simulator_does(tmp_path: Path) -> None:
     """DiLoCo with plain SGD: the same steps on the same batches, so the same parameters."""
     method = gm.DiLoCo(inner_steps=4)
@@ -134,6 +137,7 @@ def simulate_start(task: TinyMLP, training: Training) -> dict[str, torch.Tensor]
     return {name: value.clone() for name, value in engine.model.state_dict().items()}
 
 
+@pytest.mark.extended
 def test_one_leaves_and_comes_back_with_the_others_state(tmp_path: Path) -> None:
     """Whoever leaves the `with` early leaves the run; the same worker joins again from a donor."""
     method = gm.LocalSGD(inner_steps=60)  # rounds long enough for news to get around
@@ -166,6 +170,7 @@ def test_one_leaves_and_comes_back_with_the_others_state(tmp_path: Path) -> None
         assert torch.equal(seen[rounds], others[rounds])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("source", ["donor", "checkpoint"])
 def test_a_worker_that_comes_back_goes_on_in_the_schedule(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, source: str
@@ -282,6 +287,7 @@ def test_a_program_that_is_stopped_exits_with_130_and_without_a_traceback(
     assert "shut down" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("are_equal", [True, False])
 def test_workers_with_the_same_batches_are_told_once(tmp_path: Path, are_equal: bool) -> None:
     method = gm.DiLoCo(inner_steps=2)
@@ -354,6 +360,7 @@ def test_who_comes_too_late_gets_the_model_from_a_worker(tmp_path: Path) -> None
         assert torch.equal(late.result(PATIENCE_S), final)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_bucket", [False, True])
 def test_who_comes_after_the_end_gets_the_model_from_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_bucket: bool
@@ -407,6 +414,7 @@ MOVES: dict[str, Move] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("move", MOVES.values(), ids=MOVES.keys())
 def test_a_model_that_is_moved_after_joining_still_agrees(tmp_path: Path, move: Move) -> None:
     """Worker 1 moves its model in the middle of the first round."""
@@ -475,6 +483,7 @@ OTHERS: dict[str, Callable[[], nn.Module]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("joins", ["at first", "later"])
 @pytest.mark.parametrize("error", OTHERS)
 def test_a_worker_with_another_model_is_told_the_first_difference(
@@ -542,6 +551,7 @@ def test_a_checkpoint_of_another_model_is_told_the_first_difference(tmp_path: Pa
             pass
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["fp32", "bf16"])
 @pytest.mark.parametrize("is_told", [True, False], ids=["told", "not told"])
@@ -619,6 +629,7 @@ def test_a_loop_that_does_not_end_with_the_run_is_told(tmp_path: Path) -> None:
     assert len(results) == 3 and all(torch.equal(result, results[0]) for result in results)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slow_step", [3, *scheduled(0)], ids=["evaluation", "first step"])
 def test_the_others_wait_for_one_that_is_at_work(
     tmp_path: Path,
@@ -903,6 +914,7 @@ def test_predictions_need_a_function_for_them() -> None:
     assert model.training
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_processes_that_a_loop_forks_live(tmp_path: Path) -> None:

@@ -109,6 +109,7 @@ def test_accumulated_batches_are_one_step(tmp_path: Path, monkeypatch: pytest.Mo
     assert run.rounds_completed == 2
 
 
+@pytest.mark.extended
 def test_a_restarted_worker_continues_on_other_batches(tmp_path: Path) -> None:
     models = [Module(), Module()]
     for model, rounds in zip(models, (1, 2), strict=True):
@@ -202,6 +203,7 @@ def test_an_interrupted_trainer_leaves_the_run(tmp_path: Path) -> None:
         assert run.over
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:.*resuming from a checkpoint")
 def test_a_resumed_schedule_has_to_last_for_the_run(tmp_path: Path) -> None:
     earlier = pl.Trainer(accelerator="cpu", logger=False, enable_checkpointing=False, max_steps=2)

@@ -84,6 +84,7 @@ async def test_a_new_metric_needs_only_its_entry_and_its_value(
     assert list(curves["worker 0"]["value"]) == [10, 20, 30]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "kind", [gm.GASLoC, gm.LocalMixVR, *scheduled(gm.FactoredGossip, gm.DiLoCo)]
 )

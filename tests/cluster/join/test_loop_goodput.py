@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import pytest
 import torch
 
 import gossamer as gm
@@ -34,6 +35,7 @@ def test_copies_from_and_to_the_model_are_no_goodput(tmp_path: Path) -> None:
     assert 5 * 0.02 < useful_s < run.summary["train_time_s"] - sum(copies_s[:5])
 
 
+@pytest.mark.extended
 def test_other_work_in_a_discarded_step_is_subtracted_once(tmp_path: Path) -> None:
     method = gm.DecoupledDiLoCo(inner_steps=4, fragments=1, due_steps=3, waits=True)
     model = torch.nn.Linear(2, 2)

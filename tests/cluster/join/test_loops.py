@@ -22,6 +22,8 @@ from harnesses.loops import IMPORTED, fork, found_in, run_example, run_trainer, 
 from harnesses.polling import wait_until
 from harnesses.warm_python import also_importing
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module", autouse=True)
 def _python_with_trainers() -> Iterator[None]:
@@ -47,6 +49,7 @@ def start_and_kill(
     return started
 
 
+@pytest.mark.standard("ways0")
 @pytest.mark.usefixtures("undrawn_figures")
 @pytest.mark.processes
 @pytest.mark.parametrize("ways", [("trainer", "trainer"), ("loop", "accelerate", "fabric")])

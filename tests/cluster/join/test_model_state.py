@@ -126,6 +126,7 @@ def test_a_moving_average_continues_after_a_restart_as_in_plain_pytorch(tmp_path
     assert state["schema_version"] >= 3  # which an older release refuses, as it would lose them
 
 
+@pytest.mark.extended
 def test_a_joiner_gets_the_moving_average_though_its_donor_fails_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +198,7 @@ def freeze_later(
         return list(threads.map(work, (0, 1)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("step", [3, 4], ids=["within a round", "between rounds"])
 def test_a_layer_that_is_frozen_later_stays_alike_on_all_workers(tmp_path: Path, step: int) -> None:
     results = freeze_later(tmp_path, gm.DiLoCo(inner_steps=2), step)
@@ -206,6 +208,7 @@ def test_a_layer_that_is_frozen_later_stays_alike_on_all_workers(tmp_path: Path,
         assert all(torch.equal(seen[later], agreed) for later in range(4, 12))
 
 
+@pytest.mark.extended
 def test_a_method_that_keeps_moving_a_frozen_layer_says_so_once(tmp_path: Path) -> None:
     for _, told in freeze_later(tmp_path, gm.build_method("slowmo", {"inner_steps": 2}), 4):
         assert len(told) == 1 and "'0.weight' is frozen, and the method still moves" in told[0]

@@ -60,6 +60,7 @@ def hand_over(donor: UserOptimizer, joiner: UserOptimizer) -> None:
     joiner.load_state_tensors(safetensors.torch.load(safetensors.torch.save(tensors)))
 
 
+@pytest.mark.extended
 def test_no_optimizer_undoes_an_average(tmp_path: Path) -> None:
     """So the result is the mean of the workers' paths alone, from the first worker's weights."""
     method = gm.LocalSGD(inner_steps=7)
@@ -88,6 +89,7 @@ def test_no_optimizer_undoes_an_average(tmp_path: Path) -> None:
             torch.testing.assert_close(result, (alone(0) + alone(1)) / 2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "method",
     [gm.DiLoCo(inner_steps=7), gm.StreamingDiLoCo(inner_steps=6, fragments=2)],

@@ -8,6 +8,7 @@ from harnesses.tiers import scheduled
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["recommended", *scheduled("factored_gossip")])
 def test_a_kill_an_empty_disk_and_a_resize_skip_no_example(tmp_path, method):
     assert order_scenarios.failures(tmp_path, method).startswith("0 skipped")

@@ -43,6 +43,7 @@ def train(folder, loaders, epochs, **options):
         return list(threads.map(site, range(count), timeout=PATIENCE_S))
 
 
+@pytest.mark.standard
 @pytest.mark.slow
 def test_an_epoch_is_the_sum_of_own_datasets_and_each_site_reads_on(tmp_path, notices):
     loaders = [DataLoader(range(size), 2) for size in (10, 38, 12)]

@@ -78,6 +78,7 @@ def lightning(run: Run, model: Stagnant, folder: Path) -> None:
     ).fit(model, DataLoader(DATA, 2), DataLoader(DATA, 4))  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")  # Lightning's advice
 @pytest.mark.parametrize("fit", [own_loop, hugging_face, lightning])
 def test_a_stagnant_site_trains_on_while_the_run_improves(

@@ -133,6 +133,7 @@ SHUFFLING = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", SHUFFLING)
 def test_all_ranks_together_read_each_example_once_in_a_new_order(kind, notices):
     first, second = epochs_of(SHUFFLING[kind], ranks=2)  # the last step has 2 examples for 4 ranks
@@ -166,6 +167,7 @@ def with_noise(examples):
     return torch.tensor(examples) + (random.random() + torch.rand(1)) / 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("make", "settings"),
     [
@@ -284,6 +286,7 @@ STREAMS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", STREAMS)
 @pytest.mark.processes
 def test_a_stream_is_divided_begins_again_and_resumes(kind, notices):

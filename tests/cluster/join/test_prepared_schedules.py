@@ -142,6 +142,7 @@ def of_schedules(notices):
     return [text for text in notices.problems if "schedule" in text]
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:Detected call")
 @pytest.mark.parametrize(
     ("kind", "when", "options"),
@@ -166,6 +167,7 @@ def test_the_rates_are_those_alone_even_if_a_site_is_lost(tmp_path, notices, kin
     assert not of_schedules(notices)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "when"),
     [("cycle", "after"), *scheduled(("lambda", "before"), ("timed", "before"), ("decay", "epoch"))],
@@ -178,6 +180,7 @@ def test_a_run_resumes_with_more_sites_and_unequal_batches(tmp_path, notices, ki
     assert not of_schedules(notices)
 
 
+@pytest.mark.extended
 def test_asynchronous_sites_have_the_rates_alone(tmp_path, notices):
     programs = [Program("cycle", batch=batch) for batch in (2, 3)]
     for program in together(tmp_path, programs, method=gm.DecoupledDiLoCo(inner_steps=4)):
@@ -191,6 +194,7 @@ def test_alone_the_rates_stay(accumulate):
     program.train(gm.join(model=program.model, optimizer=program.optimizer)).check(2 * accumulate)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "form", "said"),
     [
@@ -209,6 +213,7 @@ def test_other_forms_end_with_the_run_or_say_so(tmp_path, notices, kind, form, s
         assert not of_schedules(notices)
 
 
+@pytest.mark.extended
 def test_a_run_of_an_earlier_release_keeps_its_schedule(tmp_path, notices, monkeypatch):
     with monkeypatch.context() as former:
         state = LoopRates.state
@@ -226,6 +231,7 @@ def test_a_run_of_an_earlier_release_keeps_its_schedule(tmp_path, notices, monke
     assert "cut short" in notices.texts("schedule_length")[0]
 
 
+@pytest.mark.extended
 def test_under_steps_a_scheduler_has_the_runs_step(tmp_path):
     class BySteps(Program):
         def train(self, run, _):
@@ -248,6 +254,7 @@ def test_prepare_returns_its_arguments_in_order_and_refuses_others():
     assert first is scheduler and len(loader) == 23 and last is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("when", ["epoch", *scheduled("before")])
 def test_epochs_of_one_step_do_not_confuse_the_two_kinds_of_schedules(tmp_path, when):
     for program in together(tmp_path, [Program("decay", when, examples=4) for _ in "ab"]):

@@ -21,6 +21,7 @@ __all__ = ["folder", "gossamer"]
 METHOD, IDS = gm.DiLoCo(inner_steps=1), torch.arange(8)[None]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "finishes"), [("lora", False), ("frozen", True), *scheduled(("whole", False))]
 )

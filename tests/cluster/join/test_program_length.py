@@ -27,6 +27,7 @@ SYSTEMS = [
 ]
 
 
+@pytest.mark.extended
 def test_a_learners_rounds_have_the_new_length_after_more_inner_steps(tmp_path):
     def train(inner_steps, steps):
         def loop(site, run):
@@ -88,6 +89,7 @@ def test_given_rounds_decide_with_a_warning_if_they_differ(
     assert together(tmp_path, method, rounds, loop, workers=1)[0].num_steps == steps
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "loses_store"),
     [
@@ -123,6 +125,7 @@ def test_a_finished_run_continues_with_more_epochs_and_its_outer_values(
         assert train(2, 6)[1] == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loses_store", [False, True])
 def test_a_new_coordinator_keeps_the_length_of_a_running_run(tmp_path, loses_store):
     is_halfway, goes_on = threading.Event(), threading.Event()
@@ -152,6 +155,7 @@ def test_a_new_coordinator_keeps_the_length_of_a_running_run(tmp_path, loses_sto
             assert working.result(PATIENCE_S).run.summary["rounds_completed"] == 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "method", [*SYSTEMS[::2], *scheduled(*SYSTEMS[1::2])], ids=lambda method: method.name
 )
@@ -164,6 +168,7 @@ def test_loops_that_end_in_the_last_round_hold_one_saved_model(tmp_path, method)
     assert_one_saved_model(tmp_path, together(tmp_path, method, 3, loop))
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("last", [7, 10])
 @pytest.mark.parametrize("method", SYSTEMS, ids=lambda method: method.name)
@@ -180,6 +185,7 @@ def test_a_break_on_all_sites_ends_the_run_with_one_saved_model(tmp_path, method
     assert_one_saved_model(tmp_path, together(tmp_path, method, None, loop))
 
 
+@pytest.mark.extended
 def test_the_others_train_on_after_one_sites_break(tmp_path):
     def loop(site, run):
         for step in run.steps(23):

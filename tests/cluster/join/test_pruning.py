@@ -18,6 +18,7 @@ DILOCO = gm.DiLoCo(inner_steps=6)
 DEFAULT = gm.build_method("recommended", {"inner_steps": 6})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "ranks", "second_rows"),
     [(DEFAULT, 1, range(2, 8)), (DILOCO, 2, range(2, 8)), (DILOCO, 1, range(0))],

@@ -159,6 +159,7 @@ def test_sites_and_restarts_draw_apart_and_equal_ranks_stay_equal():
     assert len({*draws(0, 0), *draws(0, 1), *draws(1, 1), *draws(0, 1, 5), *draws(0, 1, 9)}) == 15
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "method"),
     [
@@ -182,6 +183,7 @@ def test_restarts_end_with_the_bits_of_an_uninterrupted_run(kind, method, tmp_pa
     assert not [text for text in notices.problems if "schedule" in text]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "crash_at", "ends_epoch_again", "right_from"),
     [
@@ -216,6 +218,7 @@ def together(site, workers):
         return list(threads.map(site, range(workers), timeout=PATIENCE_S))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["epoch", *scheduled("before", "after")])
 def test_after_a_resize_all_sites_are_at_the_step_of_the_new_schedule(kind, tmp_path):
     def site(worker):
@@ -233,6 +236,7 @@ def test_after_a_resize_all_sites_are_at_the_step_of_the_new_schedule(kind, tmp_
         program.check()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "method", "crash_at"),
     [
@@ -255,6 +259,7 @@ def test_sites_with_unequal_work_have_equal_rates(kind, method, crash_at, tmp_pa
     assert not [text for text in notices.problems if "schedule" in text]
 
 
+@pytest.mark.extended
 def test_the_coordinator_names_rates_that_come_apart(tmp_path, notices):
     def site(worker):
         program = Program("epoch")
@@ -267,6 +272,7 @@ def test_the_coordinator_names_rates_that_come_apart(tmp_path, notices):
     assert "at step 6 " in text and "0.005" in text and "0.004" in text
 
 
+@pytest.mark.extended
 def test_a_scheduler_that_was_not_passed_is_named_at_once_and_after_a_restart(tmp_path, notices):
     with coordinator(tmp_path, METHOD, workers=1, rounds=None, linger_s=0.0) as address:
         for crash_at in (7, None):
@@ -292,6 +298,7 @@ for done, step in enumerate(run.steps(10**6), 1):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 def test_no_batch_comes_twice_with_one_seed_for_all_sites_and_a_restart(tmp_path):

@@ -19,7 +19,7 @@ from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 from harnesses.rollout_site import GROUP, RATE, make_trainer, notes_in, save_model
 from harnesses.tiers import scheduled
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries' advice
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # the libraries' advice
 METHOD = gm.DiLoCo(inner_steps=2)
 
 

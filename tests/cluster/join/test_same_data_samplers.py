@@ -274,6 +274,7 @@ def mixing(steps, source):
     return fmean(one != other for one, other in pairs)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", PROGRAMS)
 def test_a_run_trains_what_its_program_trains_alone(kind, notices):
     make = PROGRAMS[kind]
@@ -310,6 +311,7 @@ def test_the_programs_have_every_public_sampler_of_pytorch():
     assert {name for name in data.__all__ if name.endswith("Sampler")} <= PROGRAMS.keys()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("shuffles", [False, True])
 @pytest.mark.parametrize("ends", [(48, 95), (30, 78), (40, 88, 112)])
 def test_parts_of_unequal_length_are_trained_once_in_each_epoch(ends, shuffles):
@@ -341,6 +343,7 @@ def test_tensor_parallel_ranks_keep_reading_the_same_part(is_recognised):
     assert site.loaders[0].examples_per_place == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["DistributedSampler", "accelerate", "augmented"])
 def test_sites_may_have_different_numbers_of_ranks(kind):
     def others():
@@ -404,6 +407,7 @@ UNSIZED = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", UNSIZED)
 def test_all_parts_of_data_without_a_length_are_trained(kind):
     alone = steps_alone(UNSIZED[kind], Program(ranks=2))
@@ -412,6 +416,7 @@ def test_all_parts_of_data_without_a_length_are_trained(kind):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["table", "shuffled", "stream", "shards"])
 def test_rows_that_a_collate_function_keeps_for_its_rank_are_all_trained(kind):
     def make(p):

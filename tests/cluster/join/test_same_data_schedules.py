@@ -267,6 +267,7 @@ def check(case):
         assert is_right, (case, epoch, step, rate, windows)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("way", WAYS)
 def test_a_site_has_the_learning_rates_of_the_program_alone(way, monkeypatch, notices):
     two_ranks = SimpleNamespace(num_processes=2)

@@ -136,6 +136,7 @@ def flat(nested):
     return list(itertools.chain(*nested))
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize("case", range(int(os.getenv("STREAM_CASES", "0")) or CASES))
 def test_a_program_trains_what_it_trains_alone(case, folder, monkeypatch):
@@ -229,6 +230,7 @@ def test_one_notice_says_why_a_stream_is_read_whole(
     assert [reason in text for text in notices.texts("stream_read_whole")] == [True] * bool(reason)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", SAFE)
 def test_sites_of_different_sizes_share_a_stream_that_the_library_splits(library, folder):
     program = Program(library, 6, ("shuffle",), split="library")
@@ -236,6 +238,7 @@ def test_sites_of_different_sizes_share_a_stream_that_the_library_splits(library
     assert sorted(flat(flat(run.batches(EXAMPLES // (3 * BATCH))))) == list(range(EXAMPLES))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", SAFE)
 @pytest.mark.parametrize("split", ["files", "rows"])
 def test_parts_that_the_program_makes_by_hand_are_all_trained(library, split, folder):
@@ -246,6 +249,7 @@ def test_parts_that_the_program_makes_by_hand_are_all_trained(library, split, fo
         LockstepRun(lambda site, rank: program.loader(folder, rank, 1 + site), [1, 2]).batches(1)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_each_site_gets_the_files_of_all_loader_processes_whatever_its_own_number():
     def make(site, _):

@@ -50,6 +50,7 @@ def train(model: Any, folder: Path) -> None:
             run.step()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ADAPTERS)
 def test_a_peft_model_ends_as_an_adapter_that_peft_loads(tmp_path: Path, kind: str) -> None:
     base = llama()

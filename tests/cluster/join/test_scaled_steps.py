@@ -169,6 +169,7 @@ def test_it_applies_once_under_accelerate_and_a_gradient_scaler():
         assert optimizer.state_dict()["param_groups"][0]["lr"] == RATE
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method`")
 def test_a_compiled_step_with_a_tensor_follows_the_cut_without_compiling_again():
     own = weight()
@@ -227,6 +228,7 @@ def factors_of(
         return list(threads.map(train, [0] * ranks + [1], sites, timeout=PATIENCE_S))[:ranks]
 
 
+@pytest.mark.extended
 def test_sites_that_divide_an_epoch_double_their_steps_until_one_is_lost(tmp_path, notices):
     (factors,) = factors_of(tmp_path, DILOCO, lost_after=H + 2)
     assert set(factors[: 2 * H]) == {2} and set(factors[-H:]) == {1}
@@ -238,6 +240,7 @@ def test_sites_that_divide_an_epoch_double_their_steps_until_one_is_lost(tmp_pat
     assert read_label(newest)["schedule"]["step_factor"]["safe_rate"] == 0.005
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "given"),
     [(DILOCO, {"steps": 10}), (DILOCO, {"shard": False}), (gm.DiLoCo(inner_steps=H), {})],
@@ -247,12 +250,14 @@ def test_no_factor_without_a_cut_or_the_setting(tmp_path, notices, method, given
     assert "no learning-rate scaling" in notices.texts("steps_and_batch")[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("setting", "later"), [("auto", 1), ("always", 2)])
 def test_a_falling_rate_of_sgd_is_held_only_on_request(tmp_path, setting, later):
     method = gm.DiLoCo(inner_steps=H, step_factor=setting)
     assert factors_of(tmp_path, method, is_sgd=True, examples=40) == [[1] + [later] * 4]
 
 
+@pytest.mark.extended
 def test_the_guard_expects_the_longer_updates_of_a_run_that_grows(tmp_path, monkeypatch):
     monkeypatch.setattr(StepQueue, "stride", property(lambda own: 20 if own.step >= 3 * H else 1))
     monkeypatch.setattr("gossamer.cluster.join.schedule.step_cut.safe_rate", lambda _: 1.0)
@@ -261,12 +266,14 @@ def test_the_guard_expects_the_longer_updates_of_a_run_that_grows(tmp_path, monk
     assert journal and "updates_jumped" not in journal and "update_rejected" not in journal
 
 
+@pytest.mark.extended
 def test_the_default_gives_all_ranks_the_same_factor(tmp_path):
     method = build_method(RECOMMENDED, {"inner_steps": H})
     first, second = factors_of(tmp_path, method, ranks=2, examples=800)
     assert first == second and 1 < max(first) <= 2
 
 
+@pytest.mark.extended
 def test_the_opening_line_counts_the_examples_of_a_batch_sampler(tmp_path, notices):
     batches = torch.arange(60).view(20, 3).tolist()
     factors_of(tmp_path, DILOCO, given_loader=DataLoader(range(60), batch_sampler=batches))

@@ -16,9 +16,10 @@ import gossamer as gm
 from gossamer.errors import ConfigError
 from harnesses.joining import coordinator
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore::DeprecationWarning", "ignore:.*reduce_range:UserWarning"
-)
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:.*reduce_range:UserWarning"),
+]
 
 METHOD = gm.LocalSGD(inner_steps=2)
 BATCH = torch.randn(8, 4, generator=torch.Generator().manual_seed(0))

@@ -98,6 +98,7 @@ def test_each_built_in_method_arrives_as_it_was_written(tmp_path: Path, method: 
     assert method_of(received(planned(tmp_path, method)), option="") == written.method
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["local_mixvr-stable", *scheduled("factored_gossip", "gasloc")])
 def test_a_program_without_settings_trains_as_one_with_them(tmp_path: Path, name: str) -> None:
     values: dict[str, Any] = {"inner_steps": 4} | ({} if "mixvr" in name else {"outer": "auto"})
@@ -219,6 +220,7 @@ def python(*words: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_torchrun_site_and_a_syncer_need_only_the_address(tmp_path: Path) -> None:
     # Its workers wait for their merges, so that a short run cannot end before its syncer begins.

@@ -89,6 +89,7 @@ def with_head(join: Join, worker: int, *, is_inside: bool = False) -> Any:
     return model.state_dict(), {str(index): p.detach() for index, p in enumerate(outside)}
 
 
+@pytest.mark.extended
 def test_outside_parameters_train_and_resume_as_if_they_were_in_the_model(tmp_path: Path) -> None:
     method = METHODS["local_sgd"](inner_steps=4)
     inside, _ = at_two_sites(tmp_path / "in", method, lambda *a: with_head(*a, is_inside=True))
@@ -126,6 +127,7 @@ def gan(join: Join, worker: int) -> Any:
     return {name: model.state_dict() for name, model in models.items()}
 
 
+@pytest.mark.extended
 @BOTH
 def test_a_gan_ends_equal_and_each_model_loads(tmp_path: Path, method: gm.Method) -> None:
     first, second = at_two_sites(tmp_path, method, gan, rounds=6)
@@ -204,6 +206,7 @@ def ema_of(weights: list[Tensor]) -> Tensor:
     return weights[0] if len(weights) == 1 else 0.9 * ema_of(weights[:-1]) + 0.1 * weights[-1]
 
 
+@pytest.mark.extended
 def test_an_ema_is_that_of_the_mean_weights_across_a_resume(tmp_path: Path) -> None:
     before = at_two_sites(tmp_path, DILOCO, with_ema, rounds=2)
     after = at_two_sites(tmp_path, DILOCO, with_ema)
@@ -217,6 +220,7 @@ def test_an_ema_is_that_of_the_mean_weights_across_a_resume(tmp_path: Path) -> N
         assert_same(other, states)
 
 
+@pytest.mark.extended
 def test_learners_end_with_the_emas_that_had_the_most_updates(tmp_path: Path) -> None:
     def program(join: Join, worker: int) -> Any:
         def join_experienced(**given: Any) -> Any:
@@ -231,12 +235,14 @@ def test_learners_end_with_the_emas_that_had_the_most_updates(tmp_path: Path) ->
     assert_close(first[2]["weight"], ema_of(seen))
 
 
+@pytest.mark.extended
 def test_all_ranks_of_a_site_end_with_the_runs_ema(tmp_path: Path) -> None:
     results = at_two_sites(tmp_path, DILOCO, with_ema, ranks=2)
     for states, _ in results:
         assert_close(states[2]["weight"], (ema_of(results[0][1]) + ema_of(results[1][1])) / 2)
 
 
+@pytest.mark.extended
 def test_ranks_that_train_an_outside_parameter_apart_end_equal(tmp_path: Path, caplog: Any) -> None:
     goals = [1.0, 2.0, 3.0]
 
@@ -254,6 +260,7 @@ def test_ranks_that_train_an_outside_parameter_apart_end_equal(tmp_path: Path, c
     assert "outside the model separately" in caplog.text
 
 
+@pytest.mark.extended
 def test_a_run_that_began_without_outside_parameters_resumes_so(
     tmp_path: Path, caplog: Any
 ) -> None:

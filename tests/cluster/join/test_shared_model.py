@@ -85,6 +85,7 @@ def lightning(run: Run, model: Point, folder: Path) -> None:
     ).fit(model, DataLoader(ONES), DataLoader(ONES))  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")  # Lightning's advice
 @pytest.mark.parametrize(
     ("fit", "method"),
@@ -114,6 +115,7 @@ def test_a_trainer_evaluates_the_start_of_the_round(
     assert model.x.tolist() == pytest.approx([points[-1]] * 2)
 
 
+@pytest.mark.extended
 def test_one_learners_export_has_the_loss_that_it_reported(tmp_path: Path) -> None:
     method, events = gm.DecoupledDiLoCo(**PLAIN), []
 

@@ -80,6 +80,7 @@ sys.exit(7)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_rank_that_never_enters_the_run_keeps_its_exit_code(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", NEVER_ENTERED, tmp_path / "store"], check=False)

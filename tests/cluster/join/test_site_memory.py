@@ -57,6 +57,7 @@ def in_fork(work: Callable[[], Any]) -> Any:
     return result
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("name", "dtype"),

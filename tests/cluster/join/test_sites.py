@@ -25,6 +25,8 @@ from harnesses import learner_site, site_checks, site_programs, warm_python
 from harnesses.joining import PATIENCE_S, coordinator, with_syncers
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 Line = dict[str, Any]
 
 METHODS = ["factored_gossip", "local_mixvr"]
@@ -138,6 +140,7 @@ def test_the_processes_of_a_site_do_everything_together(tmp_path: Path) -> None:
     assert sorted(done) == sorted((name, rank) for name in checks for rank in range(2))
 
 
+@pytest.mark.standard
 @pytest.mark.processes
 def test_the_how_to_leads_from_a_script_to_two_sites(tmp_path: Path) -> None:
     """With the page's changes, shorter rounds, and what `gossamer start` would tell the script."""
@@ -166,6 +169,7 @@ async def stop(address: str, worker: int | None = None) -> None:
         await client.close()
 
 
+@pytest.mark.standard
 @pytest.mark.processes
 def test_decoupled_learners_join_late_are_killed_return_and_leave_in_order(tmp_path: Path) -> None:
     pids: dict[tuple[object, int], int] = {}

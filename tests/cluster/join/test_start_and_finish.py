@@ -96,6 +96,7 @@ def test_an_uncaught_error_frees_the_reserved_index(
         runs[-1]._holder.close()
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from harnesses.order_scenarios import H, Sites
 from harnesses.order_site import BATCH
 from harnesses.tiers import scheduled
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
 
 
 @pytest.mark.parametrize("ranks", [1, *scheduled(2)])

@@ -9,7 +9,7 @@ import pytest
 from harnesses.sanitized_site import Case, run_sanitized
 from harnesses.tiers import scheduled
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
+pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
 
 THREE_LEVELS = {"fragments": 2, "codec": "ternary", "codec_down": "ternary"}  # the others have int4
 CASES = {
@@ -28,6 +28,7 @@ FURTHER_CASES = {
 }
 
 
+@pytest.mark.standard("rejoin")
 @pytest.mark.parametrize("name", [*CASES, *scheduled(*FURTHER_CASES)])
 def test_no_streams_race(name: str, tmp_path: Path) -> None:
     case = (CASES | FURTHER_CASES)[name]

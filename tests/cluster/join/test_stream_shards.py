@@ -158,6 +158,7 @@ def make(request, tmp_path):
 each_library = pytest.mark.parametrize("make", ["datasets", "webdataset", "litdata"], indirect=True)
 
 
+@pytest.mark.standard("datasets")
 @each_library
 @pytest.mark.parametrize(
     "processes", [0, pytest.param(2, marks=[pytest.mark.processes, pytest.mark.scheduled])]
@@ -172,6 +173,7 @@ def test_a_slow_a_lost_and_an_added_site_train_each_example_once(make, processes
     assert run.sites[2].num_steps > 2 * run.sites[1].num_steps
 
 
+@pytest.mark.extended
 @each_library
 def test_a_run_goes_on_from_the_state_that_it_returns_to(make):
     run = Run(make)
@@ -181,6 +183,7 @@ def test_a_run_goes_on_from_the_state_that_it_returns_to(make):
     assert not reads_by_cursor({"schedule": state[2]})
 
 
+@pytest.mark.extended
 def test_a_resumed_run_says_so_if_its_stream_is_now_read_whole(make, notices, monkeypatch):
     run = Run(make)
     run.train(25)
@@ -189,6 +192,7 @@ def test_a_resumed_run_says_so_if_its_stream_is_now_read_whole(make, notices, mo
     assert resumed.train().keys() == ALL.keys() and "data_changed" in notices.codes
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", ["datasets", "webdataset"], indirect=True)
 @pytest.mark.parametrize("in_group", [4, 100], ids=["larger groups", "read whole"])
 def test_a_run_of_0_6_keeps_its_groups_of_shards(make, in_group, notices, monkeypatch):
@@ -214,6 +218,7 @@ def test_a_rollback_can_skip_examples(make):
     assert not abandoned & Run(make, skipped=5).train(20)
 
 
+@pytest.mark.extended
 def test_steps_that_miss_their_merge_are_read_again(make):
     run = Run(make)
     run.train(24)
@@ -221,6 +226,7 @@ def test_steps_that_miss_their_merge_are_read_again(make):
     assert run.train() == ALL
 
 
+@pytest.mark.extended
 def test_sites_read_different_shards_while_the_coordinator_is_away(make):
     run = Run(make)
     run.train(10)
@@ -232,6 +238,7 @@ def test_sites_read_different_shards_while_the_coordinator_is_away(make):
     assert not ALL - run.train()
 
 
+@pytest.mark.extended
 def test_passes_follow_each_other_and_the_account_stays_small(make):
     run = Run(lambda: DataLoader(make().dataset.repeat(None), BATCH), 3 * STEPS)
     for _ in range(12):
@@ -247,6 +254,7 @@ def test_a_run_that_began_with_cursors_keeps_them(make):
     assert reads_by_cursor({"schedule": state[2]})
 
 
+@pytest.mark.extended
 def test_reading_goes_on_after_an_error_that_the_program_catches(make):
     errors = [OSError()]
 
@@ -262,6 +270,7 @@ def test_reading_goes_on_after_an_error_that_the_program_catches(make):
     assert run.train() == ALL
 
 
+@pytest.mark.extended
 def test_a_stream_without_examples_is_an_error(make):
     with pytest.raises(gm.ConfigError, match="none of the stream's shards gives an example"):
         Run(lambda: DataLoader(make().dataset.shard(3, 0).filter(lambda _: False), BATCH)).train()
@@ -283,6 +292,7 @@ def test_combined_datasets_of_litdata_are_mixed_and_trained_once(tmp_path):
     assert run.train() == ALL
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("make", ["webdataset", "litdata"], indirect=True)
 def test_alone_a_librarys_loader_reads_as_it_does_unprepared(make):
     model = torch.nn.Linear(1, 1)
@@ -310,6 +320,7 @@ def test_litdata_downloads_only_the_chunks_that_a_site_trains(tmp_path):
     assert len(SHARDS) <= len([*tmp_path.glob("[ab]/**/*.bin")]) <= len(SHARDS) + 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("library", "shards"),
     [("datasets", 6), ("datasets", 120), ("webdataset", 12), ("webdataset", 120)],
@@ -340,6 +351,7 @@ def test_shards_of_one_class_each_are_mixed_as_the_program_mixes_them(library, s
     gc.collect()
 
 
+@pytest.mark.extended
 def test_later_passes_keep_out_what_a_shuffled_stream_skips(make):
     stream = make().dataset
     held_out = Counter(row["n"] for row in stream.take(40))

@@ -55,6 +55,7 @@ def pilot(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "run"
 
 
+@pytest.mark.standard
 def test_the_block_in_which_workers_differ_is_chosen(pilot: Path, tmp_path: Path) -> None:
     model = build()
     before = copy.deepcopy(model.state_dict())

@@ -55,6 +55,7 @@ def learner(
     return nn.utils.parameters_to_vector(model.parameters()).detach(), run.summary
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("syncers", "more", "has_tls"),
     [
@@ -100,6 +101,7 @@ def test_merges_start_from_the_first_learner_and_go_by_the_given_samples(
     assert merged == pytest.approx((1 + 2) * (6 if syncers == 1 else 6 + 5))
 
 
+@pytest.mark.extended
 def test_a_syncer_gets_and_saves_only_its_own_fragments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,6 +138,7 @@ def test_a_model_that_does_not_fit_into_a_syncer_is_refused() -> None:
     check_room(resumed, layout, 3, 2, (2 * 7 + 4 + 2) * 4 * size + 2**29 + 641 * 10**6)
 
 
+@pytest.mark.extended
 def test_learners_hear_from_the_coordinator_that_the_others_are_done(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,6 +151,7 @@ def test_learners_hear_from_the_coordinator_that_the_others_are_done(
     assert torch.equal(first, second)
 
 
+@pytest.mark.extended
 def test_a_fast_learner_waits_for_a_slow_one_whose_rounds_are_still_merged(tmp_path: Path) -> None:
     method = gm.AsyncDiLoCo(
         inner_steps=2, local_steps="equal", outer_learning_rate=1.0, outer_momentum=0.0, delay=1
@@ -164,6 +168,7 @@ def test_a_fast_learner_waits_for_a_slow_one_whose_rounds_are_still_merged(tmp_p
             assert end.result(PATIENCE_S)[0].tolist() == [(94 + 82) / 2] * 3
 
 
+@pytest.mark.extended
 def test_the_syncer_hears_that_a_learner_is_done_and_a_newcomer_is_averaged(
     tmp_path: Path,
 ) -> None:
@@ -249,6 +254,7 @@ with gm.join(method=method, model=model) as run:
 """
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_launch_starts_the_syncer_and_a_killed_learner_returns(
     tmp_path: Path, warm_python: Path

@@ -75,6 +75,7 @@ os._exit(bool(child and os.wait()[1]))
 """
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_site_counts_its_tokens_once_and_all_its_ranks_follow_them(tmp_path: Path) -> None:
     method = gm.DecoupledDiLoCo(inner_steps=2, fragments=1, due_steps=0, waits=True)

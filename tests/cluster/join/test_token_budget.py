@@ -85,6 +85,7 @@ def joined(folder: Path, tokens_per_step: int = 1) -> Iterator[tuple[Model, Run]
     assert model.sgd.param_groups[0]["lr"] == pytest.approx(0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tokens_per_step", [1, 6])
 def test_a_loop_ends_with_the_tokens(tmp_path: Path, tokens_per_step: int) -> None:
     with joined(tmp_path, tokens_per_step) as (model, run):
@@ -98,6 +99,7 @@ def test_a_loop_ends_with_the_tokens(tmp_path: Path, tokens_per_step: int) -> No
                 run.step(0.0, num_samples=tokens_per_step)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("data", [DATA, Stream()], ids=["epochs", "stream"])
 def test_the_trainer_of_hugging_face_ends_with_the_tokens(tmp_path: Path, data: Any) -> None:
     arguments = TrainingArguments(
@@ -114,12 +116,14 @@ def test_the_trainer_of_hugging_face_ends_with_the_tokens(tmp_path: Path, data: 
         assert [x for *_, x in model.seen] == list(range(run.steps_completed))
 
 
+@pytest.mark.extended
 def test_the_trainer_of_lightning_ends_with_the_tokens(tmp_path: Path) -> None:
     with joined(tmp_path) as (model, run):
         given: Any = {"max_steps": run.num_steps, "callbacks": [LightningCallback(run)]}
         pl.Trainer(accelerator="cpu", barebones=True, **given).fit(model, DataLoader(DATA))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("num_steps", "num_samples", "facts"),
     [(STEPS, 1, "run.num_steps.*train.tokens.*run.over"), (99, 0, "train.tokens.*num_samples=")],
@@ -154,6 +158,7 @@ def test_only_a_long_wait_is_worth_a_warning() -> None:
     assert idling.idle_warning(4, {1: 1}, 10, 0.1) is None
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore::UserWarning")  # the listener gets them
 def test_a_worker_that_would_idle_names_the_setting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

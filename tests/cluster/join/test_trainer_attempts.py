@@ -70,6 +70,7 @@ def resumed(folder: Path, address: str, **options: Any) -> tuple[Run, list[float
     return run, rates.seen
 
 
+@pytest.mark.extended
 def test_a_resumed_schedule_has_to_last_for_the_run(tmp_path: Path, address: str) -> None:
     trainer(tmp_path, Model(), max_steps=6).train()
     with pytest.raises(gm.ConfigError, match=r"resume_from_checkpoint: .* give `max_steps=6`"):
@@ -83,12 +84,14 @@ def test_a_constant_schedule_is_resumed_anywhere(tmp_path: Path, address: str) -
     assert resumed(tmp_path, address, lr_scheduler_type="constant")[1] == [0.6] * 4
 
 
+@pytest.mark.extended
 def test_changes_that_a_checkpoint_undoes_are_named(tmp_path: Path, address: str) -> None:
     trainer(tmp_path, Model(), max_steps=6).train()
     with noticed("settings_restored", match=r"resume_from_checkpoint.*lr = 0.6 .not 0.06.*betas"):
         resumed(tmp_path, address, max_steps=6, learning_rate=0.06, adam_beta2=0.9)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), KeyError("data")])
 def test_a_train_that_raises_leaves_the_run(
     tmp_path: Path, address: str, error: BaseException

@@ -74,6 +74,7 @@ def lightning(run, model, out, built):
     return torch.load(saving.best_model_path)["state_dict"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fit", "method", "options"),
     [

@@ -21,6 +21,8 @@ from gossamer.integrations import GossamerCallback, LightningCallback
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.notices import Notices
 
+pytestmark = pytest.mark.extended
+
 METHOD = gm.DiLoCo(inner_steps=2)
 DATA: Any = torch.linspace(-1, 1, 48).view(12, 4)
 

@@ -21,7 +21,7 @@ import gossamer as gm
 from gossamer.integrations import GossamerCallback, LightningCallback
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning's advice
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # Lightning's advice
 
 H = 4
 METHOD = gm.DiLoCo(inner_steps=H)

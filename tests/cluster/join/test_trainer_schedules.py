@@ -18,7 +18,7 @@ from gossamer.integrations import GossamerCallback, LightningCallback
 from harnesses.joining import PATIENCE_S, coordinator
 from harnesses.tiers import scheduled
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning's advice
+pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore")]  # Lightning's advice
 
 DATA = [{"labels": 1.0}] * 32  # in two epochs, 16 steps of 4
 _building = threading.Lock()  # Accelerate's state is global, so its threads cannot accumulate

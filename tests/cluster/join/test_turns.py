@@ -36,6 +36,7 @@ def test_writes_come_before_copies_and_keep_their_digits(dtype: torch.dtype, ran
     check_writes_and_copies(vectors(dtype), ranks=ranks)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["fp32", "bf16", "transposed", "masters"])
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_writes_and_copies_of_sections_are_those_of_the_flat_vector(kind: str, ranks: int) -> None:

@@ -134,6 +134,7 @@ def test_values_come_back_with_their_types() -> None:
     assert repr(decode_state(encode_state(state))) == repr(state)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", LOADERS)
 @pytest.mark.processes
 def test_a_resumed_worker_reads_the_batches_of_an_uninterrupted_loop(
@@ -151,6 +152,7 @@ def test_a_resumed_worker_reads_the_batches_of_an_uninterrupted_loop(
     assert label["schema_version"] == 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_url", [False, True])
 def test_a_joiner_on_a_new_disk_has_its_own_position_and_not_its_donors(
     has_url: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -184,6 +186,7 @@ def test_a_joiner_on_a_new_disk_has_its_own_position_and_not_its_donors(
     assert seen == list(islice(batches(shuffled(1)), 10))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("num_workers", [0, 1])
 @pytest.mark.processes
 def test_a_loop_that_is_under_way_goes_back_with_the_run(num_workers: int, tmp_path: Path) -> None:
@@ -294,6 +297,7 @@ def test_a_stream_that_only_other_processes_read_is_warned_of(
     assert len(notices.problems) == 1 and "StatefulDataLoader" in notices.problems[0]
 
 
+@pytest.mark.extended
 def test_the_stream_of_a_restarted_trainer_goes_on(notices: Notices, tmp_path: Path) -> None:
     from transformers import Trainer, TrainingArguments
 
@@ -342,6 +346,7 @@ os._exit(0 if rank else os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 def test_each_rank_has_its_own_and_another_number_of_ranks_is_named(

@@ -55,6 +55,7 @@ def served(folder: Path, **more: Any) -> Any:
     return coordinator(folder, build_method(*DILOCO), workers=1, rounds=9, linger_s=0.0, **more)
 
 
+@pytest.mark.extended
 def test_a_signal_on_another_machine_lets_the_whole_site_save(tmp_path: Path) -> None:
     with served(tmp_path) as address:
         site = {"strategy": "fully_shard", "apart": True}
@@ -62,6 +63,7 @@ def test_a_signal_on_another_machine_lets_the_whole_site_save(tmp_path: Path) ->
     assert (codes, saved) == ([130, 130], 5), said
 
 
+@pytest.mark.extended
 def test_a_learner_saves_when_all_its_processes_are_signalled(tmp_path: Path) -> None:
     with with_syncers(tmp_path, build_method(*DECOUPLED), 1, 9) as (address, _):
         site = {"method": DECOUPLED, "ranks": [0, 1]}
@@ -70,6 +72,7 @@ def test_a_learner_saves_when_all_its_processes_are_signalled(tmp_path: Path) ->
         assert run_site(tmp_path, address, event="hang", step=0, **site)[:2] == ([0, 0], 9)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loader", ["forkserver", *scheduled("spawn")])
 def test_loader_processes_outlive_the_signal(tmp_path: Path, loader: str) -> None:
     with served(tmp_path) as address:
@@ -78,6 +81,7 @@ def test_loader_processes_outlive_the_signal(tmp_path: Path, loader: str) -> Non
     assert (codes, saved) == ([130], 5), said
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("event", "size", "kept"), [("interrupt", 2, 5), ("interrupt_twice", 1, 3)]
 )
@@ -90,6 +94,7 @@ def test_ctrl_c_saves_unless_repeated_and_names_the_round_on_disk(
     assert f"of round {kept} in" in said or f"after {kept} rounds; saved in" in said
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("size", "step"), [(2, 8), (1, 6)], ids=["too long", "nothing unsaved"])
 def test_who_leaves_within_a_round_says_so_and_what_it_keeps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, step: int
@@ -105,6 +110,7 @@ def test_who_leaves_within_a_round_says_so_and_what_it_keeps(
     assert "SIGTERM" in reason and "parent" not in reason
 
 
+@pytest.mark.extended
 def test_a_program_whose_parent_has_died_says_so(tmp_path: Path) -> None:
     events = []
     with served(tmp_path, listener=lambda _, fields: events.append(fields)) as address:
@@ -112,6 +118,7 @@ def test_a_program_whose_parent_has_died_says_so(tmp_path: Path) -> None:
     assert any("parent" in fields["reason"] for fields in events if "cause" in fields), events
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("event", "rank", "step"),
     [("freeze", 0, 9), ("hang", 1, 8)],
@@ -127,6 +134,7 @@ def test_a_hung_rank_is_named_and_ends_its_site(
     assert f"rank {rank} of this site hangs" in said and f"rank {1 - rank} of" not in said
 
 
+@pytest.mark.extended
 def test_a_site_that_is_busy_or_slow_is_not_ended(tmp_path: Path) -> None:
     with served(tmp_path, deadline_s=1.0) as address:
         codes, saved, said = run_site(tmp_path, address, event="dawdle", ranks=[0], patience_s=2.0)

@@ -180,6 +180,7 @@ def averaging():
     return pl.callbacks.EMAWeightAveraging(decay=0.9)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("order", [1, -1])
 def test_lightnings_average_is_validated_and_saved_as_alone(order, tmp_path):
     alone = fit(Ramp(1), averaging())
@@ -190,6 +191,7 @@ def test_lightnings_average_is_validated_and_saved_as_alone(order, tmp_path):
         assert module.validated == pytest.approx(alone.validated, abs=2)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [Ramp, NormalisedRamp])
 def test_the_stochastic_weight_average_is_saved_as_alone(kind, tmp_path):
     def swa():
@@ -201,6 +203,7 @@ def test_the_stochastic_weight_average_is_saved_as_alone(kind, tmp_path):
     assert [module.weight.item() for module in modules] == [saved] * 2
 
 
+@pytest.mark.extended
 def test_with_data_weights_the_average_is_validated_and_not_the_shared_model(tmp_path, monkeypatch):
     swapped_in = {}
 
@@ -217,11 +220,13 @@ def test_with_data_weights_the_average_is_validated_and_not_the_shared_model(tmp
         assert len(module.validated) == 3 and module.validated == swapped_in[module]
 
 
+@pytest.mark.extended
 def test_weights_that_the_last_hooks_change_are_averaged(tmp_path):
     modules, saved = at_two_sites(tmp_path, lambda ours, _: [ours, Shift()])
     assert [saved, *(module.weight.item() for module in modules)] == [60 + 20] * 3
 
 
+@pytest.mark.extended
 def test_the_best_checkpoint_has_the_average_that_was_validated(tmp_path):
     savers = [pl.callbacks.ModelCheckpoint(tmp_path / name, monitor="val_loss") for name in "ab"]
     modules, saved = at_two_sites(

@@ -21,6 +21,8 @@ from harnesses import joining
 from harnesses.thread_sites import NUMEL, ROUNDS, TENSORS, train_sites
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 PLAIN = {"inner_steps": 2, "outer_learning_rate": 1.0, "outer_momentum": 0.0}
 
 

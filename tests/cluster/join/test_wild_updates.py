@@ -76,6 +76,7 @@ def train(
         return alarms, max(threads.map(loop, range(2)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "bad_step", "dtype"),
     [
@@ -92,6 +93,7 @@ def test_a_bad_batch_leaves_no_trace_in_weights_buffers_or_optimizer(
     assert largest <= H * ROUNDS  # the count of batches
 
 
+@pytest.mark.extended
 def test_the_restart_of_a_schedule_raises_no_alarm(tmp_path: Path) -> None:
     def rate(step: int) -> float:
         return 1e-5 if H <= step < 6 * H else 0.02
@@ -99,6 +101,7 @@ def test_the_restart_of_a_schedule_raises_no_alarm(tmp_path: Path) -> None:
     assert not train(tmp_path, gm.DiLoCo(inner_steps=H), rate=rate)[0]
 
 
+@pytest.mark.extended
 def test_a_run_that_explodes_at_all_sites_from_the_start_fails(tmp_path: Path) -> None:
     with pytest.raises(RunFailed, match="diverged"):
         train(tmp_path, gm.DiLoCo(inner_steps=H), rate=lambda step: 5.0)

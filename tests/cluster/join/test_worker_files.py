@@ -137,6 +137,7 @@ class Writes(nn.Sequential):
         save_file(self.state_dict(), Path(save_directory) / "own.safetensors")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_model_that_cannot_save_itself_is_saved_all_the_same(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, fails: bool

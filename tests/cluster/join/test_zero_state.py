@@ -28,6 +28,7 @@ from harnesses.zero_state import (
 )
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.processes,
     pytest.mark.slow,
 ]

@@ -69,6 +69,7 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return run_sites(tmp_path_factory.mktemp("plain"), DILOCO, [PLAIN] * 2)[0][0]
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=() if n == "3-bf16" else pytest.mark.scheduled) for n in PLANS]
 )
@@ -133,6 +134,7 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return run_sites(tmp_path_factory.mktemp("alone"), None, [PLAIN])[0][0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["2-bf16", *scheduled("3-bf16", "fsdp2")])
 def test_three_levels_lose_nothing_of_a_lone_site(name: str, alone: Any, tmp_path: Path) -> None:
     """Plain averages of one site return what it has sent, so it trains as it does alone."""

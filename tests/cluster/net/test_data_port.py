@@ -65,6 +65,7 @@ def averaged(address: str | None, worker: int = 0, **options: Any) -> list[float
     return values
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
 @pytest.mark.parametrize(("num_ports", "has_tls"), [(1, True), (1, False), (2, True)])
 async def test_payloads_pass_the_ports_that_a_router_forwards(
@@ -122,6 +123,7 @@ def test_the_environment_gives_the_port_unless_the_argument_does(
         assert averaged(None, data_port=0) == [1.0]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(
     "command",

@@ -221,6 +221,7 @@ def test_each_stage_before_an_expiry_is_announced_once(monkeypatch: pytest.Monke
     assert said[0].startswith("the certificate of worker-0 expired on")
 
 
+@pytest.mark.extended
 async def test_an_expiry_during_a_run_is_announced_and_named_as_the_cause(
     made: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -251,6 +252,7 @@ async def test_an_expiry_during_a_run_is_announced_and_named_as_the_cause(
         await asyncio.gather(waiting, return_exceptions=True)
 
 
+@pytest.mark.extended
 async def test_connections_that_fail_with_an_expired_certificate_name_it(
     made: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

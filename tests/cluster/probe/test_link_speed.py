@@ -12,6 +12,7 @@ from gossamer.testing.harness import Endpoints
 from gossamer.testing.simulated import SimHarness
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("rate", "latency_s"), [(1e5, 0.1), (1.25e7, 0.03), (1e8, 0.0)])
 def test_a_known_link_is_measured(rate: float, latency_s: float) -> None:
     found: list[LinkSpeed] = []

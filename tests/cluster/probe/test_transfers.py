@@ -40,6 +40,7 @@ async def both_ways(first: GrpcTransport, second: GrpcTransport) -> tuple[Findin
     )
 
 
+@pytest.mark.extended
 async def test_each_direction_is_timed_when_its_connections_have_settled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -64,6 +65,7 @@ async def test_each_direction_is_timed_when_its_connections_have_settled(
     assert min(up.latency_s, down.latency_s) >= 0.01
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("near")
 async def test_payloads_in_chunks_are_measured_too() -> None:
     async with connected(PATIENT, rate=2e7) as (first, second):
@@ -73,6 +75,7 @@ async def test_payloads_in_chunks_are_measured_too() -> None:
     assert pushed.connections is not None
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("near")
 async def test_all_sites_get_the_findings_of_all_pairs() -> None:
     sites = [Probe(worker, listen="127.0.0.1:0", seconds=SECONDS / 2) for worker in range(3)]
@@ -84,6 +87,7 @@ async def test_all_sites_get_the_findings_of_all_pairs() -> None:
     assert {found.path for found in results[0].findings.values()} == {"direct"}
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("near")
 async def test_sites_that_accept_no_connection_take_part(tmp_path: Path) -> None:
     issue(tmp_path, 3)

@@ -76,6 +76,7 @@ async def test_the_loop_goes_on_and_nothing_is_written_after_the_caller_has_ende
     assert ended.is_set()
 
 
+@pytest.mark.extended
 async def test_a_worker_whose_step_hangs_says_where(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 import torch
 
 from gossamer.sim.simulate import SimulationResult, simulate
 from harnesses.processes import Cluster
+
+pytestmark = pytest.mark.extended
 
 Start = Callable[..., Cluster]
 
@@ -32,6 +35,7 @@ def run(
     return simulated, rows, server["records"]
 
 
+@pytest.mark.standard
 def test_one_worker_and_its_server_give_the_simulators_bits(cluster: Start) -> None:
     simulated, (row,), _ = run(cluster, 1)
     assert torch.equal(row, simulated.parameters[0])

@@ -105,6 +105,7 @@ class TwoWorkers:
             return list(threads.map(work, range(2)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("slow", ["read", "write", "save"])
 def test_work_that_advances_may_outlast_the_patience(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slow: str
@@ -127,6 +128,7 @@ def test_work_that_advances_may_outlast_the_patience(
     assert len(slowed) == NUM_TENSORS and not workers.losses
 
 
+@pytest.mark.extended
 def test_a_disk_that_hangs_is_waited_for_and_then_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

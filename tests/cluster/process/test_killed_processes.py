@@ -20,6 +20,8 @@ from gossamer.sim.simulate import simulate
 from harnesses.processes import Cluster, Process
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 DEADLINE_S = 60.0  # nobody is lost because the machine is busy
 ENDLESS = 100_000
 RUN: dict[str, Any] = {
@@ -94,6 +96,7 @@ KILLS = [
 ]
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(("method", "num_workers", "point"), KILLS)
 def test_a_worker_that_is_killed_costs_the_others_next_to_nothing_and_comes_back(
     cluster: Start, method: str, num_workers: int, point: str
@@ -374,6 +377,7 @@ def test_workers_that_wait_for_the_start_join_again_where_the_coordinator_was_lo
     check_agreement(run.workers.values(), 0, 2)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(("method", "training"), [("diloco", 2), *scheduled(("LocalM1M2", 3))])
 def test_a_coordinator_that_has_lost_its_file_takes_over_the_run_of_those_who_train(
     cluster: Start, method: str, training: int
@@ -532,6 +536,7 @@ def test_a_worker_whose_loss_is_not_finite_leaves_and_says_why(cluster: Start) -
     check_agreement(run.others(2), 1, 4)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("method", ["diloco", *scheduled("gasloc", "LocalM1M2", "data_parallel")])
 def test_a_run_that_was_killed_goes_on_from_checkpoints_bit_for_bit(
     cluster: Start, method: str

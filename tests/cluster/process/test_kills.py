@@ -33,6 +33,7 @@ DEATHS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["diloco", "decoupled_diloco", *scheduled("GlobalM1LocalM2")])
 def test_a_run_of_which_everything_is_killed_loses_a_round_at_most_and_leaves_nothing(
     cluster: Callable[..., Cluster], method: str

@@ -23,6 +23,8 @@ from harnesses.notices import noticed
 from harnesses.processes import PATIENCE_S, Cluster
 from harnesses.programs import make_job
 
+pytestmark = pytest.mark.extended
+
 CUT_OFF = '''
 from gossamer.errors import LinkFailed
 from gossamer.methods import GASLoC

@@ -49,6 +49,7 @@ def again(run: Cluster) -> list[str]:
     return finished(run)
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     "method", ["diloco", *scheduled("factored_gossip", "gasloc", "local_mixvr")]
 )
@@ -75,6 +76,7 @@ def test_a_rollback_without_changes_ends_with_the_same_bits(
         assert skipped != uninterrupted
 
 
+@pytest.mark.extended
 def test_a_site_that_was_away_brings_nothing_back_even_without_the_store(
     cluster: Callable[..., Cluster], gossamer: Command
 ) -> None:
@@ -101,6 +103,7 @@ def test_a_site_that_was_away_brings_nothing_back_even_without_the_store(
     assert run.workers[1].find("boundary")[0]["round"] == 3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("waits", [False, *scheduled(True)])
 def test_a_running_run_goes_back_with_its_syncer(
     cluster: Callable[..., Cluster], gossamer: Command, waits: bool
@@ -134,6 +137,7 @@ def test_a_running_run_goes_back_with_its_syncer(
     assert not any("momentum of zero" in e["message"] for e in run.syncers[0].find("warning"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("hidden", [16, *scheduled(800)])
 def test_a_syncer_that_saves_by_rounds_survives_a_kill_a_stop_and_a_rollback(
     cluster: Callable[..., Cluster], gossamer: Command, hidden: int
@@ -200,6 +204,7 @@ def test_a_running_run_goes_back_from_the_round_that_it_stops_at(
     )
 
 
+@pytest.mark.extended
 def test_a_stale_site_waits_for_one_command_and_the_newer_rounds_are_kept(
     cluster: Callable[..., Cluster], gossamer: Command
 ) -> None:
@@ -230,6 +235,7 @@ def test_a_file_that_is_no_store_is_left_alone(tmp_path: Path, gossamer: Command
     assert gossamer("rollback", str(file)).code == 2 and not file.read_bytes()
 
 
+@pytest.mark.extended
 def test_a_syncer_on_new_machines_continues_and_goes_back_from_its_url(
     cluster: Callable[..., Cluster], gossamer: Command
 ) -> None:
@@ -281,6 +287,7 @@ class Position:
         self.batch = state["batch"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("options", "batch"), [((), 6), (("--skip-data",), 16)])
 def test_a_program_on_a_new_machine_goes_back_from_its_url(
     tmp_path: Path,
@@ -322,6 +329,7 @@ def test_a_program_on_a_new_machine_goes_back_from_its_url(
     assert {3, 6, 8} <= set(complete(there / "worker-000"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_prepared", [True, False])
 def test_a_loader_skips_if_it_is_prepared_and_warns_otherwise(
     tmp_path: Path, gossamer: Command, notices: Any, *, is_prepared: bool
@@ -360,6 +368,7 @@ def test_skipped_batches_are_counted_across_a_change_of_inner_steps(tmp_path: Pa
         assert back.skipped_steps == steps
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_finished_launched_run_goes_back(tmp_path: Path, gossamer: Command) -> None:
     recipe, out = tmp_path / "recipe.toml", tmp_path / "run"

@@ -11,6 +11,7 @@ from harnesses.scavenging_runs import RUN, come_and_go, drain, goes_on, newest
 from harnesses.tiers import scheduled
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(("learners", "joining", "leaving"), [(2, 2, 2), *scheduled((4, 5, 3))])
 def test_learners_join_and_leave_and_every_token_is_accounted_for(
     cluster: Callable[..., Cluster], learners: int, joining: int, leaving: int
@@ -24,6 +25,7 @@ def test_learners_join_and_leave_and_every_token_is_accounted_for(
     )  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "method", ["gasloc", *scheduled("diloco", "factored_gossip", "local_mixvr")]
 )

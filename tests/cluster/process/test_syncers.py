@@ -41,6 +41,7 @@ Start = Callable[..., Cluster]
 IN_STEP: dict[str, Any] = {"inner_steps": 6, "quorum": 4, "due_steps": 0}
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     "given",
     [
@@ -88,6 +89,7 @@ LOOSE: dict[str, Any] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("point", ["sending:fragment", *scheduled("training")])
 def test_a_learner_that_is_killed_holds_up_nobody_and_catches_up(
     cluster: Start, point: str
@@ -130,6 +132,7 @@ def test_a_learner_trains_while_its_checkpoint_is_written(cluster: Start) -> Non
     assert saved == learner.wait("boundary", round=1)["digest"]
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("point", "hidden"), [("saving", 800), *scheduled(("saving", 16), ("sending:update", 16))]
 )
@@ -166,6 +169,7 @@ def test_a_syncer_that_is_killed_loses_nothing_merged_and_comes_back(
         )
 
 
+@pytest.mark.extended
 def test_a_syncer_that_has_lost_its_disk_goes_on_from_a_learners_values(cluster: Start) -> None:
     run = cluster(**{**LOOSE, "workers": 1})
     run.start_all()
@@ -180,6 +184,7 @@ def test_a_syncer_that_has_lost_its_disk_goes_on_from_a_learners_values(cluster:
     assert "from the weights of worker 0" in syncer.wait("warning", code="restored")["message"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("syncers", [2, *scheduled(1)])
 def test_a_learner_without_its_disk_resumes_from_the_syncers(cluster: Start, syncers: int) -> None:
     given = {**IN_STEP, "quorum": 1, "waits": True, "fragments": 2, "syncers": syncers}
@@ -200,6 +205,7 @@ def test_a_learner_without_its_disk_resumes_from_the_syncers(cluster: Start, syn
     assert not syncer.find("warning", code="restored")  # which would reset the outer momentum
 
 
+@pytest.mark.extended
 def test_a_run_whose_syncer_stays_away_writes_its_result_and_fails(cluster: Start) -> None:
     run = cluster(**{**LOOSE, "workers": 1, "rounds": 6, "saves": True})
     run.start_all({0: [("training", 1)]})
@@ -214,6 +220,7 @@ def test_a_run_whose_syncer_stays_away_writes_its_result_and_fails(cluster: Star
     assert "it is away" in run.coordinator.wait("end")["status"]["failure"]
 
 
+@pytest.mark.extended
 def test_where_syncers_divide_learners_the_other_does_the_work_of_one_that_is_killed(
     cluster: Start,
 ) -> None:
@@ -232,6 +239,7 @@ def test_where_syncers_divide_learners_the_other_does_the_work_of_one_that_is_ki
     has_merged(run.syncers[0], 0, version)
 
 
+@pytest.mark.extended
 def test_a_syncer_that_was_given_up_takes_its_place_again(cluster: Start) -> None:
     """Stopped for longer than its lease; it goes on from its disk, in the same process."""
     run = cluster(**{**LOOSE, "workers": 1, "deadline_s": 3.0})
@@ -247,6 +255,7 @@ def test_a_syncer_that_was_given_up_takes_its_place_again(cluster: Start) -> Non
     has_merged(syncer, 0, max(entered["versions"]))
 
 
+@pytest.mark.extended
 def test_a_process_that_freezes_while_it_saves_is_missed_after_the_keepalive(
     cluster: Start,
 ) -> None:
@@ -260,6 +269,7 @@ def test_a_process_that_freezes_while_it_saves_is_missed_after_the_keepalive(
     run.coordinator.wait("lost", worker=1, timeout_s=50)  # gRPC's own time-out is a minute
 
 
+@pytest.mark.extended
 def test_the_run_ends_with_the_workers_and_a_finished_learner_is_not_waited_for(
     cluster: Start,
 ) -> None:
@@ -276,6 +286,7 @@ def test_the_run_ends_with_the_workers_and_a_finished_learner_is_not_waited_for(
     assert run.coordinator.wait("end")["status"]["phase"] == "ended"
 
 
+@pytest.mark.extended
 def test_a_syncer_that_hears_of_nobody_any_more_says_so(cluster: Start) -> None:
     """The workers have ended, and the coordinator with them, while it was cut off."""
     run = cluster(**{**LOOSE, "workers": 1})
@@ -309,6 +320,7 @@ threads = 1
 """
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
 def test_launch_starts_the_syncer_with_its_certificate_and_counts_what_it_sends(
     tmp_path: Path,
@@ -331,6 +343,7 @@ def test_launch_starts_the_syncer_with_its_certificate_and_counts_what_it_sends(
     assert abs(newest - told["count"]) <= 1  # the end may come between the two
 
 
+@pytest.mark.standard
 @pytest.mark.usefixtures("warm_python")
 def test_a_recipes_model_its_export_and_its_replay_have_the_syncers_values(tmp_path: Path) -> None:
     (tmp_path / "my.toml").write_text(RECIPE)
@@ -361,6 +374,7 @@ def stopped_at_round(tmp_path: Path, rounds: int, out: Path) -> None:
     assert told.endswith(f"continue with: gossamer launch --resume {out}"), told
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("warm_python")
 def test_a_stopped_run_goes_on_from_what_each_has_and_nothing_merged_is_lost(
     tmp_path: Path,

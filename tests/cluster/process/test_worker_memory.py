@@ -52,6 +52,7 @@ def kept_bytes(mode: str) -> int:
     return int(told["kept"])
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="speaks of glibc")
 def test_what_is_freed_goes_back_to_the_system() -> None:
@@ -84,6 +85,7 @@ def test_tensors_that_are_put_aside_come_back_bit_for_bit_and_leave_nothing(
         os.fstat(handle)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("room", ["folder", "no folder", "full disk"])
 def test_a_joiner_gets_the_donors_state_wherever_it_lay_meanwhile(
     cluster: Callable[..., Cluster], room: str

@@ -104,6 +104,7 @@ async def test_a_revoked_certificate_loses_its_tunnels_and_gets_no_more(
         await (await tunnel(replacement, port)).close()
 
 
+@pytest.mark.extended
 async def test_nothing_leads_to_an_address_that_no_member_has_named_as_its_own(certs: Path) -> None:
     async with relayed_sites(certs, keepalive_s=1.0) as sites:
         await sites.add()
@@ -156,6 +157,7 @@ async def test_a_relay_takes_no_more_than_it_can_pass_on_and_limits_the_tunnels(
         await pipe.close()
 
 
+@pytest.mark.extended
 async def test_a_relay_can_neither_read_nor_change_a_payload(
     certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,6 +34,7 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.standard
 async def test_closed_sites_move_to_a_relay_that_comes_and_back_and_lose_no_round(
     certs: Path, tmp_path: Path
 ) -> None:
@@ -96,6 +97,7 @@ async def test_closed_sites_move_to_a_relay_that_comes_and_back_and_lose_no_roun
             await asyncio.gather(*tasks, return_exceptions=True)
 
 
+@pytest.mark.extended
 async def test_a_closed_site_lives_while_it_is_at_the_relay(certs: Path, tmp_path: Path) -> None:
     configuration = {**RECIPE, "keepalive_s": 0.5}
     own, credentials = (Credentials.load(certs, name) for name in ("coordinator", "worker-0"))

@@ -54,6 +54,7 @@ def is_in_chunks(ends: list[GrpcTransport]) -> bool:
     return any(route.chunks_until for end in ends for route in end.routes)
 
 
+@pytest.mark.extended
 def test_only_pairs_of_which_neither_side_can_be_dialled_are_relayed(
     notices: Notices, certs: Path
 ) -> None:
@@ -94,6 +95,7 @@ def test_a_data_port_is_not_sought_on_the_paths_that_failed_for_its_owner(
     assert set(re.findall(r"path (\w+).* to worker-1", caplog.text)) - {"direct"} == {"relay"}
 
 
+@pytest.mark.extended
 def test_transfers_wait_for_a_relay_that_is_away_for_longer_than_the_keepalive(
     certs: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -121,6 +123,7 @@ def test_transfers_wait_for_a_relay_that_is_away_for_longer_than_the_keepalive(
     run(main())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("gone", ["relay", "peer"])
 def test_a_transfer_fails_if_its_peer_is_gone_or_the_relay_stays_away(
     certs: Path, gone: str
@@ -136,6 +139,7 @@ def test_a_transfer_fails_if_its_peer_is_gone_or_the_relay_stays_away(
     run(main())
 
 
+@pytest.mark.extended
 def test_a_proxy_that_ends_long_connections_loses_nothing(certs: Path) -> None:
     async def main() -> None:
         async with (
@@ -155,6 +159,7 @@ def test_a_proxy_that_ends_long_connections_loses_nothing(certs: Path) -> None:
     run(main())
 
 
+@pytest.mark.extended
 def test_payloads_reach_a_site_with_one_forwarded_port_without_the_relay(
     notices: Notices, certs: Path
 ) -> None:
@@ -180,6 +185,7 @@ def test_payloads_reach_a_site_with_one_forwarded_port_without_the_relay(
     run(main())
 
 
+@pytest.mark.extended
 async def test_workers_that_were_given_one_port_use_tunnels_without_a_warning(
     notices: Notices, certs: Path
 ) -> None:

@@ -38,6 +38,7 @@ def flip(path: Path, bit: int) -> None:
     path.write_bytes(data)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["state.json", "worker.safetensors"])
 def test_whichever_bit_is_flipped_the_checkpoint_is_left_out_and_named(
     notices: Notices, tmp_path: Path, name: str

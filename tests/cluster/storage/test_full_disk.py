@@ -143,6 +143,7 @@ def test_an_export_that_does_not_fit_leaves_nothing(tmp_path: Path, task: TinyML
     assert "model.safetensors" in names(out)
 
 
+@pytest.mark.extended
 def test_a_worker_whose_disk_is_full_says_so_and_the_others_go_on(
     cluster: Callable[..., Cluster],
 ) -> None:

@@ -128,6 +128,7 @@ def test_certificates_in_the_settings_count_as_keys(gossamer: Any, run: str) -> 
     assert "--take-over local" in refused.error_line and not Path("coordinator.sqlite").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 def test_a_live_run_is_kept_from_a_second_and_then_taken_over(
@@ -158,6 +159,7 @@ def test_a_live_run_is_kept_from_a_second_and_then_taken_over(
     machines.end("new/coordinator.json", 0)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.usefixtures("warm_python")
 def test_the_syncer_of_a_replaced_coordinator_uploads_no_last_merge(

@@ -27,7 +27,7 @@ from harnesses.coordinators import running
 from harnesses.notices import Notices
 from harnesses.url_copies import copy_now, copy_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.extended, pytest.mark.slow]
 
 
 @pytest.fixture
@@ -58,6 +58,7 @@ def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     s3_backends["123456789012"]["aws"].reset()
 
 
+@pytest.mark.standard
 def test_killed_uploads_go_and_the_newest_checkpoint_comes_back(
     notices: Notices, s3: Any, tmp_path: Path
 ) -> None:
@@ -74,6 +75,7 @@ def test_killed_uploads_go_and_the_newest_checkpoint_comes_back(
     assert list(complete(tmp_path / "new")) == [5] and notices.problems == []
 
 
+@pytest.mark.standard
 async def test_a_coordinator_continues_from_its_store_in_the_bucket(
     s3: Any, tmp_path: Path
 ) -> None:

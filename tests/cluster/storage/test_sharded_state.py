@@ -244,6 +244,7 @@ def test_a_state_that_is_a_view_of_sharded_parameters_is_refused(sites: Sites) -
 # ---------------------------------------------------------------------------------- donations
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("writing", ["exact", "fp24", "bf16", "log8"])
 def test_parts_have_the_same_bytes_with_any_number_of_ranks(
     tmp_path: Path, sites: Sites, monkeypatch: pytest.MonkeyPatch, writing: Writing

@@ -21,6 +21,8 @@ from gossamer.testing.simulated import SimHarness
 from harnesses import warm_python
 from harnesses.tiers import scheduled
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="session")
 def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:

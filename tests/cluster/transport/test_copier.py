@@ -74,6 +74,7 @@ async def transports(count: int, keepalive_s: float = 20.0) -> AsyncIterator[lis
             copier.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("where", [FROM_DEVICE, TO_DEVICE])
 def test_a_copy_may_outlast_keepalive_and_deadline(
     monkeypatch: pytest.MonkeyPatch, where: str

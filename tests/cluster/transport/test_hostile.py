@@ -162,6 +162,7 @@ CRIMES: dict[str, tuple[list[bytes], Reason]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("crime", CRIMES)
 def test_a_crime_is_refused_and_said_once(crime: str, caplog: pytest.LogCaptureFixture) -> None:
     said, reason = CRIMES[crime]
@@ -246,6 +247,7 @@ async def test_an_empty_payload_arrives_though_its_sender_waits_for_its_turn() -
         assert (await there.transport.recv(0, Tag("evil", 0), 5.0)).shape == (0,)
 
 
+@pytest.mark.extended
 async def test_a_slow_header_and_a_slow_payload_end(caplog: pytest.LogCaptureFixture) -> None:
     async with victim() as there, channel(there.address) as opened:
         slow = [
@@ -350,6 +352,7 @@ def peak_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("greeting", [b"", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", bytes(4096)])
 async def test_many_connections_do_not_shut_out_the_honest(certs: Path, greeting: bytes) -> None:
     """500 that connect and say little or nonsense: dropped in time, and few at a time."""
@@ -472,6 +475,7 @@ def test_any_frames_end_in_a_verdict_and_harm_nobody() -> None:
         loop.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("secure", [False, True])
 async def test_any_bytes_on_the_port_harm_nobody(certs: Path, secure: bool) -> None:
     """A byte fuzzer: noise, HTTP/2 frames with random fields, TLS records; while others work."""

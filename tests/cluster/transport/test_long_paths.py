@@ -190,6 +190,7 @@ async def test_the_connections_of_a_process_are_bounded(monkeypatch: pytest.Monk
         assert len(path.unused) >= COUNT - 2
 
 
+@pytest.mark.extended
 async def test_a_long_path_gets_room_for_what_it_holds_and_small_payloads_too() -> None:
     small = numbers(100_000)
     fitting = int(8 * TRIP_S * RATE / small.nbytes)

@@ -197,6 +197,7 @@ def test_an_exchange_takes_as_long_as_its_line_says() -> None:
     assert any(found.received_s - found.held_s <= 1.03 for found in tries)
 
 
+@pytest.mark.extended
 def test_a_delay_comes_once_each_way() -> None:
     """Beside the same exchange without a delay, whose messages cost this machine as much."""
     without = min(exchanges(rate=1e7, delay_s=0.0, num_bytes=100))
@@ -207,6 +208,7 @@ def test_a_delay_comes_once_each_way() -> None:
     )
 
 
+@pytest.mark.extended
 async def test_a_message_that_waits_for_its_turn_is_no_stalled_one() -> None:
     """Four of 1 s each on one link, with a keepalive of 0.4 s: the last one waits for 3 s."""
 

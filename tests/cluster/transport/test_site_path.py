@@ -104,6 +104,7 @@ def certs(tmp_path: Path) -> Path:
     return tmp_path / "certs"
 
 
+@pytest.mark.extended
 async def test_payloads_go_from_rank_to_rank_between_sites_of_any_size(
     notices: Notices, certs: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -240,6 +241,7 @@ def refuse(*_: object) -> None:
     raise ConnectionError("a firewall")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("spread", ["evenly", "on one rank each"])
 async def test_the_ranks_share_the_rate_of_their_site(spread: str) -> None:
     """To two peers, each of which could take the whole rate. A busy machine is only slower."""
@@ -261,6 +263,7 @@ def _work(group: ShardGroup, seconds: float) -> None:
     threading.Event().wait(seconds)
 
 
+@pytest.mark.extended
 async def test_long_work_of_the_ranks_is_no_stalled_transfer() -> None:
     limits = Limits(keepalive=0.5, chunked_max=10_000)
     async with workers(1, 2, limits=limits, rate=400_000) as (single, site):
@@ -272,6 +275,7 @@ async def test_long_work_of_the_ranks_is_no_stalled_transfer() -> None:
         assert same_bits(gathered(await received), values)
 
 
+@pytest.mark.extended
 async def test_long_work_of_the_sending_ranks_is_no_stalled_transfer() -> None:
     limits = Limits(keepalive=0.5, chunked_max=10_000)
     async with workers(2, 1, limits=limits) as (site, single):

@@ -26,6 +26,8 @@ from gossamer.testing.loopback import CuttableLink
 from harnesses.coordinators import RECIPE, running
 from harnesses.transports import connected
 
+pytestmark = pytest.mark.extended
+
 KEEPALIVE_S = 1.0
 PATIENCE_S = 100.0
 TAG = Tag("mix1", 0)

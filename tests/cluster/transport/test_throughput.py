@@ -37,6 +37,7 @@ def test_the_recent_rate_follows_a_link_that_has_become_slow() -> None:
     assert achieved.num_bytes / achieved.seconds == 703
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("chunked_max", [1e3, 1e9], ids=["pushed", "chunks"])
 async def test_a_receiver_measures_payload_and_not_the_pauses(chunked_max: float) -> None:
     rate = 1e6

@@ -103,6 +103,7 @@ async def test_a_peer_that_listens_a_little_later_is_reached() -> None:
     await asyncio.gather(first.close(0.5), second.close(0.5))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("address", [None, "127.0.0.1:1"])
 async def test_a_peer_that_is_not_there_fails_after_the_keepalive(address: str | None) -> None:
     first = make(0)
@@ -170,6 +171,7 @@ async def test_who_is_taken_for_gone_is_heard_again_when_it_is_back() -> None:
         await transfer.delivered()
 
 
+@pytest.mark.extended
 async def test_what_comes_from_a_lost_peer_is_thrown_away_at_once() -> None:
     """Even if nobody waits for it yet; who asks for it later is told."""
 
@@ -226,6 +228,7 @@ async def test_a_message_that_comes_as_its_receiver_leaves_is_kept() -> None:
     assert inbox.untaken_bytes(0) == 0
 
 
+@pytest.mark.extended
 async def test_control_messages_do_not_wait_behind_payload() -> None:
     """On a link that is full for minutes each way, votes pass before the first payload has."""
 
@@ -246,6 +249,7 @@ async def test_control_messages_do_not_wait_behind_payload() -> None:
         assert not any(transfer.is_done for transfer in transfers)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 @pytest.mark.parametrize("forks", [15, *scheduled(60)])
 async def test_processes_that_are_forked_meanwhile_live(forks: int) -> None:

@@ -111,6 +111,7 @@ def trained(settings: dict[str, Any]) -> Tensor:
     return result.parameters
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "settings",
     [

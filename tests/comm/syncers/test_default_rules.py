@@ -90,6 +90,7 @@ def answers_to(script: Callable[[Syncer], Awaitable[None]]) -> list[Answer]:
     return answers
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("carried", "delay_max", "fresh"),
     [(0, 50, 1), (20, 50, 10), (40, 50, 20), (40, 8, 8), (40, 0, 1)],
@@ -108,6 +109,7 @@ def test_a_learner_adds_fresh_steps_to_those_that_it_carried_over_an_update(
     assert 0 <= answer.steps - (carried + fresh) <= LAG
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize(
     ("has_answer", "after", "kept_from"),
     [
@@ -148,6 +150,7 @@ ORDERS: dict[str, tuple[list[Callable[[Syncer], None]], list[int]]] = {
 }
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("name", list(ORDERS))
 def test_a_learner_answers_open_pulls_with_the_newest_version(name: str) -> None:
     letters, versions = ORDERS[name]
@@ -235,6 +238,7 @@ SHARES = {
 }
 
 
+@pytest.mark.standard
 @pytest.mark.parametrize("name", list(SHARES))
 def test_a_merge_has_the_timely_work_on_its_own_version(name: str) -> None:
     learner, shares = SHARES[name]
@@ -253,6 +257,7 @@ WAITS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", list(WAITS))
 def test_a_merge_waits_for_reporting_learners_but_not_for_stragglers(name: str) -> None:
     learner, quorum, expected = WAITS[name]

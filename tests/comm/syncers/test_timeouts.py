@@ -55,6 +55,7 @@ def test_a_frozen_site_with_long_steps_is_not_awaited_for_three_of_them() -> Non
     assert max(outcome.merges[0]) < 4 * H
 
 
+@pytest.mark.extended
 def test_a_hopeless_link_is_awaited_once_for_all_fragments() -> None:
     outcome = run_sites([FAST, Link(8, 8)], rounds=12, fragments=4, method=FREQUENT)
     undisturbed = 4 * 12 * H / 3
@@ -90,6 +91,7 @@ def test_timeouts_grow_until_slow_updates_arrive() -> None:
     assert sum(run_sites([Link(down=4)] * 2, rounds=20).merges[1]) == 20 * H
 
 
+@pytest.mark.extended
 def test_a_syncers_own_site_does_not_set_the_pace_for_the_others() -> None:
     at_sites = {"syncers": 2, "syncers_divide": "learners"}
     outcome = run_sites([FAST, FAST, Link(3, 3), Link(3, 3)], rounds=16, method=at_sites)
@@ -129,6 +131,7 @@ def test_a_straggler_receives_the_model_while_it_trains() -> None:
     assert any(0 < version < 10 * H for version in outcome.versions[1])
 
 
+@pytest.mark.extended
 def test_answers_on_overloaded_links_wait_for_enough_fresh_steps_to_converge() -> None:
     """On stale steps alone the outer momentum overshoots."""
     result = simulate(

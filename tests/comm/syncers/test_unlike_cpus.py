@@ -35,6 +35,7 @@ def test_a_sum_just_below_a_tie_is_rounded_down() -> None:
     assert torch.equal(rounded_once(odd, odd * 2**-24, 1 - 2**-23), odd)
 
 
+@pytest.mark.extended
 @pytest.mark.processes
 def test_a_cpu_without_fma_and_with_more_threads_gets_the_same_bits(
     capsys: pytest.CaptureFixture[str],

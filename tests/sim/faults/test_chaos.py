@@ -14,6 +14,7 @@ from gossamer.sim.faults.settings import Faults, Hang
 S = 1_000_000_000
 
 
+@pytest.mark.extended
 @pytest.mark.matrix
 @pytest.mark.parametrize("chips", [150e3, 600e3, 2.4e6])
 @pytest.mark.parametrize("kind", [elastic, restart])

@@ -34,6 +34,7 @@ def verdicts(method: Method, crash: CrashAt, weights: Any = "equal") -> list[str
     return [event["message"] for event in events if event.get("code") == "spoilt"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", [DiLoCo(inner_steps=4), DecoupledDiLoCo(inner_steps=4)])
 def test_only_a_long_absence_at_the_end_spoils_the_result(method: Method) -> None:
     assert verdicts(method, CrashAt(worker=1, start=380)) == [

@@ -45,6 +45,7 @@ def run(method: Method, task: TinyMLP, chaos: Chaos = CHAOS, **more: Any) -> Sim
     )  # fmt: skip
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", [DiLoCo(inner_steps=H), DataParallel(inner_steps=H)])
 def test_batches_are_as_large_as_what_is_there(method: Method) -> None:
     task = Weighed()

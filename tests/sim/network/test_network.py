@@ -629,6 +629,7 @@ def _collective(bench: Bench, round_index: int, num_workers: int) -> None:
             bench.start(worker, (worker + 1) % num_workers, 1, Tag("mix", round_index, phase=phase))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("unit", "num_draws"), [("worker", 8), ("step", 14), ("collective", 1), ("transfer", 112)]
 )

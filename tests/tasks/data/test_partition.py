@@ -59,6 +59,7 @@ def shares(concentration: float, workers: int = 4, classes: int = 400) -> np.nda
     return np.stack([np.bincount(labels[s], minlength=classes) for s in shards], axis=1) / 1000
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("concentration", [0.1, 1.0, 5.0])
 def test_class_shares_have_the_moments_of_the_dirichlet_distribution(concentration: float) -> None:
     """Mean 1/M, variance (1/M)(1 - 1/M) / (M a + 1), covariance -(1/M)^2 / (M a + 1)."""
