@@ -48,7 +48,7 @@ def test_no_line_of_an_unfinished_traceback_is_lost() -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("warm_python")
+@pytest.mark.processes
 @pytest.mark.parametrize(
     ("code", "starts", "tracebacks"),
     [
