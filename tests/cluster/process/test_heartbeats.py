@@ -16,7 +16,7 @@ from torch import Tensor, nn
 import gossamer as gm
 from gossamer.cluster.coordinator.clock import Clock
 from gossamer.cluster.export import save_model
-from gossamer.cluster.join.ranks.site import LoneProcess
+from gossamer.cluster.join.ranks.site import Site
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.cluster.storage import tensor_file
 from gossamer.membership.protocol import Report
@@ -113,7 +113,7 @@ def test_work_that_advances_may_outlast_the_patience(
     """Each of six pieces of a copy from the model, to it, or to the disk takes 6 s."""
     monkeypatch.setattr("gossamer.membership.records.OWN_WORK_PATIENCE_S", 20.0)
     workers, slowed = TwoWorkers(tmp_path, monkeypatch), list[None]()
-    owner, name = (pieces, "raw_bytes") if slow == "save" else (LoneProcess, slow)
+    owner, name = (pieces, "raw_bytes") if slow == "save" else (Site, slow)
     original = getattr(owner, name)
 
     def piece(*args: Any) -> Any:

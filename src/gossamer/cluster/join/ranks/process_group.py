@@ -41,7 +41,6 @@ from gossamer.cluster.join.ranks.site import (
 )
 from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.membership.protocol import LONGEST_BUSY_S
-from gossamer.migrations.site_names import ReleasedSiteNames
 from gossamer.notices import notify
 from gossamer.sharding.channels import connect_channels
 from gossamer.sharding.placement import Placement, rows_of_rank
@@ -138,7 +137,7 @@ def _run_deferred_work(group: sharding.ShardGroup) -> float:
     return work()
 
 
-class GroupSite(ReleasedSiteNames):
+class GroupSite(Site):
     """The `Site` of several processes: a PyTorch process group that acts as one worker.
 
     The ranks wait for each other on the `channels` of a second group, which uses gloo. While rank 0
@@ -152,7 +151,6 @@ class GroupSite(ReleasedSiteNames):
     """
 
     sign_every_s: float | None = SIGN_EVERY_S
-    heartbeat_channels = ALONE.heartbeat_channels
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         self._group = group

@@ -16,7 +16,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -50,27 +50,29 @@ Shapes = tuple[Extent, ...]
 """The shapes of the tensors in a flat vector, or sections of them."""
 
 
-class Site(Protocol):
+class Site(ReleasedSiteNames):
     """The collective operations of a site: the processes that together are one worker.
 
-    All ranks must call the same methods in the same order.
+    All ranks must call the same methods in the same order. This class serves a single process,
+    which needs no communication; `GroupSite` overrides every method for a process group.
     """
 
-    rank: int
-    is_leader: bool
+    rank = 0
+    is_leader = True
     """True on rank 0 of the site."""
 
-    size: int
+    size = 1
     """The number of ranks in the site."""
 
-    sign_every_s: float | None
+    sign_every_s: float | None = None
     """The seconds between rank 0's keepalives to the other ranks; None: none are needed."""
 
-    heartbeat_channels: Mapping[int, Channel]
+    heartbeat_channels: Mapping[int, Channel] = MappingProxyType({})
     """The connections for heartbeats, by the peer's rank; see `watchdog.heartbeats`."""
 
     def share(self, numel: int, width: int = 1) -> slice:
         """Return this rank's range of a flattened tensor that is sharded by rows of `width`."""
+        return slice(0, numel)
 
     def read(self, tensor: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
         """Return this rank's shard of a tensor, flattened; the result may be a view.
@@ -80,6 +82,7 @@ class Site(Protocol):
             part: this rank's range of the flattened tensor, from `share_of`.
             shape: the shape by whose rows the tensor is sharded; by default that of `tensor`.
         """
+        return _whole(tensor).reshape(-1)[part]
 
     def write(
         self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
@@ -89,6 +92,9 @@ class Site(Protocol):
         `part` is this rank's range of the flattened tensor, and `shape` the shape by whose rows
         the tensor is sharded; by default that of `tensor`.
         """
+        target = _whole(tensor)
+        if not is_same_memory(target, values.view(target.shape)):
+            target.copy_(values.view(target.shape))
 
     def read_all(self, tensors: Sequence[Tensor], shapes: Shapes) -> Tensor:
         """Return this rank's shards of tensors of one dtype and device, flat and concatenated.
@@ -96,9 +102,15 @@ class Site(Protocol):
         The result may be a view. A `Section` must be the only item of its call, here and in
         `write_all`.
         """
+        values = joined([local_part(tensor) for tensor in tensors])
+        return values[elements_of(shapes[0])]
 
     def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
         """Overwrite tensors from each rank's concatenated shards; the inverse of `read_all`."""
+        if isinstance(shapes[0], Section):
+            write_through_share(self, tensors, shapes[0], values)
+        else:
+            write_joined([local_part(tensor) for tensor in tensors], values)
 
     def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
         """Build a tensor of `shape` from the ranks' shards, distributed like the parameter `like`.
@@ -106,6 +118,7 @@ class Site(Protocol):
         Args:
             values: this rank's shard of the new tensor.
         """
+        return placed(values.view(shape), like)
 
     def combine(self, shares: Tensor, shapes: Shapes, *, sets_device: bool = False) -> Tensor:
         """Return a handle to the flat vector that all ranks' shards form together, without a copy.
@@ -113,18 +126,23 @@ class Site(Protocol):
         Only rank 0 gets the handle, and may use it after the next `barrier`. Vectors derived from
         it are on the device of the first call's `shares`, or of the latest call with `sets_device`.
         """
+        return shares
 
     def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
         """Scatter rank 0's full tensors, and return this rank's flat shard of each."""
+        return [whole.reshape(-1) for whole, _ in wholes]
 
     def finish_arithmetic(self, device: torch.device) -> None:
         """Wait for this thread's queued operations on the flat vectors; only rank 0 calls this."""
+        finish_queued(device)
 
     def collect(self, tensor: Tensor) -> list[Tensor]:
         """Gather each rank's byte tensor on rank 0; the lengths may differ."""
+        return [tensor]
 
     def hand_out(self, each: Sequence[Tensor]) -> Tensor:
         """Scatter rank 0's byte tensors, one for each rank, and return this rank's."""
+        return each[0]
 
     def copy_first(self, vector: Tensor, rank: int = 0) -> None:
         """Broadcast a vector in place from `rank` to all ranks of the site."""
@@ -137,9 +155,11 @@ class Site(Protocol):
 
         A `GossamerError` that `work` raises is raised on all ranks.
         """
+        return work()
 
     def gather(self, value: Any) -> list[Any]:
         """Gather each rank's JSON value on rank 0; the other ranks get an empty list."""
+        return [value]
 
     def announce(self, flag: bool) -> None:
         """Send a flag from rank 0 to the other ranks, without waiting for them.
@@ -149,15 +169,18 @@ class Site(Protocol):
 
     def announced(self) -> bool:
         """Receive the next flag that rank 0 has sent with `announce`; called on the other ranks."""
+        return False
 
     def leave_to_leader(self, work: Callable[[], float]) -> Callable[[], float]:
         """Register each rank's `work`, and return a function with which rank 0 runs it later.
 
         Any thread of rank 0 may call that function. It returns the sum of the ranks' results.
         """
+        return work
 
     def sum(self, values: Sequence[float]) -> list[float]:
         """All-reduce a list of numbers: return their element-wise sums over all ranks."""
+        return list(values)
 
     def close(self) -> None:
         """Close this rank's connections in the site, so that other ranks stop waiting for it."""
@@ -169,85 +192,7 @@ def notify_of_site(site: Site, code: str, text: str) -> None:
         notify(code, text)
 
 
-class LoneProcess(ReleasedSiteNames):
-    """The `Site` of a single process, whose collective operations need no communication."""
-
-    rank = 0
-    is_leader = True
-    size = 1
-    sign_every_s: float | None = None
-    heartbeat_channels: Mapping[int, Channel] = MappingProxyType({})
-
-    def share(self, numel: int, width: int = 1) -> slice:
-        return slice(0, numel)
-
-    def read(self, tensor: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
-        return _whole(tensor).reshape(-1)[part]
-
-    def write(
-        self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
-    ) -> None:
-        target = _whole(tensor)
-        if not is_same_memory(target, values.view(target.shape)):
-            target.copy_(values.view(target.shape))
-
-    def read_all(self, tensors: Sequence[Tensor], shapes: Shapes) -> Tensor:
-        values = joined([local_part(tensor) for tensor in tensors])
-        return values[elements_of(shapes[0])]
-
-    def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
-        if isinstance(shapes[0], Section):
-            write_through_share(self, tensors, shapes[0], values)
-        else:
-            write_joined([local_part(tensor) for tensor in tensors], values)
-
-    def hold(self, values: Tensor, shape: torch.Size, like: Tensor | None) -> Tensor:
-        return placed(values.view(shape), like)
-
-    def combine(self, shares: Tensor, shapes: Shapes, *, sets_device: bool = False) -> Tensor:
-        return shares
-
-    def divide(self, wholes: Sequence[tuple[Tensor, Shapes]]) -> list[Tensor]:
-        return [whole.reshape(-1) for whole, _ in wholes]
-
-    def finish_arithmetic(self, device: torch.device) -> None:
-        finish_queued(device)
-
-    def collect(self, tensor: Tensor) -> list[Tensor]:
-        return [tensor]
-
-    def hand_out(self, each: Sequence[Tensor]) -> Tensor:
-        return each[0]
-
-    def copy_first(self, vector: Tensor, rank: int = 0) -> None:
-        return
-
-    def barrier(self) -> None:
-        return
-
-    def broadcast(self, work: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        return work()
-
-    def gather(self, value: Any) -> list[Any]:
-        return [value]
-
-    def announce(self, flag: bool) -> None:
-        return
-
-    def announced(self) -> bool:
-        return False
-
-    def leave_to_leader(self, work: Callable[[], float]) -> Callable[[], float]:
-        return work
-
-    def sum(self, values: Sequence[float]) -> list[float]:
-        return list(values)
-
-    def close(self) -> None:
-        return
-
-
-ALONE: Site = LoneProcess()
+ALONE = Site()
 
 
 def share_of(site: Site, shape: Sequence[int]) -> slice:
