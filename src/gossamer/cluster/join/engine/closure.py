@@ -17,8 +17,8 @@ from torch.utils.hooks import RemovableHandle
 from gossamer.cluster.join.engine.engine import Optimizers, Predict, Schedulers, UserEngine
 from gossamer.cluster.join.engine.evaluation import leaving_no_trace
 from gossamer.cluster.join.ranks.commands import SiteCommand
-from gossamer.cluster.join.ranks.site import Site, is_same_memory, named_parameters
-from gossamer.cluster.join.state.parameters import MasterWeights, Slots, UserParameters
+from gossamer.cluster.join.ranks.site import Site, named_parameters
+from gossamer.cluster.join.state.parameters import Slots, UserParameters
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.membership.settings import StateOn
 from gossamer.methods.base import Method
@@ -40,17 +40,7 @@ class PointParameters(UserParameters):
     The model shares no memory with the flat parameter vector, which only the method writes to.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        master_weights: MasterWeights | None,
-        site: Site,
-        state_on: StateOn = "auto",
-    ) -> None:
-        super().__init__(model, master_weights, site, state_on)
-        for parameter, _, flat, _ in self._parameters() if site.size == 1 else ():
-            if is_same_memory(parameter, flat.view(parameter.shape)):
-                parameter.data = parameter.data.clone()
+    _makes_views = False
 
     def take_parameters(self, slots: Slots = None) -> None:
         """Do nothing: the optimizer never steps, so the model has no new weights to copy back."""
@@ -62,11 +52,9 @@ class PointParameters(UserParameters):
         begin with the same buffers and RNG state, and the buffers of the first call are kept.
         Afterwards the model has the method's parameters again, also after an error.
         """
-        parameters = [parameter for parameter, *_ in self._parameters()]
-        generators = [
-            Generators(device)
-            for device in dict.fromkeys(parameter.device for parameter in parameters)
-        ]
+        parameters = list(self._parameters().values())
+        devices = dict.fromkeys(parameter.device for parameter in parameters)
+        generators = [Generators(device) for device in devices]
         rng_states = [generator.states() for generator in generators]
         self.take_buffers()
         floats, integers = torch.empty_like(self.floats), torch.empty_like(self.integers)
@@ -91,9 +79,8 @@ class PointParameters(UserParameters):
     def _put(self, parameters: Sequence[Tensor], point: Tensor) -> None:
         """Load the flat weights `point` and the stored buffers into the model; clear gradients."""
         named_parameters(self.model)  # which makes `fully_shard` drop its whole copies
-        for index, parameter in enumerate(parameters):
-            _, part, values, _ = self._locate(parameter, index, point)
-            self._site.write(parameter, part, values)
+        for parameter, values in zip(parameters, self._split(point), strict=True):
+            self._site.write(parameter, values)
             parameter.grad = None
         self._buffers.load(self.model, self.floats, self.integers)
         torch.clear_autocast_cache()  # it holds casts of the last point's weights
@@ -106,11 +93,10 @@ class PointParameters(UserParameters):
                 "`loss.backward()`, and zero the gradients before that, not after"
             )
         gradient = private(new_like(self.flat), surely=True)
-        for index, parameter in enumerate(parameters):
+        for parameter, values in zip(parameters, self._split(gradient), strict=True):
             grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             grad = grad.to_dense() if grad.is_sparse else grad
-            _, part, values, _ = self._locate(parameter, index, gradient)
-            values.copy_(self._site.read(grad, part))
+            values.copy_(self._site.read(grad))
         return gradient
 
 

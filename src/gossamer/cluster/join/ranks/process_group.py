@@ -181,9 +181,6 @@ class GroupSite(Site):
         )
         return group
 
-    def share(self, numel: int, width: int = 1) -> slice:
-        return rows_of_rank((numel // max(width, 1), width), self.rank, self.size)
-
     def _holds_share(self, tensor: Tensor, shape: Extent | None = None) -> bool:
         """Return True if the tensor is already sharded by rows over the site's ranks.
 
@@ -198,20 +195,17 @@ class GroupSite(Site):
         return self._ranks_by_rows(tensor.device_mesh, tensor.placements) == self._ranks
 
     @torch.no_grad()
-    def read(self, tensor: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
+    def read(self, tensor: Tensor, shape: tuple[int, ...] = ()) -> Tensor:
         from torch.distributed.tensor import DTensor
 
+        if self._holds_share(tensor, shape):
+            return local_part(tensor).reshape(-1)
         if isinstance(tensor, Partitioned):
-            return (
-                tensor.local
-                if self._holds_share(tensor)
-                else self.read_all([tensor], (tensor.shape,))
-            )
+            return self.read_all([tensor], (tensor.shape,))
+        part = share_of(self, shape or tensor.shape)
         if not isinstance(tensor, DTensor):
             return tensor.data.reshape(-1)[part]
         local = local_part(tensor)
-        if self._holds_share(tensor, tuple(shape or ())):
-            return local.reshape(-1)
         mesh, placements = tensor.device_mesh, tensor.placements
         self._check(mesh)
         if local.device.type != mesh.device_type:  # offloaded to host memory
@@ -221,9 +215,7 @@ class GroupSite(Site):
         ).full_tensor()
         return whole.data.reshape(-1)[part].clone()  # a view would keep the full tensor in memory
 
-    def write(
-        self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
-    ) -> None:
+    def write(self, tensor: Tensor, values: Tensor, shape: tuple[int, ...] = ()) -> None:
         self.write_all([tensor], (tuple(shape or tensor.shape),), values.reshape(-1))
 
     def read_all(self, tensors: Sequence[Tensor], shapes: Shapes) -> Tensor:
@@ -235,7 +227,7 @@ class GroupSite(Site):
         if isinstance(section := shapes[0], Section):
             return self.read_all(tensors, (section.shape,))[within_share(self, section)]
         pairs: Iterator[tuple[Tensor, Any]] = zip(tensors, shapes, strict=True)
-        return joined([self.read(tensor, share_of(self, shape), shape) for tensor, shape in pairs])
+        return joined([self.read(tensor, shape) for tensor, shape in pairs])
 
     @torch.no_grad()
     def write_all(self, tensors: Sequence[Tensor], shapes: Shapes, values: Tensor) -> None:
@@ -312,7 +304,7 @@ class GroupSite(Site):
         is_counter = like is None or (shape.numel() == 1 and shape != like.shape)
         device = "cpu" if like is None or is_counter else like.device
         whole = torch.empty(shape, dtype=values.dtype, device=device)
-        self.write(whole, share_of(self, shape), values.reshape(-1))
+        self.write(whole, values)
         return placed(whole, like)
 
     def combine(self, shares: Tensor, shapes: Shapes, *, sets_device: bool = False) -> Tensor:
@@ -408,14 +400,10 @@ class GroupSite(Site):
             return value
         try:
             value = work()
-            failure = None
-        except GossamerError as error:
-            value = {}
-            failure = error
-        message = {"value": value, "error": None if failure is None else described(failure)}
-        self._tell(message)
-        if failure is not None:
-            raise failure
+        except GossamerError as failure:
+            self._tell({"value": {}, "error": described(failure)})
+            raise
+        self._tell({"value": value, "error": None})
         return value
 
     def gather(self, value: Any) -> list[Any]:

@@ -12,7 +12,6 @@ their devices, and keep their rows of it.
 from __future__ import annotations
 
 import json
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -26,6 +25,7 @@ from gossamer.errors import ConfigError, GossamerError, RunFailed
 from gossamer.migrations.site_names import ReleasedSiteNames
 from gossamer.notices import notify
 from gossamer.sharding.channels import Channel
+from gossamer.sharding.placement import rows_of_rank
 from gossamer.sharding.tensor import FEW_VALUES
 from gossamer.training.dtensors import distributed
 from gossamer.training.layout import overlap, plain_name
@@ -70,27 +70,19 @@ class Site(ReleasedSiteNames):
     heartbeat_channels: Mapping[int, Channel] = MappingProxyType({})
     """The connections for heartbeats, by the peer's rank; see `watchdog.heartbeats`."""
 
-    def share(self, numel: int, width: int = 1) -> slice:
-        """Return this rank's range of a flattened tensor that is sharded by rows of `width`."""
-        return slice(0, numel)
-
-    def read(self, tensor: Tensor, part: slice, shape: Sequence[int] | None = None) -> Tensor:
+    def read(self, tensor: Tensor, shape: tuple[int, ...] = ()) -> Tensor:
         """Return this rank's shard of a tensor, flattened; the result may be a view.
 
         Args:
             tensor: a `DTensor`, or an ordinary tensor with the same values on all ranks.
-            part: this rank's range of the flattened tensor, from `share_of`.
             shape: the shape by whose rows the tensor is sharded; by default that of `tensor`.
         """
-        return _whole(tensor).reshape(-1)[part]
+        return _whole(tensor).reshape(-1)
 
-    def write(
-        self, tensor: Tensor, part: slice, values: Tensor, shape: Sequence[int] | None = None
-    ) -> None:
+    def write(self, tensor: Tensor, values: Tensor, shape: tuple[int, ...] = ()) -> None:
         """Overwrite a sharded or replicated tensor from each rank's flat shard `values`.
 
-        `part` is this rank's range of the flattened tensor, and `shape` the shape by whose rows
-        the tensor is sharded; by default that of `tensor`.
+        `shape` is the shape by whose rows the tensor is sharded; by default that of `tensor`.
         """
         target = _whole(tensor)
         if not is_same_memory(target, values.view(target.shape)):
@@ -197,7 +189,7 @@ ALONE = Site()
 
 def share_of(site: Site, shape: Sequence[int]) -> slice:
     """Return the range of a flattened tensor of this shape that is this rank's shard."""
-    return site.share(math.prod(shape), math.prod(shape[1:]))
+    return rows_of_rank(shape, site.rank, site.size)
 
 
 def elements_of(extent: Extent) -> slice:
@@ -232,7 +224,7 @@ def whole_of(site: Site, tensor: Tensor) -> Tensor:
     )
     if not hasattr(tensor, "to_local") and (tensor.numel() < FEW_VALUES or not is_ordinary):
         return tensor.data
-    whole = site.combine(site.read(tensor, share_of(site, tensor.shape)), (tuple(tensor.shape),))
+    whole = site.combine(site.read(tensor), (tuple(tensor.shape),))
     return whole.view(tensor.shape) if site.is_leader else whole
 
 

@@ -15,13 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.ranks.site import (
-    Site,
-    local_part,
-    named_parameters,
-    notify_of_site,
-    share_of,
-)
+from gossamer.cluster.join.ranks.site import Site, local_part, named_parameters, notify_of_site
 from gossamer.cluster.join.state.ema_decay import Decay, decay_of, is_uniform
 from gossamer.cluster.join.state.models import apart_from, originals_of
 from gossamer.cluster.join.state.parameters import unwrapped
@@ -112,8 +106,7 @@ class Ema:
         with self.writing() as tensors:
             for name, original in site.broadcast(self._originals.copy).items():
                 if self.shapes[name] == weights[original].shape:
-                    part = share_of(site, self.shapes[name])
-                    site.write(tensors[name], part, site.read(weights[original], part))
+                    site.write(tensors[name], site.read(weights[original]))
 
     def keep_horizon(self, run_step: int, steps_alone: float, site: Site) -> None:
         """Adjust the EMAs' decays so that they average over as many examples as on a single site.

@@ -14,13 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.join.ranks.site import (
-    Site,
-    named_parameters,
-    notify_of_site,
-    share_of,
-    whole_of,
-)
+from gossamer.cluster.join.ranks.site import Site, named_parameters, notify_of_site, whole_of
 from gossamer.cluster.join.state.ema import Ema
 from gossamer.cluster.join.state.models import apart_from
 from gossamer.comm.manifest import is_sendable
@@ -136,7 +130,7 @@ class KeptState:
                     )
                 whole = [(wholes[name], (tuple(shape),))] if self._site.is_leader else []
                 (values,) = self._site.divide(whole)
-                self._site.write(target, share_of(self._site, shape), values)
+                self._site.write(target, values)
         self._kept.update(shapes.keys() - of_ema.keys())
 
 

@@ -11,7 +11,6 @@ import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -61,15 +60,6 @@ Slots = Collection[int] | None
 _Link = tuple[Any, str, object]  # a module's `_modules` or `_parameters`, a key, and its value
 
 SAMPLED = 256  # values of each parameter that checks compare
-
-
-class TensorRange(NamedTuple):
-    """A model tensor, this rank's slice of its elements, and the matching flat-vector view."""
-
-    tensor: Tensor
-    part: slice  # of the tensor's elements
-    flat: Tensor
-    shape: tuple[int, ...]  # of the parameter, of which `tensor` may be a flat copy
 
 
 class ParameterPart(NamedTuple):
@@ -146,8 +136,8 @@ class UserParameters:
         self._paths: list[_Link] = []  # from the model to them; see `tensors`
         self._is_users, self._are_slots_current = True, False  # see `in_use`
         self.shapes = tuple(slot.shape for slot in self.layout.slots)
-        self._shares = [share_of(site, shape) for shape in self.shapes]
-        self.sizes = [share.stop - share.start for share in self._shares]
+        shares = [share_of(site, shape) for shape in self.shapes]
+        self.sizes = [share.stop - share.start for share in shares]
         self._offsets = list(itertools.accumulate(self.sizes, initial=0))
         numel, dtype = self._offsets[-1], self.layout.dtype
         self.device, self.device_note = choose_state_device(
@@ -155,7 +145,7 @@ class UserParameters:
         )
         self.flat = new_like(torch.empty((), dtype=dtype, device=self.device).expand(numel))
         inherited(self.flat)  # the model may become a view of it
-        self.pieces = self.flat.tensor_split(self._offsets[1:-1])
+        self.pieces = self._split(self.flat)
         self.whole = site.combine(self.flat, self.shapes, sets_device=True)
         small = self.device if site.size == 1 else "cpu"  # as the method sees `whole`
         self.floats = torch.empty(self._buffers.num_floats, dtype=self._buffers.dtype, device=small)
@@ -163,28 +153,22 @@ class UserParameters:
         # Parameters are copied only in `read`: a Trainer may yet freeze them, and add an adapter.
         self.take_buffers()
         self._views = WeakValueDictionary[str, Any]()  # arrays, which live while a tensor uses them
-        for name, (parameter, part, flat, _) in zip(
-            self.layout.names, self._parameters(), strict=True
-        ):
+        for slot, parameter in self._parameters().items():
             if hasattr(parameter, "device_mesh"):
-                site.read(parameter, part)  # which refuses a sharding that does not fit the site
-            is_plain = (
-                parameter.is_cpu and type(parameter.data) is Tensor and parameter.is_contiguous()
-            )
-            is_alone = (
-                site.size == 1 and name not in sharing and isinstance(parameter, nn.Parameter)
-            )
-            if (
-                is_plain
-                and is_alone
-                and flat.is_cpu
-                and parameter.dtype is dtype
-                and self._makes_views
-            ):
-                flat.copy_(parameter.detach().view(-1))
-                # Through NumPy, as libraries that save models treat a shared storage as tied.
-                array = self._views[name] = flat.numpy()
-                parameter.data = torch.from_numpy(array).view(parameter.shape)
+                site.read(parameter)  # which refuses a sharding that does not fit the site
+            name = self.layout.slots[slot].name
+            if self._makes_views and site.size == 1 and name not in sharing:
+                self._make_view(name, parameter, self.pieces[slot])
+
+    def _make_view(self, name: str, parameter: Tensor, flat: Tensor) -> None:
+        """Move a parameter's values into `flat`, its range of the flat vector, if they fit."""
+        is_plain = isinstance(parameter, nn.Parameter) and type(parameter.data) is Tensor
+        fits = parameter.is_cpu and flat.is_cpu and parameter.dtype is flat.dtype
+        if is_plain and fits and parameter.is_contiguous():
+            flat.copy_(parameter.detach().view(-1))
+            # Through NumPy, as libraries that save models treat a shared storage as tied.
+            array = self._views[name] = flat.numpy()
+            parameter.data = torch.from_numpy(array).view(parameter.shape)
 
     def _stepped(self) -> list[Tensor]:
         """Return the tensors that the optimizer updates; the flat vector is best kept nearby."""
@@ -194,15 +178,13 @@ class UserParameters:
         """Copy all of the model's parameters and buffers to the flat vectors, as at the start."""
         if not self._views:  # also if a Trainer has moved the model to its device since
             private(self.flat, surely=True)
-        for parameter, part, flat, _ in self._parameters():
-            flat.copy_(self._site.read(parameter, part))
+        for slot, parameter in self._parameters().items():
+            self.pieces[slot].copy_(self._site.read(parameter))
         self.take_buffers()
 
-    def _locate(self, tensor: Tensor, index: int, flat: Tensor | None = None) -> TensorRange:
-        """Pair `tensor` with the range of parameter `index` in `flat` (by default `self.flat`)."""
-        start, stop = self._offsets[index : index + 2]
-        values = self.pieces[index] if flat is None else flat[start:stop]
-        return TensorRange(tensor, self._shares[index], values, self.shapes[index])
+    def _split(self, vector: Tensor) -> Sequence[Tensor]:
+        """Return a view for each parameter of a vector that is laid out like `flat`."""
+        return vector.tensor_split(self._offsets[1:-1])
 
     def is_view(self, tensor: Tensor, index: int) -> bool:
         """Return whether `tensor` is a view of the flat vector's range for parameter `index`.
@@ -220,17 +202,15 @@ class UserParameters:
             and tensor.data_ptr() == flat.data_ptr() + self._offsets[index] * flat.itemsize
         )
 
-    def _parameters(self, slots: Slots = None) -> Iterator[TensorRange]:
-        """Yield the model's current parameters at `slots` (None: all), with their flat ranges.
+    def _parameters(self, slots: Slots = None) -> dict[int, Tensor]:
+        """Return the model's current parameters at `slots` (None: all), by layout index.
 
         Raises `ConfigError` if their names, shapes or ties have changed since `gm.join`.
         """
-        if slots is not None and not slots:
-            return
-        if not self._are_slots_current:
+        chosen = range(len(self.shapes)) if slots is None else sorted(slots)
+        if chosen and not self._are_slots_current:
             self._look_up()
-        for index in range(len(self.shapes)) if slots is None else sorted(slots):
-            yield self._locate(self._by_slot[index], index)
+        return {slot: self._by_slot[slot] for slot in chosen}
 
     @contextmanager
     def in_use(self, *, by_user: bool) -> Iterator[None]:
@@ -258,9 +238,7 @@ class UserParameters:
             or tuple([tensor.shape for tensor in self._by_slot.values()]) != self.shapes
         ):
             self._look_up()
-            self._paths = _paths_to(
-                {id(tensor) for tensor in self._by_slot.values()}, self.model, {}
-            )
+            self._paths = _paths_to(set(map(id, self._by_slot.values())), self.model, {})
         return self._by_slot
 
     def _look_up(self) -> None:
@@ -277,23 +255,16 @@ class UserParameters:
                 raise _changed(name, "was frozen and is trained now")
         self._are_slots_current = not self._is_users
 
-    def _sources(self, slots: Slots) -> Iterator[tuple[int, TensorRange, bool]]:
-        """Yield `(index, range, is_master)` of the tensor that is optimized for each parameter.
+    def _sources(self, slots: Slots) -> Iterator[tuple[int, Tensor, bool]]:
+        """Yield `(index, tensor, is_master)` of the tensor that is optimized for each parameter.
 
         That tensor is the parameter's master weight if it has one, and else the parameter itself.
         Parameters that are views of the flat vector need no copy, and are left out.
         """
-        chosen = range(len(self.shapes)) if slots is None else sorted(slots)
-        masters = self.master_tensors() if chosen else {}
-        if chosen and not self._are_slots_current:
-            self._look_up()
-        for slot in chosen:
-            if slot in masters or not self.is_view(self._by_slot[slot], slot):
-                yield (
-                    slot,
-                    self._locate(masters.get(slot, self._by_slot[slot]), slot),
-                    slot in masters,
-                )
+        masters = self.master_tensors() if slots is None or slots else {}
+        for slot, parameter in self._parameters(slots).items():
+            if slot in masters or not self.is_view(parameter, slot):
+                yield slot, masters.get(slot, parameter), slot in masters
 
     def parts_in(self, slices: Sequence[slice]) -> list[ParameterPart]:
         """Return the whole or partial parameters that lie in these slices of the flat vector."""
@@ -362,8 +333,8 @@ class UserParameters:
     def is_shared(self) -> bool:
         """Return whether all of the model's parameters are views of the flat vector."""
         return self._site.size == 1 and all(
-            is_same_memory(tensor, flat.view(tensor.shape))
-            for tensor, _, flat, _ in self._parameters()
+            is_same_memory(tensor, self.pieces[slot].view(tensor.shape))
+            for slot, tensor in self._parameters().items()
         )
 
     @as_one_call
@@ -385,19 +356,14 @@ class UserParameters:
     @as_one_call
     def sample(self, slots: Slots = None) -> Tensor:
         """Return one vector of values sampled from this rank's part of each selected parameter."""
-        tensors = [tensor for tensor, *_ in self._parameters(slots)]
+        tensors = self._parameters(slots).values()
         samples = [sampled(tensor).to(self.device, self.flat.dtype) for tensor in tensors]
         return torch.cat([self.flat.new_empty(0), *samples])
 
     def copies(self, slots: Slots = None) -> dict[int, Tensor]:
         """Return the selected parameters that are replicated (not `DTensor`s), by layout index."""
-        indices = range(len(self.shapes)) if slots is None else sorted(slots)
-        found = zip(indices, self._parameters(slots), strict=True)
-        return {
-            index: located.tensor
-            for index, located in found
-            if not hasattr(located.tensor, "to_local")
-        }
+        found = self._parameters(slots)
+        return {slot: tensor for slot, tensor in found.items() if not hasattr(tensor, "to_local")}
 
     def state_dict(self, tensors: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
         """Gather `tensors`, by default the model's exported ones, into a CPU state dict on rank 0.
@@ -429,7 +395,7 @@ class UserParameters:
         if not hasattr(frozen, "to_local"):
             return totals_of(frozen.data)
         share = share_of(self._site, frozen.shape)
-        return self._site.sum(totals_of(self._site.read(frozen, share), share.start))
+        return self._site.sum(totals_of(self._site.read(frozen), share.start))
 
     def _checksum(self, frozen: Tensor) -> int:
         """Return the checksum of a frozen parameter, on a site's rank 0."""
@@ -446,19 +412,23 @@ class UserParameters:
         if self.withheld:
             slots = set(range(len(self.shapes)) if slots is None else slots) - self.withheld
         for slot, source, is_master in self._sources(slots):
-            self._site.write(*source)
+            self._site.write(source, self.pieces[slot], self.shapes[slot])
             if is_master:
-                self._follow_masters([slot], (source.shape,), source.flat)
+                self._follow_masters([slot], (self.shapes[slot],), self.pieces[slot])
             beat()
         if slots is None or slots:
             self.drop_stale_copies()
+        vectors = self._broadcast_buffers([self.floats, self.integers])
+        self._buffers.load(self.model, *vectors)
+
+    def _broadcast_buffers(self, vectors: Sequence[Tensor]) -> list[Tensor]:
+        """Return rank 0's flat vectors of buffers, on the device of the model's buffers."""
         self._buffers = self._buffers.moved_with(self.model)
-        for vector in (self.floats, self.integers):
+        for vector in vectors:
             self._site.copy_first(vector)
         # In one piece, as each copy from the host would wait for the device.
         device = next(iter(self._buffers.floats.values()), self.floats).device
-        vectors = (self.floats, self.integers)
-        self._buffers.load(self.model, *(queue_copy(v, device) if v.is_cpu else v for v in vectors))
+        return [queue_copy(vector, device) if vector.is_cpu else vector for vector in vectors]
 
     @contextmanager
     def replaced_by(self, whole: Tensor) -> Iterator[None]:
@@ -468,17 +438,17 @@ class UserParameters:
         threads may read, and the master weights are not touched.
         """
         (shares,) = self._site.divide([(whole, self.shapes)])
-        tensors = [tensor for tensor, *_ in self._parameters()]
+        tensors, pieces = self._parameters(), self._split(shares)
         with ExitStack() as restore:
             restore.callback(torch.clear_autocast_cache)
             restore.callback(self.drop_stale_copies)
-            for index, tensor in enumerate(tensors):
+            for index, tensor in tensors.items():
                 if self.is_view(tensor, index):
                     restore.callback(setattr, tensor, "data", tensor.data)
                     tensor.data = torch.empty_like(tensor.data)
                 else:
                     restore.callback(self._restorer(index))
-                self._site.write(*self._locate(tensor, index, shares))
+                self._site.write(tensor, pieces[index])
                 beat()
             restore.callback(named_parameters, self.model)  # `fully_shard` drops its whole copies
             self.drop_stale_copies()
@@ -488,7 +458,8 @@ class UserParameters:
     def _restorer(self, slot: int) -> Callable[[], object]:
         """Save a parameter's current values, and return a function that restores them."""
         weight = self._by_slot[slot]
-        return partial(_put_back, weight, local_part(weight).to("cpu", copy=True))
+        saved = local_part(weight).to("cpu", copy=True)
+        return lambda: local_part(weight).copy_(saved)
 
     def part_from_model(self) -> None:
         """Clone the flat vector if parameters are views of it, so that training cannot change it.
@@ -496,12 +467,12 @@ class UserParameters:
         `give` can then undo steps that the loop takes after the end of the run.
         """
         self._joined_flat, first = self.flat, self.flat.data_ptr()
-        tensors = [local_part(tensor) for tensor, *_ in self._parameters()]
+        tensors = [local_part(tensor) for tensor in self._parameters().values()]
         # Only parameters on the CPU are ever views.
         on_cpu = [tensor for tensor in tensors if tensor.is_cpu and self.flat.is_cpu]
         if any(first <= tensor.data_ptr() < first + self.flat.nbytes for tensor in on_cpu):
             self.flat = self.flat.clone()
-            self.pieces = self.flat.tensor_split(self._offsets[1:-1])
+            self.pieces = self._split(self.flat)
 
     def copy_on_host(self) -> list[Tensor]:
         """Return CPU copies of the flat vectors of parameters and buffers, for `restore`."""
@@ -516,7 +487,7 @@ class UserParameters:
     def rejoin_model(self) -> None:
         """Switch back to the original flat vector, which `part_from_model` replaced by a clone."""
         self.flat = self._joined_flat
-        self.pieces = self.flat.tensor_split(self._offsets[1:-1])
+        self.pieces = self._split(self.flat)
 
     def take(self) -> None:
         """Copy the model's trained parameters and its buffers to the flat vectors."""
@@ -530,9 +501,9 @@ class UserParameters:
         For a parameter of lower precision than the vector, only its change is added. The vector so
         keeps the digits that the parameter cannot hold, and small outer updates add up.
         """
-        for _, (source, part, flat, shape), is_master in self._sources(slots):
+        for slot, source, is_master in self._sources(slots):
             beat()
-            now = self._site.read(source, part, shape)
+            now, flat = self._site.read(source, self.shapes[slot]), self.pieces[slot]
             if is_same_memory(now, flat):
                 continue
             if now.dtype.itemsize < flat.dtype.itemsize and not is_master:
@@ -552,13 +523,7 @@ class UserParameters:
     def write_buffers(self, write: BufferWrite | None) -> None:
         """Apply rank 0's buffer update to each rank's model, without waiting for the device."""
         write = write or BufferWrite.blank(self.floats, self.integers)
-        for vector in write:
-            self._site.copy_first(used_here(vector))
-        self._buffers = self._buffers.moved_with(self.model)
-        device = next(iter(self._buffers.floats.values()), self.floats).device
-        write = BufferWrite(
-            *(queue_copy(tensor, device) if tensor.is_cpu else tensor for tensor in write)
-        )
+        write = BufferWrite(*self._broadcast_buffers([used_here(vector) for vector in write]))
         floats, counters = map(torch.empty_like, write)
         self._buffers.store(self.model, floats, counters)
         write.apply(floats, counters)
@@ -599,10 +564,6 @@ def _paths_to(wanted: Collection[int], module: nn.Module, seen: dict[int, bool])
             links.append((module._modules, name, part))
     seen[id(module)] = bool(links)
     return links
-
-
-def _put_back(target: Tensor, saved: Tensor) -> None:
-    local_part(target).copy_(saved)
 
 
 def sampled(tensor: Tensor) -> Tensor:

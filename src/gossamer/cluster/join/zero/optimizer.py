@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.join.ranks.commands import Form
-from gossamer.cluster.join.ranks.site import Site, share_of
+from gossamer.cluster.join.ranks.site import Site
 from gossamer.cluster.join.state.optimizer import KeepsSchedule, UserOptimizer, UserSchedule
 from gossamer.cluster.join.zero.partitions import Partition
 from gossamer.cluster.join.zero.schedules import ZeroSchedule
@@ -135,7 +135,7 @@ class ZeroOptimizer(UserOptimizer):
             state = self._basic.state[partition.flat]
             if state.get(key) is None:  # before the first step
                 state[key] = torch.zeros_like(partition.flat.data)
-            self._site.write(partition.view(state[key]), share_of(self._site, shape), share)
+            self._site.write(partition.view(state[key]), share)
         return others
 
     def _load(self, states: Sequence[Entries]) -> None:
