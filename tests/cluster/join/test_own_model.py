@@ -154,7 +154,7 @@ def test_a_loop_without_batches_is_told() -> None:
 def test_a_loop_that_trains_only_a_part_is_told_to_freeze_the_rest() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
     for part, told in ((model, []), (model[1], ["'0.weight' and 1 other"])):
-        optimizer = UserOptimizer(torch.optim.SGD(part.parameters()), model=model)
+        optimizer = torch.optim.SGD(part.parameters())
         with noticed() as notices:
             UserEngine(model, optimizer).check_loop()
         found = notices.texts("parameters_not_trained")
@@ -409,8 +409,7 @@ def test_a_run_that_begins_again_has_a_fresh_optimizer_and_schedule() -> None:
     model = nn.Linear(2, 1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 20)
-    state = UserOptimizer(optimizer)
-    own = UserEngine(model, state, schedule=UserSchedule([scheduler], state))
+    own = UserEngine(model, optimizer, scheduler=scheduler)
     num_samples: Any = torch.tensor(2)  # which no checkpoint could hold
 
     def train(num_steps: int) -> None:

@@ -10,7 +10,6 @@ import pytest
 import torch
 from torch import nn
 
-from gossamer.cluster.join.state.optimizer import UserOptimizer
 from gossamer.codec import decoded
 from gossamer.comm.syncers.answers import advance_anchor, encode_answer
 from gossamer.errors import ConfigError
@@ -200,7 +199,7 @@ def test_an_optimizers_points_move_once_with_each_write() -> None:
     optimizer = Slow(model.parameters())
     for own in model:
         optimizer.state[own]["slow"] = own.detach().clone()
-    with looping(model, lambda _: None, optimizer=UserOptimizer(optimizer, model=model)) as network:
+    with looping(model, lambda _: None, optimizer=optimizer) as network:
         for _ in range(2):
             for limit in (0, 1, 1, 0):
                 network.take(Turn(writes=added(1, SECOND), limit=limit))

@@ -13,15 +13,12 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from gossamer.cluster.join.alone import AloneRun
-from gossamer.cluster.join.engine.closure import ClosureEngine
-from gossamer.cluster.join.engine.engine import Optimizers, Predict, Schedulers, UserEngine
+from gossamer.cluster.join.engine.engine import Optimizers, Predict, Schedulers
 from gossamer.cluster.join.engine.evaluation import Evaluate, check_evaluate
-from gossamer.cluster.join.engine.turns import TurnEngine
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.options import (
     Options,
@@ -39,7 +36,6 @@ from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.site_run import SiteRun, leave_abandoned
 from gossamer.cluster.join.state.models import Models
 from gossamer.cluster.join.state.parameters import MasterWeights
-from gossamer.cluster.join.state.state_device import checked_state_on
 from gossamer.cluster.join.state.user_state import Stateful
 from gossamer.cluster.join.state.zero_engines import group_of
 from gossamer.cluster.outcome import supervise_program
@@ -212,6 +208,8 @@ def join(
         batch_sizes=None if batch_sizes is None else tuple(batch_sizes),
         events=listener,
         evaluate=evaluate,
+        predict=predict,
+        master_weights=master_weights,
     )
     leave_abandoned(options.address)
     site = site or group_of(model)
@@ -219,9 +217,7 @@ def join(
     if method is None:
         method, options = method_of_run(options, this_site)
         check_method(method, master_weights, rejoin_moments)
-    state_on = checked_state_on(options.state_on, method)
-    engine = _engine_for(method, master_weights, site=this_site, predict=predict, state_on=state_on)
-    run = SiteRun(engine, method, options, this_site, master_weights)
+    run = SiteRun(method, options, this_site)
     run.use(model, optimizer=optimizer, scheduler=scheduler, state=state, ema=ema)
     if this_site.size > 1:  # reserving the index is a collective, and later only one rank may ask
         _ = run.worker
@@ -261,15 +257,6 @@ def _begin_reporting(events: Callable[[str, dict[str, Any]], None]) -> ListenerT
     listener.notices.enter()
     _warn_of_crashing_forks()
     return listener
-
-
-def _engine_for(
-    method: Method, master_weights: MasterWeights | None, **options: Any
-) -> Callable[..., UserEngine]:
-    """Return a factory that builds the method's engine from a model, optimizer and scheduler."""
-    if method.makes_own_steps:
-        return partial(ClosureEngine.for_method, method, **options)
-    return partial(TurnEngine.of, master_weights=master_weights, **options)
 
 
 def _warn_of_crashing_forks() -> None:

@@ -19,9 +19,11 @@ import torch.distributed as dist
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.run_settings import method_of
 from gossamer.cluster.environment import PREFIX, WorkerEnvironment, sign_of_launcher
+from gossamer.cluster.join.engine.engine import Predict
 from gossamer.cluster.join.engine.evaluation import Evaluate
 from gossamer.cluster.join.events import ListenerThread
 from gossamer.cluster.join.ranks.site import Site
+from gossamer.cluster.join.state.parameters import MasterWeights
 from gossamer.cluster.net.addresses import checked_data_port, join_address
 from gossamer.cluster.net.certs import own_credentials
 from gossamer.cluster.net.link_options import LinkOptions
@@ -63,6 +65,8 @@ class Options(LinkOptions):
     batch_sizes: tuple[int, ...] | None
     events: ListenerThread
     evaluate: Evaluate | None
+    predict: Predict | None = None
+    master_weights: MasterWeights | None = None
     state_on: StateOn = "auto"
 
     def within(self, run: RunSettings) -> Options:

@@ -31,6 +31,7 @@ from gossamer.cluster.join import declaring
 from gossamer.cluster.join.engine.closure import Closure, ClosureEngine
 from gossamer.cluster.join.engine.engine import Optimizers, Schedulers, UserEngine
 from gossamer.cluster.join.engine.handoff import EndOfPart
+from gossamer.cluster.join.engine.turns import TurnEngine
 from gossamer.cluster.join.job import UserJob, saving_warning
 from gossamer.cluster.join.loop_exit import (
     is_clean_exit,
@@ -52,7 +53,7 @@ from gossamer.cluster.join.state.models import (
     thawed,
     with_outside,
 )
-from gossamer.cluster.join.state.parameters import MasterWeights
+from gossamer.cluster.join.state.state_device import checked_state_on
 from gossamer.cluster.join.state.user_state import Stateful, UserState
 from gossamer.cluster.join.state.zero_engines import optimizer_and_scheduler
 from gossamer.cluster.join.watchdog.watchdog import RankWatchdog
@@ -167,16 +168,8 @@ class SiteRun(Registration):
     _last_known: tuple[HeldOutLoss, ...] = ()  # rank 0's source of `held_out`
     held_out: tuple[HeldOutLoss, ...] = ()
 
-    def __init__(
-        self,
-        make_engine: Callable[..., UserEngine],
-        method: Method,
-        options: Options,
-        site: Site,
-        master_weights: MasterWeights | None,
-    ) -> None:
-        self._make_engine = make_engine
-        self._master_weights = master_weights
+    def __init__(self, method: Method, options: Options, site: Site) -> None:
+        self._state_on = checked_state_on(options.state_on, method)
         self._made_engine: UserEngine | None = None
         self._method = method
         self._options = options
@@ -228,14 +221,24 @@ class SiteRun(Registration):
         """The training engine, built on first use, as a Trainer may create the model late."""
         if self._made_engine is not None:
             return self._made_engine
-        if self._given[0] is None:
+        model, optimizer, scheduler = self._given
+        if model is None:
             raise ConfigError(
                 "model: none is given; pass `model=` to `gm.join`, or call `run.use(model)` first"
             )
         self._outside = self._find_outside()
-        model = with_outside(self._given[0], self._outside, self._site)
-        with thawed(self._given[1]):
-            engine = self._made_engine = self._make_engine(model, *self._given[1:])
+        model = with_outside(model, self._outside, self._site)
+        build = partial(ClosureEngine, self._method) if self._method.makes_own_steps else TurnEngine
+        with thawed(optimizer):
+            engine = self._made_engine = build(
+                model,
+                optimizer,
+                self._options.predict,
+                scheduler=scheduler,
+                master_weights=self._options.master_weights,
+                site=self._site,
+                state_on=self._state_on,
+            )
         engine.ema, engine.lacks_outside = self._ema, self._lacks_outside
         engine.evaluate = self._options.evaluate
         engine.user_state = self._state
@@ -248,7 +251,7 @@ class SiteRun(Registration):
             return []
         with thawed(optimizer):
             state = self._state.objects.values()
-            return outside_parameters(model, optimizer, self._master_weights, state)
+            return outside_parameters(model, optimizer, self._options.master_weights, state)
 
     def _settle_outside(self) -> None:
         """Discard the engine, to be rebuilt, if its parameters outside the model are out of date.
@@ -271,7 +274,7 @@ class SiteRun(Registration):
         options = self._options.within(self._run_settings())
         if options.state_on != self._options.state_on:
             self._options, self._made_engine = options, None
-            self._make_engine = partial(self._make_engine, state_on=options.state_on)
+            self._state_on = options.state_on
 
     def _check_new(self) -> None:
         if self._phase.has_started:

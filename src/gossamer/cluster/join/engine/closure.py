@@ -9,18 +9,18 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from gossamer.cluster.join.engine.engine import Optimizers, Predict, Schedulers, UserEngine
+from gossamer.cluster.join.engine.engine import UserEngine
 from gossamer.cluster.join.engine.evaluation import leaving_no_trace
 from gossamer.cluster.join.ranks.commands import SiteCommand
-from gossamer.cluster.join.ranks.site import Site, named_parameters
+from gossamer.cluster.join.ranks.site import named_parameters
 from gossamer.cluster.join.state.parameters import Slots, UserParameters
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.membership.settings import StateOn
 from gossamer.methods.base import Method
 from gossamer.training.devices import Generators
 from gossamer.training.layout import new_like
@@ -122,7 +122,6 @@ class ClosureEngine(UserEngine):
 
     _values_type = PointParameters
     values: PointParameters
-    _method: Method
     _points: Sequence[Tensor] = ()
     _sums: Sequence[Tensor] = ()  # the gradients at each point, summed over the turn's batches
     _own_points: Sequence[Tensor] = ()  # this rank's shards of points and sums, during the turn
@@ -130,35 +129,14 @@ class ClosureEngine(UserEngine):
     _announced_rate: float | None = None  # the next step's learning rate, as told to the method
     _hooks: Sequence[RemovableHandle] = ()
 
-    @classmethod
-    def for_method(
-        cls,
-        method: Method,
-        model: nn.Module,
-        optimizer: Optimizers,
-        scheduler: Schedulers,
-        *,
-        predict: Predict | None,
-        site: Site,
-        state_on: StateOn = "auto",
-    ) -> ClosureEngine:
-        """Build the engine from the arguments of `gm.join`. Raises `ConfigError` for bad ones."""
-        engine = cls.of(
-            model,
-            optimizer,
-            scheduler,
-            predict=predict,
-            master_weights=None,
-            site=site,
-            state_on=state_on,
-        )
-        assert isinstance(engine, cls)
-        engine._method = method
-        if engine.rates.schedule is not None:
-            engine.rates.schedule.expects_late_calls = True
-        if engine.optimizer is not None:  # otherwise `Run.use` may still give one
-            engine._check_optimizer()
-        return engine
+    def __init__(self, method: Method, *given: Any, **named: Any) -> None:
+        """Build the engine for `method`; the other arguments are those of `UserEngine`."""
+        super().__init__(*given, **named)
+        self._method = method
+        if self.rates.schedule is not None:
+            self.rates.schedule.expects_late_calls = True
+        if self.optimizer is not None:  # otherwise `Run.use` may still give one
+            self._check_optimizer()
 
     # --------------------------------------------------------------------------- the network thread
 

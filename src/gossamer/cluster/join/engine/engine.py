@@ -43,12 +43,7 @@ from gossamer.cluster.join.state.generators import GlobalGenerators
 from gossamer.cluster.join.state.kept_state import FrozenCheck, KeptState
 from gossamer.cluster.join.state.master_weights import OverwriteCheck
 from gossamer.cluster.join.state.models import models_by_folder, tensors_to_save
-from gossamer.cluster.join.state.optimizer import (
-    KeepsSchedule,
-    UserMoments,
-    UserOptimizer,
-    UserSchedule,
-)
+from gossamer.cluster.join.state.optimizer import KeepsSchedule, UserMoments, UserOptimizer
 from gossamer.cluster.join.state.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
 from gossamer.cluster.join.state.user_state import UserState
 from gossamer.cluster.join.state.zero_engines import is_engine
@@ -134,27 +129,24 @@ class UserEngine:
     def __init__(
         self,
         model: nn.Module,
-        optimizer: UserOptimizer | None = None,
+        optimizer: Optimizers = None,
         predict: Predict | None = None,
         *,
-        schedule: UserSchedule | None = None,
+        scheduler: Schedulers = None,
         master_weights: MasterWeights | None = None,
         site: Site = ALONE,
         state_on: StateOn = "auto",
-        values: UserParameters | None = None,
     ) -> None:
         self.site = site
         self.user_state, self.ema = UserState(site), Ema()
         self._to_load = StateSource()  # where a "load" request finds the `state=` objects
         self._predict = predict
-        self.optimizer = optimizer
-        self.rates = LoopRates(optimizer, schedule, site)
+        self._adopt(model, _as_tuple(optimizer), _as_tuple(scheduler), master_weights, state_on)
         self._tokens, self._samples = TokenCheck(), SampleCounts()
-        self.values = values or self._values_type(model, master_weights, site, state_on)
         self._has_copies = master_weights is not None  # the optimizer may hold only master weights
         self.layout = self.values.layout
         self._turns = Handoff()
-        self._moments = None if optimizer is None else UserMoments(self._ask_moments)
+        self._moments = None if self.optimizer is None else UserMoments(self._ask_moments)
         self.replica = Replica(
             worker=0,
             layout=self.layout,
@@ -202,52 +194,39 @@ class UserEngine:
         self._steps: StepCheck | None = None  # inside the run's `with`
         self._num_over_reads = 0  # calls of `is_over` since the last step
 
-    @classmethod
-    def of(
-        cls,
+    def _adopt(
+        self,
         model: nn.Module,
-        optimizer: Optimizers,
-        scheduler: Schedulers,
-        *,
-        predict: Predict | None,
+        optimizers: Sequence[torch.optim.Optimizer],
+        schedulers: Sequence[KeepsSchedule],
         master_weights: MasterWeights | None,
-        site: Site,
-        state_on: StateOn = "auto",
-    ) -> UserEngine:
-        """Build the engine from the arguments of `gm.join`. Raises `ConfigError` for bad ones."""
-        optimizers, schedulers = _as_tuple(optimizer), _as_tuple(scheduler)
-        state: UserOptimizer | None = None
-        schedule = values = None
+        state_on: StateOn,
+    ) -> None:
+        """Wrap the arguments of `gm.join` as `optimizer`, `rates` and `values`.
+
+        Raises `ConfigError` for bad ones.
+        """
+        site, values = self.site, None
+        self.optimizer: UserOptimizer | None = None
         if is_engine(model):
             check_engine(model)
-            if master_weights is not None or cls._values_type is not UserParameters:
+            if master_weights is not None or self._values_type is not UserParameters:
                 raise ConfigError(
                     "DeepSpeed makes the steps and keeps the master weights: leave "
                     "`master_weights=` out, and choose a method that takes no closure"
                 )
             partitions = partitions_of(model, site)
             values = ZeroParameters(model, partitions, site, state_on)
-            state = ZeroOptimizer(model, partitions, site=site)
+            self.optimizer = ZeroOptimizer(model, partitions, site=site)
         elif optimizers:
-            state = UserOptimizer(
+            self.optimizer = UserOptimizer(
                 *optimizers, model=unwrapped(model, site), site=site, master_weights=master_weights
             )
-        if schedulers:
-            if state is None:
-                raise ConfigError(
-                    "scheduler: a scheduler needs its optimizer; give `optimizer=` too"
-                )
-            schedule = state.schedule_of(schedulers)
-        return cls(
-            model,
-            state,
-            predict,
-            schedule=schedule,
-            master_weights=master_weights,
-            site=site,
-            state_on=state_on,
-            values=values,
-        )
+        elif schedulers:
+            raise ConfigError("scheduler: a scheduler needs its optimizer; give `optimizer=` too")
+        schedule = self.optimizer.schedule_of(schedulers) if self.optimizer and schedulers else None
+        self.rates = LoopRates(self.optimizer, schedule, site)
+        self.values = values or self._values_type(model, master_weights, site, state_on)
 
     # --------------------------------------------------------------------------- the network thread
 
