@@ -146,7 +146,7 @@ class UserEngine:
         self._has_copies = master_weights is not None  # the optimizer may hold only master weights
         self.layout = self.values.layout
         self._turns = Handoff()
-        self._moments = None if self.optimizer is None else UserMoments(self._ask_moments)
+        self._moments = self.optimizer and UserMoments(lambda: self._ask(SiteCommand("moments")))
         self.replica = Replica(
             worker=0,
             layout=self.layout,
@@ -253,14 +253,14 @@ class UserEngine:
 
         Raises `ConfigError` if the optimizer has overwritten the average of the workers.
         """
-        return self._train(EngineRequest("train", num_steps, on_step or (lambda: None)))
+        return self._train(SiteCommand("train", num_steps=num_steps), on_step)
 
     def train_in_parts(self, num_steps: int, on_step: Callable[[], None]) -> TrainReport:
         """Let the user's loop do `num_steps` steps, without copying the new weights from the model.
 
         The method later copies those that it needs to its flat vector with `refresh`.
         """
-        return self._train(EngineRequest("train", num_steps, on_step, in_parts=True))
+        return self._train(SiteCommand("train", num_steps=num_steps, in_parts=True), on_step)
 
     def refresh(self, slices: Sequence[slice] | None, *, to_write: bool) -> None:
         """Copy slices of the model's parameters to the flat vector; None: all, with other state.
@@ -268,25 +268,22 @@ class UserEngine:
         With `to_write` the method may change them, so they are copied back before the next step.
         """
         slots = None if slices is None else self.layout.slots_in(slices)
-        self._ask(EngineRequest("refresh", slots=slots, to_write=to_write))
+        self._ask(SiteCommand("refresh", slots=slots, to_write=to_write))
 
     def begin_method(self) -> None:
         """Mark the flat vector as current, so that it overwrites the model before the next step."""
         self._method_is_new = True
 
-    def _ask(self, asked: EngineRequest) -> Any:
+    def _ask(self, command: SiteCommand, on_step: Callable[[], None] | None = None) -> Any:
         """Send a request to the user's thread, and wait for its answer.
 
         This thread's device work is finished first, as the user's thread may use another stream.
         """
         self.site.finish_arithmetic(self.values.device)
-        return self._turns.submit(asked).result()
+        return self._turns.submit(EngineRequest(command, on_step)).result()
 
-    def _ask_moments(self) -> Any:
-        return self._ask(EngineRequest("moments"))
-
-    def _train(self, asked: EngineRequest) -> TrainReport:
-        num_steps, loss, num_samples, is_overwritten = self._ask(asked)
+    def _train(self, command: SiteCommand, on_step: Callable[[], None] | None) -> TrainReport:
+        num_steps, loss, num_samples, is_overwritten = self._ask(command, on_step)
         if is_overwritten:
             raise ConfigError(OVERWRITTEN)
         return TrainReport(num_steps, loss, num_samples)
@@ -324,12 +321,12 @@ class UserEngine:
                 "this method compares predictions: give `predict=`, a function of the model that "
                 "returns its logits on a fixed batch, the same on all workers"
             )
-        log_probs = log_probabilities(self._ask(EngineRequest("predict")), positions_max)
+        log_probs = log_probabilities(self._ask(SiteCommand("predict")), positions_max)
         return to_device(log_probs.cpu(), self.replica.parameters.device)
 
     def held_out(self) -> Sums | None:
         """Run the user's `evaluate=`, and return each metric's sum and count; None without it."""
-        return None if self.evaluate is None else self._ask(EngineRequest("evaluate"))
+        return None if self.evaluate is None else self._ask(SiteCommand("evaluate"))
 
     def probe(self, positions_max: int) -> Tensor | None:
         """Return log-probabilities from the user's `predict=`, to compare workers' predictions.
@@ -338,22 +335,22 @@ class UserEngine:
         """
         if self._predict is None:
             return None
-        logits = self._ask(EngineRequest("probe"))
+        logits = self._ask(SiteCommand("probe"))
         has_classes = logits.ndim > 0 and logits.shape[-1] > 1
         return log_probabilities(logits, positions_max) if has_classes else None
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the model's state by name, with the parameters that the workers have agreed on."""
-        named: dict[str, Tensor] = self._ask(EngineRequest("state"))
+        named: dict[str, Tensor] = self._ask(SiteCommand("state"))
         return named
 
     def zero_masks(self) -> Masks | None:
         """Return masks of the weights that training keeps at zero (pruning); None before a step."""
-        return self._ask(EngineRequest("zeros")) if self.steps_here else None
+        return self._ask(SiteCommand("zeros")) if self.steps_here else None
 
     def take_user_state(self) -> RankStates:
         """Return a copy of each `state=` object's state, by name and rank, for a checkpoint."""
-        states: RankStates = self._ask(EngineRequest("save"))
+        states: RankStates = self._ask(SiteCommand("save"))
         return states
 
     def load_user_state(
@@ -361,14 +358,14 @@ class UserEngine:
     ) -> None:
         """Restore the `state=` objects from a checkpoint, or from the coordinator's `copy`."""
         self._to_load = StateSource(checkpoint, copy, has_donor)
-        self._ask(EngineRequest("load"))
+        self._ask(SiteCommand("load"))
 
     def await_conclusion(self, summary: dict[str, Any]) -> float | None:
         """Tell the user's loop that training is over, and wait for its call of `conclude`.
 
         Returns the score that was passed to `conclude`.
         """
-        score: float | None = self._ask(EngineRequest("conclude", summary=summary))
+        score: float | None = self._ask(SiteCommand("conclude", summary=summary))
         return score
 
     def end(self, outcome: EndOfPart) -> None:
@@ -680,27 +677,29 @@ class UserEngine:
         request = self._turns.next(self.site.sign_every_s)
         if request is None:
             return SiteCommand("wait")
-        if isinstance(request, EndOfPart) and self.site.size > 1:
-            with suppress(RunFailed) if request.error else nullcontext():  # the first error counts
-                self.site.finish_arithmetic(self.values.device)
+        if isinstance(request, EndOfPart):
+            if self.site.size > 1:
+                # The first error counts.
+                with suppress(RunFailed) if request.error else nullcontext():
+                    self.site.finish_arithmetic(self.values.device)
+            error = None if request.error is None else described(request.error)
+            command = SiteCommand("over", summary=request.summary, error=error)
+        else:
+            command = self._command_for(request)
+            self._on_step = request.on_step or (lambda: None)
         replica = self.replica
         kept = None
         if replica.kept is not self._own_kept:
             self._own_kept = replica.kept
             kept = {name: list(tensor.shape) for name, tensor in replica.kept.items()}
-        command = SiteCommand(
-            request.what if isinstance(request, EngineRequest) else "over",
-            self._method_is_new,
-            kept,
-        )
-        command = replace(command, rounds_completed=self.count_rounds())
-        self._method_is_new = False
-        if isinstance(request, EngineRequest):
-            command = self._command_for(request, command)
-            if request.what not in ("train", "conclude"):
-                return command
-        has_new_schedule = self.optimizer is not None and replica.schedule is not self._own_schedule
+        is_new, self._method_is_new = self._method_is_new, False
         command = replace(
+            command, method_is_new=is_new, kept=kept, rounds_completed=self.count_rounds()
+        )
+        if command.what not in ("train", "conclude", "over"):
+            return command
+        has_new_schedule = self.optimizer is not None and replica.schedule is not self._own_schedule
+        return replace(
             command,
             steps_completed=replica.steps_completed,
             share_of_run=replica.share_of_run,
@@ -713,15 +712,9 @@ class UserEngine:
             step_offset=self.step_offset,
             moments=None if self._moments is None else self._moments.forms(),
         )
-        if isinstance(request, EndOfPart):
-            error = None if request.error is None else described(request.error)
-            return replace(command, summary=request.summary, error=error)
-        self._on_step = request.on_step
-        command = replace(command, summary=request.summary)
-        return replace(command, num_steps=request.num_steps, in_parts=request.in_parts)
 
-    def _command_for(self, asked: EngineRequest, command: SiteCommand) -> SiteCommand:
-        return replace(command, slots=asked.slots, to_write=asked.to_write)
+    def _command_for(self, asked: EngineRequest) -> SiteCommand:
+        return asked.command
 
     def _give_written(self, command: SiteCommand) -> None:
         """Copy the parameters that the method has changed from the flat vector to the model."""

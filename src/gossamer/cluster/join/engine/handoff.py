@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from gossamer.cluster.join.ranks.commands import Request
+from gossamer.cluster.join.ranks.commands import SiteCommand
 from gossamer.errors import GossamerError, Interrupted, TooLate
 from gossamer.migrations.modules import former_names
 from gossamer.notices import notify
@@ -76,24 +76,15 @@ class EngineRequest:
     """A request from the network thread to the user's thread, for training steps or state.
 
     Args:
-        num_steps: steps to train.
+        command: what all ranks are to do; rank 0 adds the worker's state before it broadcasts it.
         on_step: called after each step; raises `Stopped` to end the training early.
-        in_parts: leave the new weights in the model, uncopied; see `Context.train`.
         is_turn: the request is a `Turn`: updates and copies of weights, then steps. A turn without
             steps is an "exchange".
-        slots, to_write: the indices of the parameters to copy from the model (None: all), and
-            whether the method will change them; see `Context.refresh_parameters`.
-        summary: the worker's summary, for a "conclude" request.
     """
 
-    what: Request
-    num_steps: int = 0
-    on_step: Callable[[], None] = lambda: None
-    in_parts: bool = False
+    command: SiteCommand
+    on_step: Callable[[], None] | None = None
     is_turn: bool = False
-    slots: Sequence[int] | None = None
-    to_write: bool = False
-    summary: dict[str, Any] | None = None
     _answer: Future[Any] = field(default_factory=Future)
 
 

@@ -85,13 +85,9 @@ class TurnEngine(UserEngine):
         """
         self._turn, self._tell = turn, tell
         self._prepared = mark_queued(self.values.device) if self.site.size == 1 else None
-        request = (
-            EngineRequest("train", 1, on_step, in_parts=True)
-            if turn.limit
-            else EngineRequest("exchange")
-        )
-        request.is_turn = True
-        return self._turns.submit(request)
+        train = SiteCommand("train", num_steps=1, in_parts=True)
+        command = train if turn.limit else SiteCommand("exchange")
+        return self._turns.submit(EngineRequest(command, on_step, is_turn=True))
 
     def take_losses(self) -> Losses:
         """Return and clear the training losses that have been read from the device.
@@ -103,8 +99,8 @@ class TurnEngine(UserEngine):
         losses, self._losses = self._losses, Losses()
         return losses
 
-    def _ask(self, asked: EngineRequest) -> Any:
-        answer = super()._ask(asked)
+    def _ask(self, command: SiteCommand, on_step: Callable[[], None] | None = None) -> Any:
+        answer = super()._ask(command, on_step)
         wait, self._await_answer = self._await_answer, None
         if wait is not None:
             wait()
@@ -118,14 +114,14 @@ class TurnEngine(UserEngine):
         self._checks = WriteChecks(self.values, self.site, self._to_host)
         self._known_parts: dict[Ranges, list[ParameterPart]] = {}
 
-    def _command_for(self, asked: EngineRequest, command: SiteCommand) -> SiteCommand:
+    def _command_for(self, asked: EngineRequest) -> SiteCommand:
         if not asked.is_turn:
-            return super()._command_for(asked, command)
+            return asked.command
         if self.site.size > 1 and not self._is_ahead:  # the flat vector is about to be read
             self.site.finish_arithmetic(self.values.device)
         turn = self._turn
         return replace(
-            command,
+            asked.command,
             limit=turn.limit,
             writes=[(_ranges_of(write.slices), write.replaces) for write in turn.writes],
             reads=[_ranges_of(slices) for slices in turn.reads],
@@ -203,11 +199,8 @@ class TurnEngine(UserEngine):
     def _write(self, exchange: Exchange, writes: Sequence[tuple[Ranges, bool]]) -> None:
         wholes = []
         if self.site.is_leader:
-            given = zip(self._turn.writes, writes, strict=True)
-            wholes = [
-                (write.values, shapes_of(self._parts_in(ranges_written)))
-                for write, (ranges_written, _) in given
-            ]
+            for write, (ranges, _) in zip(self._turn.writes, writes, strict=True):
+                wholes.append((write.values, shapes_of(self._parts_in(ranges))))
             self._turn.writes = ()  # their memory is free during the steps
         optimizer = self.optimizer if self._is_ahead else None  # else `mark_points` was called
         if optimizer is not None:

@@ -33,10 +33,12 @@ class SiteCommand:
     """A request of rank 0's network thread, in JSON types, as it is broadcast to all ranks.
 
     Args:
-        what: a request (see `EngineRequest`), "over" at the run's end, or "wait" as a keepalive.
+        what: a `Request` for steps or state, "over" at the run's end, or "wait" as a keepalive.
         method_is_new: the flat parameter vector is current, and overwrites the model's weights.
         kept: shapes of the tensors that are saved but not averaged, if new ones have come from
             another worker or a checkpoint.
+        slots, to_write: the indices of the parameters to copy from the model (None: all), and
+            whether the method will change them; see `Context.refresh_parameters`.
         share_of_run: the fraction of the token budget that is used; None without a budget.
         speedup: the total throughput divided by the fastest site's; None if the method does no
             learning-rate scaling.
@@ -44,6 +46,7 @@ class SiteCommand:
         schedule, moments: the schedulers' state, and the names, shapes and dtypes of the optimizer
             state, if these are to be loaded.
         entry: changes to the site's position in the data; see `Position.follow`.
+        in_parts: leave the new weights in the model, uncopied; see `Context.train`.
         limit: the initial step limit if the request is a `Turn`; otherwise None.
         writes, reads: the ranges of the flat vector that a turn updates and copies. A write also
             says whether it replaces the values or adds to them.
