@@ -63,10 +63,11 @@ class AloneRun(Run):
     """
 
     _given_model: nn.Module | None = None
-    _optimizers: Sequence[object] = ()
+    _optimizers: Sequence[Any] = ()
     _is_exiting = False
     _rates: LoopRates | None = None
     is_alone = True
+    worker = seed = 0
     num_workers = 1
     batch_sizes = tokens = None
     method: Method = DataParallel()
@@ -78,14 +79,14 @@ class AloneRun(Run):
         *,
         method: Method | None,
         evaluate: Evaluate | None,
-        group: dist.ProcessGroup | None,
-        seed: int,
+        site: dist.ProcessGroup | None,
+        seed: int | None,
         folder: Path | str | None,
         events: Events,
         unused: Sequence[str],
     ) -> None:
         self.method = method or self.method
-        self._evaluate, self._given_group, self._seed = evaluate, group, seed
+        self._evaluate, self._given_group, self.seed = evaluate, site, seed or 0
         self._results = AloneResults(folder, events)
         self._unused = set(unused)
         self._step_queue: StepQueue | None = None
@@ -105,7 +106,7 @@ class AloneRun(Run):
         if model is not None or scheduler is not None:
             self._schedules.use(scheduler, model)
         if model is not None:
-            self._given_model = model if isinstance(model, nn.Module) else as_module(model, None)
+            self._given_model = as_module(model, None)
         if ema is not None:
             self._results.ema = Ema(ema)
         if model is not None or optimizer is not None:
@@ -179,14 +180,6 @@ class AloneRun(Run):
         if not (self.over or self._ends_early or self._rank):
             notify("ends_early", f"the run ends early: {reason}", severity="info")
         self._ends_early = True
-
-    @property
-    def worker(self) -> int:
-        return 0
-
-    @property
-    def seed(self) -> int:
-        return self._seed
 
     @property
     def num_steps(self) -> int:
@@ -311,9 +304,7 @@ class AloneRun(Run):
         return text
 
     def _step_with(self, closure: Closure) -> Tensor | float:
-        optimizers: list[Any] = [
-            optimizer for optimizer in self._optimizers if optimizer is not None
-        ]
+        optimizers = [optimizer for optimizer in self._optimizers if optimizer is not None]
         if not optimizers:
             raise ConfigError("run.step: a closure needs an optimizer; give `gm.join(optimizer=)`")
         loss: Tensor | float = optimizers[0].step(closure)

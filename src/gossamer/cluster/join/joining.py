@@ -51,18 +51,6 @@ from gossamer.utils.loader_signals import shield_loaders
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
-_USED_ALONE = {
-    "model",
-    "ema",
-    "optimizer",
-    "scheduler",
-    "evaluate",
-    "site",
-    "seed",
-    "folder",
-    "events",
-}
-
 
 def join(
     address: str | None = None,
@@ -224,19 +212,14 @@ def join(
     return run
 
 
-def _alone(given: Mapping[str, Any]) -> AloneRun:
+def _alone(given: dict[str, Any]) -> AloneRun:
     """Return a `Run` that trains without a coordinator, from the arguments of `join`."""
+    trained = {name: given.pop(name) for name in ("model", "optimizer", "scheduler", "ema")}
+    settings = {name: given.pop(name) for name in ("evaluate", "site", "seed", "folder", "events")}
     defaults = join.__kwdefaults__ or {}
-    alone = AloneRun(
-        method=given["method"],
-        evaluate=given["evaluate"],
-        group=given["site"],
-        seed=given["seed"] or 0,
-        folder=given["folder"],
-        events=given["events"],
-        unused=[name for name in defaults.keys() - _USED_ALONE if given[name] != defaults[name]],
-    )
-    alone.use(**{name: given[name] for name in ("model", "optimizer", "scheduler", "ema")})
+    unused = [name for name in defaults.keys() & given if given[name] != defaults[name]]
+    alone = AloneRun(method=given["method"], unused=unused, **settings)
+    alone.use(**trained)
     return alone
 
 

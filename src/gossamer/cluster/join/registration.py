@@ -203,10 +203,13 @@ class Registration(Run):
         try:
             return declaring.declare(declaration, self._options, self._site)
         except (ConfigError, Interrupted):
-            if self._holder is not None:  # a corrected attempt needs the index
-                self._holder.close()
-            self._reserved = self._holder = None
+            self._release_index()  # a corrected attempt needs it
             raise
+
+    def _release_index(self) -> None:
+        if self._holder is not None:
+            self._holder.close()
+        self._reserved = self._holder = None
 
     def _declare_program(self) -> None:
         """Under `launch` or `start`, send only the program's fingerprint, and wait for no site."""
@@ -218,12 +221,9 @@ class Registration(Run):
         if self._loader is not None:
             self._loader.check_rank(*self._data_rank())
             self._loader.batching()  # which declares the data
-        planned_sites = self._reservation().num_workers
-        length = (
-            declaring.length_of(*self._wanted, self._method, planned_sites)
-            if self._wanted
-            else None
-        )
+        length = None
+        if self._wanted is not None:
+            length = declaring.length_of(*self._wanted, self._method, self._planned_sites())
         if length and length.epochs and length.epochs % 1 and self._loader is not None:
             length = length.model_copy(update={"epoch_steps": self._loader.batching().epoch_steps})
         declaration = Declaration(

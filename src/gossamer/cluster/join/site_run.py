@@ -56,7 +56,7 @@ from gossamer.cluster.join.state.models import (
 from gossamer.cluster.join.state.state_device import checked_state_on
 from gossamer.cluster.join.state.user_state import Stateful, UserState
 from gossamer.cluster.join.state.zero_engines import optimizer_and_scheduler
-from gossamer.cluster.join.watchdog.watchdog import RankWatchdog
+from gossamer.cluster.join.watchdog.watchdog import NetworkThread, RankWatchdog
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.evaluation import DELIVERY_S
 from gossamer.cluster.process.position import Position, reads_by_cursor
@@ -406,11 +406,8 @@ class SiteRun(Registration):
         it.
         """
         is_in_last = self.rounds_completed + 1 == self.num_rounds and not self._is_at_boundary
-        if self.tokens is not None or not (
-            is_in_last or (self._wanted and self._engine.steps_here)
-        ):
-            return
-        if self._has_completed_round:
+        is_due = is_in_last or (self._wanted and self._engine.steps_here)
+        if self.tokens is not None or not is_due or self._has_completed_round:
             return
         process, self._has_completed_round = self._process, True
         if process is not None:
@@ -443,6 +440,7 @@ class SiteRun(Registration):
 
     def _leave_if_abandoned(self) -> None:
         """Leave if this thread has started the run, or an uncaught error has ended its set-up."""
+        has_new_error = id(uncaught()) != self._uncaught_before
         if self._started_in is threading.current_thread():
             if not self.over:
                 notify(
@@ -451,13 +449,8 @@ class SiteRun(Registration):
                     severity="info",
                 )
             self._leave()
-        elif (
-            self._phase is not _Phase.INSIDE
-            and self._holder
-            and id(uncaught()) != self._uncaught_before
-        ):
-            self._holder.close()
-            self._reserved = self._holder = None
+        elif self._phase is not _Phase.INSIDE and self._holder and has_new_error:
+            self._release_index()
 
     def _finish(self, error: BaseException | None) -> None:
         """Leave the run, and warn or raise `ConfigError` if the loop has ended before the run."""
@@ -536,9 +529,8 @@ class SiteRun(Registration):
             self._note_epoch_end(self._epoch() != self._given_epoch)
             return True
         self._raise_failure()
-        if self._options.evaluate is not None and not (
-            self._has_reported_end or self._phase is _Phase.LEFT
-        ):
+        had_ended = self._has_reported_end or self._phase is _Phase.LEFT
+        if self._options.evaluate is not None and not had_ended:
             self._renew_held_out()
         self._has_reported_end = True
         return False
@@ -702,13 +694,9 @@ class SiteRun(Registration):
         return super()._next_step()
 
     def _queue(self) -> StepQueue | None:
-        if (
-            self._phase is not _Phase.INSIDE
-            or self._engine.outcome is not None
-            or self._engine.position is None
-        ):
+        if self._phase is not _Phase.INSIDE or self._engine.outcome is not None:
             return None
-        return self._engine.position.queue
+        return None if self._engine.position is None else self._engine.position.queue
 
     def _begin_pass(self, epoch: int | None) -> None:
         self._engine.begin_pass(epoch)
@@ -766,9 +754,7 @@ class SiteRun(Registration):
         self._at_exit.cancel()
         if self._result is not None and not self._result.done():
             self._begun.wait()
-            assert self._loop is not None
-            with contextlib.suppress(RuntimeError):  # the network thread has just ended
-                self._loop.call_soon_threadsafe(self._stop, error)
+            self._in_network_thread(self._stop, error)
             self._engine.end(EndOfPart())
         self._thread.shutdown(wait=True)
         if is_aborted and self._process is not None:
@@ -823,7 +809,7 @@ class SiteRun(Registration):
                 engine=self._engine,
                 tokenizer=self._tokenizer,
             )
-            self._process = UserWorkerProcess(
+            process = self._process = UserWorkerProcess(
                 work,
                 ProcessLink(
                     options.address, credentials=self._credentials, **options.link_options()
@@ -845,12 +831,12 @@ class SiteRun(Registration):
                     await_conclusion=self._engine.await_conclusion if self._concludes else None,
                 ),
             )
-            self._watchdog.watch_worker(self._process, self._in_network_thread, self._stop)
+            self._watchdog.watch_worker(NetworkThread(process, self._in_network_thread, self._stop))
             announce: Callable[..., None] = self._process.announce
             self._engine.on_changes = partial(self._loop.call_soon_threadsafe, announce)
             progress = self._process.progress
             self._engine.shared_model = self._process.shared_model
-            process = self._process  # on a resume its job may take the settings of the checkpoint
+            # On a resume the process's job may take the settings of the checkpoint.
             self._engine.scales_steps = lambda: process.job.method.scales_steps
             self._engine.always_scales = lambda: process.job.method.always_scales
             self._engine.count_rounds = lambda: progress.rounds_completed

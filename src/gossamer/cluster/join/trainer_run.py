@@ -183,12 +183,9 @@ class TrainerRun:
 
         It is 1 divided by the number of data-parallel ranks.
         """
-        run = self.run
-        return (
-            run._engine.ranks_per_batch / run._site.size
-            if is_site(run)
-            else 1 / run._data_rank()[1]
-        )
+        if is_site(self.run):
+            return self.run._engine.ranks_per_batch / self.run._site.size
+        return 1 / self.run._data_rank()[1]
 
     def count_step(
         self, loss: Tensor | float | None, num_samples: Tensor | int | None = None
@@ -332,14 +329,10 @@ class TrainerRun:
         if not self.has_started:
             return
         is_early = False
-        if (
-            error is None
-            and is_site(run)
-            and not run.over
-            and (is_interrupted or run._has_given_rounds)
-        ):
-            is_early = True
-            run._leave()
+        if error is None and is_site(run) and not run.over:
+            is_early = is_interrupted or run._has_given_rounds
+            if is_early:
+                run._leave()
         run.finish(error)
         self._training.close()
         if is_early:

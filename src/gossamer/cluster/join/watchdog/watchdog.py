@@ -39,7 +39,7 @@ NOTICE_S = 2.0  # time for the last messages to the coordinator and to the other
 _FAILED = 3  # the exit code of `RunFailed`
 
 
-class _NetworkThread(NamedTuple):
+class NetworkThread(NamedTuple):
     """The watchdog's handle on the worker that runs in rank 0's network thread.
 
     Args:
@@ -68,7 +68,7 @@ class RankWatchdog:
 
     def __init__(self, engine: UserEngine) -> None:
         self.loop_thread = threading.get_ident()
-        self._network: _NetworkThread | None = None
+        self._network: NetworkThread | None = None
         self.result: Future[Any] | None = None
         self.is_leaving = self.ends_program = False
         self._engine = engine
@@ -92,18 +92,10 @@ class RankWatchdog:
         """Start the heartbeats between the site's ranks, once all of them have entered the run."""
         self._beats = Heartbeats(self._engine.site.heartbeat_channels, self._exit)
 
-    def watch_worker(
-        self,
-        process: UserWorkerProcess,
-        call: Callable[..., None],
-        stop: Callable[[BaseException | None], None],
-    ) -> None:
-        """Register rank 0's worker, so that the watchdog can make it save or stop.
-
-        `call` schedules a function in the network thread, and `stop` cancels the worker there.
-        """
-        process.handles_signals = bool(self._signals.taken)
-        self._network = _NetworkThread(process, call, stop)
+    def watch_worker(self, network: NetworkThread) -> None:
+        """Register rank 0's worker, so that the watchdog can make it save or stop."""
+        network.process.handles_signals = bool(self._signals.taken)
+        self._network = network
 
     def leave_ranks(self) -> None:
         """Stop the heartbeats between ranks. If a rank hangs meanwhile, the program is ended."""
@@ -183,10 +175,8 @@ class RankWatchdog:
     @property
     def is_interrupted(self) -> bool:
         """Return whether any rank has deferred a Ctrl-C, which the training loop has to raise."""
-        return (
-            any(beat.is_interrupted for beat in self._beats.heard.values())
-            or self._signals.is_interrupted
-        )
+        others = self._beats.heard.values()
+        return any(beat.is_interrupted for beat in others) or self._signals.is_interrupted
 
     def _is_unsaved(self) -> bool:
         if self._network is None:
