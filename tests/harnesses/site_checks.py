@@ -22,11 +22,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
-from torch.distributed.tensor.parallel import (
-    ColwiseParallel,
-    RowwiseParallel,
-    parallelize_module,
-)
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer as gm
@@ -36,6 +32,7 @@ from gossamer.cluster.join.ranks.process_group import GroupSite
 from gossamer.cluster.join.ranks.site import ALONE
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.state.copies import CopyCheck
+from gossamer.cluster.join.state.models import tensors_to_save
 from gossamer.cluster.join.state.optimizer import UserOptimizer, forms_of
 from gossamer.cluster.join.state.parameters import UserParameters
 from gossamer.cluster.storage.tensor_file import write_tensors
@@ -185,7 +182,7 @@ def values_reach_a_model_after_an_evaluation(address: str) -> None:
     assert all(bool((p.to_local() == 1).all()) for p in model.parameters())
     for parameter in model.parameters():
         parameter.to_local().detach().add_(1.0)
-    values.take()
+    values.take_parameters()
     assert torch.allclose(values.flat, torch.tensor(2.001))
     assert values.flat.numel() == (9 + 5 + 3 + 1 if site.is_leader else 6 + 2)  # its own rows
     site.close()
@@ -202,13 +199,13 @@ def values_reach_layers_that_are_cut_in_any_direction(address: str) -> None:
     given = values.flat.clone()
     values.give()
     assert model[1].weight.to_local().shape == (1, 3 - dist.get_rank())
-    state = values.state_dict()
+    state = values.state_dict(tensors_to_save(model))
     if site.is_leader:
         whole = torch.cat([state[name].reshape(-1) for name in values.layout.names])
         assert whole.tolist() == list(range(26))
     site.barrier()
     values.flat.zero_()
-    values.take()
+    values.take_parameters()
     assert torch.equal(values.flat, given)
     site.close()
 

@@ -180,11 +180,6 @@ class ShardGroup:
         own = placement.local_range(self.rank, start, stop)
         return LocalShard(placement.within(start, stop), local[own])
 
-    def move(self, source: LocalShard, target: LocalShard) -> None:
-        """Do this rank's part of a `transfer`."""
-        with self._ranks_alive():
-            move_values(self._backend, _VALUES, source, target)
-
     def close(self) -> None:
         """Leave the group, and drop all values; later calls raise `RunFailed`."""
         self._closing.set()
@@ -498,7 +493,8 @@ def _nothing(group: ShardGroup) -> None:
 @on_ranks
 def _move(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> None:
     for source, target in pairs:
-        group.move(source, target)
+        with group._ranks_alive():
+            move_values(group._backend, _VALUES, source, target)
 
 
 @on_ranks

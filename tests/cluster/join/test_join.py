@@ -786,7 +786,7 @@ def test_parameters_become_views_and_others_are_copied_at_the_turns() -> None:
     assert torch.equal(views["0.weight"], wide)  # the same memory
     narrow.data.fill_(0.5)
     assert not torch.equal(views["1.weight"], narrow.float())
-    own.values.take()
+    own.values.take_parameters()
     assert torch.equal(views["1.weight"], narrow.float())
     views["1.weight"].fill_(0.25)
     own.values.give()
@@ -804,14 +804,14 @@ def test_updates_smaller_than_narrow_weights_can_show_add_up() -> None:
     for _ in range(100):
         given = flat.clone()
         own.values.give()
-        own.values.take()  # no inner step has changed anything
+        own.values.take_parameters()  # no inner step has changed anything
         assert torch.equal(flat, given)
         flat += 1e-3
     own.values.give()
     assert torch.all(model.weight == torch.tensor(1.1).bfloat16())
     model.weight.data += 0.5
     given = flat.clone()
-    own.values.take()
+    own.values.take_parameters()
     weight, before = (own.layout.views(vector)["weight"] for vector in (flat, given))
     torch.testing.assert_close(weight - before, torch.full((3, 4), 0.5), rtol=0, atol=1e-6)
 
@@ -836,10 +836,10 @@ def test_parameters_that_have_no_place_any_more_are_named(error: str) -> None:
     model[1].weight = model[0].weight
     model[1].bias.requires_grad_(False)
     own = UserEngine(model, None, None)
-    own.values.take()
+    own.values.take_parameters()
     CHANGES[error](model)
     with pytest.raises(ConfigError, match=error):
-        own.values.take()
+        own.values.take_parameters()
 
 
 @pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.Adagrad, torch.optim.RMSprop])

@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gossamer.cluster.join.engine.engine import OVER_READS_MAX, UserEngine
 from gossamer.cluster.join.engine.handoff import EndOfPart, Handoff
 from gossamer.cluster.join.state.master_weights import OverwriteCheck
+from gossamer.cluster.join.state.models import tensors_to_save
 from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.errors import ConfigError
 from gossamer.runtime.identity.description import check_model
@@ -50,7 +51,7 @@ def test_a_model_that_is_wrapped_or_sharded_is_the_same_model() -> None:
     assert all(bool((p.to_local() == 0.25).all()) for p in model.parameters())
     model(torch.ones(1, 3)).backward()
     model[0].weight.to_local().detach().add_(1.0)
-    own.values.take()
+    own.values.take_parameters()
     assert torch.all(own.layout.views(own.replica.parameters)["0.weight"] == 1.25)
 
 
@@ -63,7 +64,9 @@ def test_parts_of_a_model_may_be_compiled_or_checkpointed_on_some_workers() -> N
     one, other = (UserEngine(model) for model in models)
     assert other.layout == one.layout and other.values.about() == one.values.about()
     assert other.replica.buffers.numel() == 4
-    assert list(other.values.state_dict()) == list(models[0].state_dict())
+    assert list(other.values.state_dict(tensors_to_save(other.values.model))) == list(
+        models[0].state_dict()
+    )
     for model in models:
         for parameter in model.parameters():
             parameter.grad = torch.ones_like(parameter)

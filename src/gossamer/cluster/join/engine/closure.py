@@ -19,6 +19,7 @@ from gossamer.cluster.join.engine.engine import UserEngine
 from gossamer.cluster.join.engine.evaluation import leaving_no_trace
 from gossamer.cluster.join.ranks.commands import SiteCommand
 from gossamer.cluster.join.ranks.site import named_parameters
+from gossamer.cluster.join.state.optimizer import groups_of
 from gossamer.cluster.join.state.parameters import Slots, UserParameters
 from gossamer.errors import ConfigError, NonFiniteError
 from gossamer.methods.base import Method
@@ -281,7 +282,7 @@ class ClosureEngine(UserEngine):
                 f"{unknown[0]!r}; add it, or freeze it (`requires_grad_(False)`) before `gm.join`"
             )
         known = {id(parameter) for parameter in self.values.model.parameters()}
-        groups = [group for optimizer in self._optimizers() for group in optimizer.param_groups]
+        groups = groups_of(self._optimizers())
         if any(id(parameter) not in known for group in groups for parameter in group["params"]):
             raise ConfigError(
                 f"{name} trains only the model's parameters, and the optimizer has others too; "

@@ -66,16 +66,12 @@ class StreamLoader(PreparedLoader):
 
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
         for number, step in self._ahead(queue, epoch, first):
-            yield step, self.batch_at(queue, number)
+            self._stream.has_safe_shards |= not queue.settings.division.version  # as up to 0.6.0
+            yield step, self._stream.batch(queue.settings.read // self._cursor_batch + number)
 
     def stand_in_for(self, loader: PreparedLoader) -> None:
         """Copy the batch counters of `loader`, which delegates its reading to this loader."""
         self.accumulate, self._num_trained = loader.accumulate, loader._num_trained
-
-    def batch_at(self, queue: StepQueue, number: int) -> Any:
-        """Return the batch at index `number`, counted from the position where `queue` began."""
-        self._stream.has_safe_shards |= not queue.settings.division.version  # as up to 0.6.0
-        return self._stream.batch(queue.settings.read // self._cursor_batch + number)
 
     def _count(self, queue: StepQueue, step: QueuedStep) -> int:
         queue.read += self._cursor_batch * self.accumulate

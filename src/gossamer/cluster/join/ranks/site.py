@@ -240,12 +240,9 @@ def local_part(tensor: Tensor) -> Tensor:
 def joined(tensors: Sequence[Tensor]) -> Tensor:
     """Flatten and concatenate tensors into one vector; for a single tensor it may be a view."""
     if _are_wrappers(tensors):
-        plain = [
-            torch.empty(tensor.numel(), dtype=tensor.dtype, device=tensor.device)
-            for tensor in tensors
-        ]
         tensors = [
-            out.copy_(tensor.reshape(-1)) for out, tensor in zip(plain, tensors, strict=True)
+            torch.empty(part.numel(), dtype=part.dtype, device=part.device).copy_(part.reshape(-1))
+            for part in tensors
         ]
     vector: Tensor = torch._C._nn.flatten_dense_tensors(list(tensors))
     return vector

@@ -25,19 +25,16 @@ def ranks_per_batch(model: nn.Module, site_size: int) -> int:
 
 def data_rank(model: object, rank: int, site_size: int) -> tuple[int, int]:
     """Return a rank's data-parallel index, and the site's number of data-parallel ranks."""
-    count, stride = (
-        _tensor_parallel_layout(model, site_size) if isinstance(model, nn.Module) else (1, 1)
-    )
+    if not isinstance(model, nn.Module):
+        return rank, site_size
+    count, stride = _tensor_parallel_layout(model, site_size)
     return rank // (stride * count) * stride + rank % stride, site_size // count
 
 
 def _tensor_parallel_layout(model: nn.Module, site_size: int) -> tuple[int, int]:
     """Return the tensor-parallel degree, and the stride between ranks that share a batch."""
-    sharded = [
-        parameter
-        for parameter in named_parameters(model).values()
-        if hasattr(parameter, "device_mesh")
-    ]
+    parameters = named_parameters(model).values()
+    sharded = [parameter for parameter in parameters if hasattr(parameter, "device_mesh")]
     wrapped = (module for module in model.modules() if hasattr(module, "reshard"))
     of_fsdp = {id(parameter) for module in wrapped for parameter in module.parameters()}
     degrees = [_degrees(parameter, has_fsdp=id(parameter) in of_fsdp) for parameter in sharded]

@@ -18,7 +18,7 @@ from torch import Tensor
 from gossamer.cluster.changes import Changes
 from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
 from gossamer.cluster.join.schedule.scheduler_kinds import LAST_BATCH, schedulers_in
-from gossamer.cluster.join.state.optimizer import UserOptimizer, plain_part
+from gossamer.cluster.join.state.optimizer import UserOptimizer, groups_of, plain_part
 from gossamer.notices import notify
 
 _OF_GROUPS = ("lr", "weight_decay", "betas", "momentum", "eps", "max_lr", "min_lr", "max_momentum")
@@ -180,8 +180,7 @@ def _by_name(each: Iterable[Any]) -> list[tuple[str, Any]]:
 def _places_in(optimizers: Iterable[Any], schedulers: list[tuple[str, Any]]) -> dict[str, _Place]:
     """Return a reference to each hyperparameter of the optimizers and schedulers, by name."""
     places = {}
-    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    for index, group in enumerate(groups):
+    for index, group in enumerate(groups_of(optimizers)):
         cycled = ("betas", "momentum") if "max_momentum" in group else ()
         prefix = _numbered("optimizer", index)
         for name in _OF_GROUPS:

@@ -78,11 +78,8 @@ class KeptState:
         changed = [name for name, count in zip(self._shapes, counts, strict=True) if count]
         if not (changes or changed or self._kept):
             return {}
-        fitting = {
-            n: tensor
-            for n, tensor in self._tensors().items()
-            if tensor.shape == self._shapes.get(n)
-        }
+        tensors = self._tensors().items()
+        fitting = {n: tensor for n, tensor in tensors if tensor.shape == self._shapes.get(n)}
         self._warn_of_lost([change for name, change in changes.items() if name not in fitting])
         new = [name for name in changed if name in fitting]
         if new and not self._kept:

@@ -33,13 +33,8 @@ class OverwriteCheck:
         self._before: Tensor | None = None
         self._agreed: Tensor | None = None
         self._first: Tensor | None = None  # after the first step that has changed them
-        self._is_cleared = False
+        self.is_over = False  # an average has survived the optimizer's steps
         self._num_returned = 0
-
-    @property
-    def is_over(self) -> bool:
-        """Return whether an average has survived the optimizer's steps, which ends the check."""
-        return self._is_cleared
 
     @property
     def awaits_steps(self) -> bool:
@@ -81,7 +76,7 @@ class OverwriteCheck:
             self._num_returned += weights.numel()
             return self._num_returned >= EVIDENCE
         self._num_returned = 0
-        self._is_cleared = 0 < one_step < change and from_new < from_old
+        self.is_over = 0 < one_step < change and from_new < from_old
         return False
 
 

@@ -100,13 +100,10 @@ class UserOptimizer:
 
         State with a step count of 0, which Adagrad creates at construction, does not count.
         """
-        states = (
-            state
+        return any(
+            isinstance(state, Mapping) and state and state.get("step", 1)
             for optimizer in self.optimizers
             for state in getattr(optimizer, "state", {}).values()
-        )
-        return any(
-            isinstance(state, Mapping) and state and state.get("step", 1) for state in states
         )
 
     def schedule_of(self, schedulers: Sequence[KeepsSchedule]) -> UserSchedule:
@@ -210,12 +207,9 @@ class UserOptimizer:
             for optimizer, name, value in values
             if (kind := _unsendable_kind(value)) is not None
         ]
-        compares, self._has_compared = not self._has_compared, self._num_steps > 0
-        if (
-            compares
-            and self._site.size > 1
-            and _differs_between_ranks(self._site, _summary(values))
-        ):
+        compares = self._site.size > 1 and not self._has_compared
+        self._has_compared = self._num_steps > 0
+        if compares and _differs_between_ranks(self._site, values):
             faults.append(
                 f"{type(self.optimizers[0]).__name__} has a different state on each process of "
                 f"this site, though not by `fully_shard`, so that it"
@@ -384,21 +378,18 @@ def _unsendable_kind(value: Any) -> str | None:
     return None if is_plain(value) else type(value).__name__
 
 
-def _summary(values: Sequence[tuple[str, str, Any]]) -> tuple[str, float]:
-    """Return a fingerprint of optimizer state, for comparing ranks.
+def _differs_between_ranks(site: Site, values: Sequence[tuple[str, str, Any]]) -> bool:
+    """Return whether any rank's optimizer state differs from rank 0's.
 
-    It has the tensors' names, shapes and dtypes, and the L1 norm of samples of the unsharded ones.
+    The ranks compare names, shapes and dtypes, and the L1 norm of samples of unsharded tensors.
     """
     tensors = {name: value for _, name, value in values if is_ordinary(value)}
     wholes = [sample_of(tensor) for tensor in tensors.values() if not hasattr(tensor, "to_local")]
-    return repr(sorted(forms_of(tensors))), sum(float(tensor.abs().sum()) for tensor in wholes)
-
-
-def _differs_between_ranks(site: Site, summary: tuple[str, float]) -> bool:
-    """Return whether any rank's fingerprint of the optimizer state differs from rank 0's."""
-    forms, size = site.broadcast(lambda: {"summary": summary})["summary"]
-    is_apart = math.isfinite(size) and not math.isclose(size, summary[1], rel_tol=ALIKE)
-    return site.sum([forms != summary[0] or is_apart])[0] > 0
+    forms = repr(sorted(forms_of(tensors)))
+    norm = sum(float(tensor.abs().sum()) for tensor in wholes)
+    first = site.broadcast(lambda: {"forms": forms, "norm": norm})
+    is_apart = math.isfinite(first["norm"]) and not math.isclose(first["norm"], norm, rel_tol=ALIKE)
+    return site.sum([forms != first["forms"] or is_apart])[0] > 0
 
 
 def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
@@ -409,6 +400,11 @@ def _contained(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
     inner = list(optimizer) if isinstance(optimizer, Iterable) else []
     is_container = inner and all(isinstance(member, torch.optim.Optimizer) for member in inner)
     return inner if is_container else [optimizer]
+
+
+def groups_of(optimizers: Iterable[torch.optim.Optimizer]) -> list[dict[str, Any]]:
+    """Return the parameter groups of all these optimizers, in order."""
+    return [group for optimizer in optimizers for group in optimizer.param_groups]
 
 
 def parameters_by_optimizer(given: Any) -> list[list[Tensor]]:
@@ -474,28 +470,24 @@ class UserSchedule:
 
     def __init__(self, schedulers: Sequence[KeepsSchedule], optimizer: UserOptimizer) -> None:
         self.schedulers = schedulers
-        self._optimizer = optimizer
-
-    def _groups(self) -> list[dict[str, Any]]:
-        return [
-            group for optimizer in self._optimizer.optimizers for group in optimizer.param_groups
-        ]
+        self._optimizers = optimizer.optimizers
 
     def state(self) -> dict[str, Any]:
         """Return the schedulers' states and the parameter groups' scheduled values, as JSON data.
 
         Values that JSON cannot hold, such as functions, are left out.
         """
-        groups = [{name: g[name] for name in SCHEDULED if name in g} for g in self._groups()]
+        groups = groups_of(self._optimizers)
+        scheduled = [{name: group[name] for name in SCHEDULED if name in group} for group in groups]
         states = [plain_part(scheduler.state_dict()) for scheduler in self.schedulers]
-        return {"schedulers": states, "groups": plain_part(groups)}
+        return {"schedulers": states, "groups": plain_part(scheduled)}
 
     def load(self, given: Mapping[str, Any]) -> None:
         """Load scheduler states and parameter group values that another worker's `state` returned.
 
         Raises `ConfigError` if that worker has other schedulers or groups of parameters.
         """
-        groups = self._groups()
+        groups = groups_of(self._optimizers)
         peaks = {group.get("initial_lr", id(group)) for group in groups}
         if len(given["groups"]) != len(groups) and len(peaks) == 1:
             with suppress(ValueError):  # refused below

@@ -17,7 +17,6 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor, nn
 
-from gossamer.cluster.export import without_base
 from gossamer.cluster.join.ranks.site import (
     ALONE,
     Extent,
@@ -46,7 +45,7 @@ from gossamer.training.layout import (
     new_like,
     plain_name,
 )
-from gossamer.training.tensor_kinds import exported_tensors, overlapping
+from gossamer.training.tensor_kinds import overlapping
 from gossamer.training.turn import BufferWrite
 from gossamer.utils.forks import inherited, private
 from gossamer.utils.heartbeat import beat
@@ -365,13 +364,11 @@ class UserParameters:
         found = self._parameters(slots)
         return {slot: tensor for slot, tensor in found.items() if not hasattr(tensor, "to_local")}
 
-    def state_dict(self, tensors: Mapping[str, Tensor] | None = None) -> dict[str, Tensor]:
-        """Gather `tensors`, by default the model's exported ones, into a CPU state dict on rank 0.
+    def state_dict(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Gather possibly sharded `tensors` into a CPU state dict on rank 0.
 
         All ranks must call it; the others get an empty dict.
         """
-        if tensors is None:
-            tensors = without_base(self.model, exported_tensors(self.model))
         named = {plain_name(name): whole_of(self._site, value) for name, value in tensors.items()}
         self._site.barrier()
         return {name: whole.cpu() for name, whole in named.items()} if self._site.is_leader else {}
@@ -488,11 +485,6 @@ class UserParameters:
         """Switch back to the original flat vector, which `part_from_model` replaced by a clone."""
         self.flat = self._joined_flat
         self.pieces = self._split(self.flat)
-
-    def take(self) -> None:
-        """Copy the model's trained parameters and its buffers to the flat vectors."""
-        self.take_parameters()
-        self.take_buffers()
 
     @as_one_call
     def take_parameters(self, slots: Slots = None) -> None:

@@ -8,7 +8,7 @@ state goes there only if it takes a small fraction of the free memory.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple, get_args
+from typing import get_args
 
 import torch
 from torch import Tensor
@@ -27,16 +27,6 @@ ROOM_SHARE = 0.1  # of the remaining free memory; the rest is left for activatio
 _HOST = torch.device("cpu")
 
 
-class StateDevice(NamedTuple):
-    """The device for the outer state (flat vector, momentum ...), and the reason for the user.
-
-    `note` is None for a model on the CPU.
-    """
-
-    device: torch.device
-    note: str | None = None
-
-
 def checked_state_on(state_on: StateOn, method: Method) -> StateOn:
     """Validate the `state_on` setting, and turn "auto" into "host" for a user-defined method.
 
@@ -49,10 +39,11 @@ def checked_state_on(state_on: StateOn, method: Method) -> StateOn:
 
 def choose_state_device(
     state_on: StateOn, parameters: Sequence[Tensor], vector_bytes: int, site: Site
-) -> StateDevice:
+) -> tuple[torch.device, str | None]:
     """Choose the model's device or host memory for the outer state, alike on all ranks of a site.
 
     The outer state is the flat parameter vector, and the method's vectors of the same size.
+    Returns the device, and the reason for the user, which is None for a model on the CPU.
 
     Args:
         parameters: the model's trained parameters.
@@ -80,15 +71,14 @@ def choose_state_device(
             "are on several; leave `state_on=` out"
         )
     if all(device.type in ("cpu", "meta") for device in devices):
-        return StateDevice(_HOST)
+        return _HOST, None
     state = f"the outer state (about {format_bytes(STATE_VECTORS * vector_bytes)})"
     if num_obstacles:
         why = obstacle or "another process of the site has no room for its part on a device"
-        return StateDevice(_HOST, f"{state} is in host memory: {why}")
-    return StateDevice(
-        device,
+        return _HOST, f"{state} is in host memory: {why}"
+    return device, (
         f"{state} is on {device}, so that only payloads are copied to the host; "
-        f'`state_on="host"` (`gm.join`, [cluster]) leaves that memory to training',
+        f'`state_on="host"` (`gm.join`, [cluster]) leaves that memory to training'
     )
 
 

@@ -7,8 +7,8 @@ for the checkpoint, and scattered again when the worker resumes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
 
@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from gossamer.cluster.join.loaders import PreparedLoader
+from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.ranks.site import Site, local_part, notify_of_site
 from gossamer.cluster.join.state.generators import GlobalGenerators
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
@@ -167,10 +168,8 @@ class UserState:
             )
         self._load_objects(states, plan["origin"], plan["resliced"] if is_resized else None)
         if self.generators is not None:  # last, as restoring a loader draws random numbers
-            generator_state = (
-                decode_state(self._site.hand_out(rng_states)) if plan["goes_on"] else None
-            )
-            if generator_state is None or not self.generators.restore(generator_state):
+            saved = decode_state(self._site.hand_out(rng_states)) if plan["goes_on"] else None
+            if saved is None or not self.generators.restore(saved):
                 self.generators.restart(*plan["stream"])
 
     def loader_length(self) -> int | None:
@@ -179,12 +178,8 @@ class UserState:
 
     def _lengths(self) -> dict[str, int]:
         """Return the lengths of the loaders that have one."""
-        lengths = {}
-        for name, stateful in self.objects.items():
-            if _is_loader(stateful) and isinstance(stateful, Sized):
-                with suppress(TypeError, NotImplementedError):  # of a stream
-                    lengths[name] = len(stateful)
-        return lengths
+        lengths = {name: length_of(held) for name, held in self.objects.items() if _is_loader(held)}
+        return {name: length for name, length in lengths.items() if length is not None}
 
     def _load_objects(
         self, states: RankStates, source: str | None, resliced: Sequence[str] | None
