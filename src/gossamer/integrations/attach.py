@@ -17,10 +17,8 @@ def attach_to(trainer_class: Any) -> None:
     @wraps(train)
     def _join_and_train(trainer: Any, *given: Any, **named: Any) -> Any:
         nonlocal has_joined
-        if any(
-            isinstance(callback, GossamerCallback)
-            for callback in trainer.callback_handler.callbacks
-        ):
+        callbacks = trainer.callback_handler.callbacks
+        if any(isinstance(callback, GossamerCallback) for callback in callbacks):
             return train(trainer, *given, **named)
         if has_joined:
             raise ConfigError(

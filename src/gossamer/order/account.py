@@ -32,13 +32,11 @@ def stored_order(saved: Any, batching: Batching, step: int) -> tuple[Division, R
     `saved` is a result of `Account.state`. If it is missing, or is for a dataset of another size, a
     new division is made in which all data up to the global step `step` counts as trained.
     """
-    if (
-        saved
-        and (old := division_from_json(saved["division"])).batching.examples == batching.examples
-    ):
+    old = division_from_json(saved["division"]) if saved else None
+    if old and old.batching.examples == batching.examples:
         return old, Ranges.of(saved["done"])
     new = Division.of(batching)
-    new = replace(new, version=old.version) if saved else new
+    new = replace(new, version=old.version) if old else new
     done = new.due_by(step)
     new = new.again(batching, done, step, rescales=False)
     return new, done | cursors_in(Ranges.of(saved["done"] if saved else ()))
@@ -122,10 +120,8 @@ class Account:
         The estimate extrapolates from the step in the coordinator's last reply.
         """
         (step, local_steps_then), planned = self._count, len(self.claim.batching.sizes)
-        return (
-            step
-            + (self.num_steps - local_steps_then) * (len(self.answer.sites) or planned) // planned
-        )
+        num_sites = len(self.answer.sites) or planned
+        return step + (self.num_steps - local_steps_then) * num_sites // planned
 
     def settle(self, num_steps: int, *, are_lost: bool = False) -> bool:
         """Mark this site's first `num_steps` steps as merged into the global weights.

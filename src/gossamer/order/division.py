@@ -112,12 +112,8 @@ class Division:
         def cut() -> Iterator[tuple[int, int, int]]:
             for start, stop in places.spans:
                 for epoch in range(start // examples, (stop - 1) // examples + 1):
-                    first = epoch * examples
-                    yield (
-                        max(epoch, self.first_epoch),
-                        max(start, first),
-                        min(stop, first + examples),
-                    )
+                    first, end = epoch * examples, (epoch + 1) * examples
+                    yield max(epoch, self.first_epoch), max(start, first), min(stop, end)
 
         for epoch, spans in groupby(cut(), key=lambda span: span[0]):
             yield epoch, Ranges.of(span[1:] for span in spans)

@@ -105,12 +105,9 @@ class DataLedger:
         if worker not in sites.incarnations:
             return Answer()
         self._forget_lost(sites)
-        if (
-            self._claims
-            and self._division
-            and self._division.batching.examples != claim.batching.examples
-        ):
-            return Answer(division=self._division)  # the site refuses to train, with both sizes
+        current = self._division if self._claims else None
+        if current and current.batching.examples != claim.batching.examples:
+            return Answer(division=current)  # the site refuses to train, with both sizes
         self._enter(worker, claim, sites)
         self._find_lost_merges()
         has_all = self._claims.keys() >= set(sites.running)
@@ -294,11 +291,8 @@ class DataLedger:
             steps = -(-len(free) // (request.size * takers)) if worker in able else 0
             return Grant(free.part(0, steps * request.size).spans, request.until)
         # Programs act in given epochs, so each site that counts epochs keeps a step of every one.
-        others = (
-            self._other_unfinished(worker, sites)
-            if claim.is_asynchronous and claim.rescales
-            else {}
-        )
+        counts_epochs = claim.is_asynchronous and claim.rescales
+        others = self._other_unfinished(worker, sites) if counts_epochs else {}
         for epoch, places in division.by_epoch(free):
             left = places - division.dropped(epoch)
             kept = sum(

@@ -132,10 +132,8 @@ class StepQueue:
             if (left := queued.places - kept)
         ]
         for queued in new if drawn else ():
-            queued.epoch, queued.due = (
-                max(queued.epoch, drawn[-1].epoch),
-                max(queued.due, drawn[-1].due),
-            )
+            queued.epoch = max(queued.epoch, drawn[-1].epoch)
+            queued.due = max(queued.due, drawn[-1].due)
         self._queued = drawn + sorted(new + granted, key=lambda queued: queued.due)
 
     def prepare(self) -> None:
@@ -148,10 +146,9 @@ class StepQueue:
     def top_up(self, index: int) -> None:
         """Request an epoch's leftover data, if queued step `index` would be the epoch's last."""
         queued, after = self._queued[index], self.peek(index + 1)
-        is_last = (
-            after is None or after.epoch > queued.epoch
-        ) and queued.epoch > self._closed_epoch
-        if is_last and not self._add(queued, self._grant_steps):
+        is_last = after is None or after.epoch > queued.epoch
+        is_open = queued.epoch > self._closed_epoch
+        if is_last and is_open and not self._add(queued, self._grant_steps):
             self._closed_epoch = queued.epoch
 
     def advance(self) -> None:
@@ -296,10 +293,8 @@ class AsynchronousQueue(StepQueue):
         """Request data until the loader can prefetch past the first `beyond` queued steps."""
         run = self.settings
         most = max(1, run.division.batching.epoch_steps // 3)  # so that sites share a short epoch
-        steps, steps_max = (
-            min(most, self._grant_steps),
-            min(most, (run.last_step - self.step) // _PARTS_LEAST),
-        )
+        steps = min(most, self._grant_steps)
+        steps_max = min(most, (run.last_step - self.step) // _PARTS_LEAST)
         # After an empty grant only a site's failure frees data, so ask again just before the end.
         while len(self._queued) < beyond + (2 + run.prefetched if self._has_more else 1):
             grant = self._ask(DataRequest(run.last_step, run.size, steps, steps_max))

@@ -273,9 +273,8 @@ def _with_tensors(change: Callable[[Tensor], Tensor], named: dict[str, Any]) -> 
 def _pointwise(op: OpOverload, named: dict[str, Any]) -> Any:
     written = _written(op, named)
     tensors = [value for value in named.values() if isinstance(value, Tensor)]
-    like = (
-        written or [t for t in tensors if isinstance(t, ShardedTensor) and t.numel() > 1] or [None]
-    )[0]
+    sharded = (t for t in tensors if isinstance(t, ShardedTensor) and t.numel() > 1)
+    like = written[0] if written else next(sharded, None)
     if not isinstance(like, ShardedTensor) or len(op._schema.returns) != 1:
         return NotImplemented
     if any(t.shape != like.shape and (t.numel() != 1 or t.dim() > like.dim()) for t in tensors):

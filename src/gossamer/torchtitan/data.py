@@ -22,10 +22,8 @@ class SiteData(Iterator[Any]):
         self._site, self._num_sites = site, num_sites
         self._rank: int = build.keywords["dp_rank"]
         self.num_ranks: int = build.keywords["dp_world_size"]
-        index, count = self._shard = [
-            site * self.num_ranks + self._rank,
-            num_sites * self.num_ranks,
-        ]
+        index, count = site * self.num_ranks + self._rank, num_sites * self.num_ranks
+        self._shard = [index, count]
         if "snapshot_every_n_steps" in build.keywords:  # else a resume reads all earlier batches
             build = partial(build, snapshot_every_n_steps=1)
         splitting = import_module("datasets.distributed")

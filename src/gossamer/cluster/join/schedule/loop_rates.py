@@ -184,15 +184,12 @@ class LoopRates:
         if self.schedule is not None and "schedulers" in given:
             self.schedule.load(given, command.steps_completed, self._time(step))
             self.schedule.now.time = self._time(self._within_epoch(step))
-            our_clock, saved_clock = (
-                self._clock.state() if self._clock else {},
-                given.get("clock", {}),
-            )
+            our_clock = self._clock.state() if self._clock else {}
+            saved_clock = given.get("clock", {})
             if our_clock != saved_clock and our_clock and saved_clock:  # as with another batch
                 scale = Fraction(int(our_clock["calls"]), saved_clock["calls"])
-                self.schedule.change_clock(
-                    scale, our_clock["epoch_steps"] / saved_clock["epoch_steps"]
-                )
+                stretch = our_clock["epoch_steps"] / saved_clock["epoch_steps"]
+                self.schedule.change_clock(scale, stretch)
             elif our_clock != saved_clock and (self.schedule.by_steps() or not step):
                 self.schedule.change_clock(Fraction(1))
         # After a resize, even another worker's schedule may still be that of the old plan.

@@ -189,11 +189,8 @@ class PacedSchedule:
 
     def by_steps(self) -> list[tuple[Any, int]]:
         """Return `(scheduler, calls per step)` for those that the loop calls in every step."""
-        return [
-            (watched.scheduler, watched.count.usual)
-            for watched in self._watched
-            if watched.count.is_steady
-        ]
+        steady = [watched for watched in self._watched if watched.count.is_steady]
+        return [(watched.scheduler, watched.count.usual) for watched in steady]
 
     def unmoved(self) -> list[str]:
         """Return the class names of the schedulers that the run cannot keep at its position.

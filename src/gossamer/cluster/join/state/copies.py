@@ -222,7 +222,6 @@ def _samples_of(
     if not tensors:
         return {}
     samples = [sampled(tensor).float() for tensor in tensors.values()]
-    joined = to_host(
-        torch.cat([sample.to(samples[0].device) for sample in samples])
-    )  # one device sync
+    device = samples[0].device
+    joined = to_host(torch.cat([sample.to(device) for sample in samples]))  # one device sync
     return dict(zip(tensors, torch.split(joined, [len(sample) for sample in samples]), strict=True))
