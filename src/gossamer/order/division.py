@@ -62,7 +62,7 @@ class Division:
 
     Args:
         stride, block: the number of sites, and the first site's examples per step, when the run
-            began; see `strided`.
+            began. They fix how an unshuffled dataset is interleaved (`permutation.strided`).
         rest: the positions up to the end of `first_epoch` that were untrained at `first_step`.
         skipped_steps: the number of steps whose data rollbacks had skipped by `first_step`.
         version: of the rules by which loaders map positions to examples; 0 in runs begun up to

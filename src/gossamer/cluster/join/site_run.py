@@ -289,7 +289,7 @@ class SiteRun(Registration):
             raise ConfigError(declaring.NO_LENGTH)
 
     def _declare_start(self) -> None:
-        """Declare the program; if it has a length or a loader, set up its data position too."""
+        """Describe the program to the coordinator, and set up its data position if it has one."""
         if self._wanted is not None or self._loader is not None:
             self._declare_length()
             if self._loader is not None and self._options.folder is not None:

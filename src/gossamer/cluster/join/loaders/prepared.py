@@ -1,8 +1,8 @@
-"""The base class of the loaders that `Run.prepare` returns.
+"""Lets a run know which examples each step has trained, however the loop draws its batches.
 
-The run must know which examples each step has trained, but a loop may prefetch, accumulate or only
-peek at batches. So the loader yields the batches of the site's queued steps in order, counts those
-drawn and those trained, and matches them with the calls of `run.step`.
+A loop may prefetch, accumulate or only peek at batches. So the loaders that `Run.prepare` returns
+yield the batches of the site's queued steps in order, count those drawn and those trained, and
+match them with the calls of `run.step`. This module has their base class.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Maps positions in the run's data order to dataset indices, following the user's sampler.
+"""Makes all sites find the same dataset index at a position of the run's data order.
 
-Every site, also a restarted one, must find the same index at a position, but samplers are random
-and stateful. So the libraries' own samplers are replaced by a seeded permutation, and any other is
-copied, seeded and listed for each epoch.
+The order follows the user's sampler, also after a restart, but samplers are random and stateful. So
+the libraries' own samplers are replaced by a seeded permutation, and any other is copied, seeded
+and listed for each epoch.
 """
 
 from __future__ import annotations

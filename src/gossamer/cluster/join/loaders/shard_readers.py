@@ -1,8 +1,7 @@
-"""Reads given ranges of a sharded stream in a rank's loader workers.
+"""Lets the run, and not a stream's library, decide which loader worker reads which shard.
 
-A library's own iteration would decide by itself which worker reads which shard. Here each *reader*
-(a loader worker, or the rank itself if it has none) is sent the positions to read, and reports
-where shards end, which is not known in advance.
+Each *reader* (a loader worker, or the rank itself if it has none) is sent the positions to read,
+and reports where shards end, which is not known in advance.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Opens single shards of a Hugging Face `datasets` or litdata stream, where that is safe.
+"""Lets a site download only some shards of a Hugging Face `datasets` or litdata stream.
 
 Running a pipeline on each shard saves downloads, but can change its examples and their mixture. So
 a stream is divided by shards only if its source and all stages are listed as safe, and each reader

@@ -1,7 +1,7 @@
-"""Reads a stream of which each rank has a fixed part, without help from other sites.
+"""Lets a site read and resume a stream whose examples no other site can take over.
 
-This serves where no other site can take over the examples, as with a site's own data. The site's
-position is a count of the examples that it has read (`Cursor`).
+Each rank reads a fixed part of such a stream, for example of a site's own data. The site's position
+is a count of the examples that it has read (`Cursor`).
 """
 
 from __future__ import annotations

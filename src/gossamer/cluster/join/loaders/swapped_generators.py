@@ -1,7 +1,7 @@
-"""Gives an iterable that shuffles with the global CPU RNGs a private state of them.
+"""Keeps an iterable that shuffles with the global CPU RNGs in the same order at all sites.
 
-The iterable's order must be the same at all sites and after restarts, but the training loop's RNG
-state is not. So the private state is swapped in while the iterable is read.
+The training loop's RNG state differs between sites and after restarts. So a private state is
+swapped in while the iterable is read.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Unwraps a user's `DataLoader`, and makes copies of it that read other examples.
+"""Lets the run choose which examples a user's `DataLoader` reads, and change nothing else.
 
-The run must choose the examples, but keep the loader's class, settings and wrappers (Accelerate,
-Fabric, prefetchers). So it finds the innermost `DataLoader`, and copies it with another sampler.
+The loader's class, settings and wrappers (Accelerate, Fabric, prefetchers) must stay. So this
+module finds the innermost `DataLoader`, and copies it with another sampler.
 """
 
 from __future__ import annotations

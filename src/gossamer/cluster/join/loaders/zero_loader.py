@@ -1,6 +1,6 @@
-"""Converts the loader of `deepspeed.initialize(training_data=...)` to a plain `DataLoader`.
+"""Lets the run divide the data of `deepspeed.initialize(training_data=...)` over the sites.
 
-DeepSpeed's loader is not a `DataLoader`, so the run could not otherwise reach its sampler.
+DeepSpeed's loader is converted to a plain `DataLoader`, whose sampler the run can replace.
 """
 
 from __future__ import annotations

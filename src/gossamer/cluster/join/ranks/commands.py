@@ -42,7 +42,7 @@ class SiteCommand:
         share_of_run: the fraction of the token budget that is used; None without a budget.
         speedup: the total throughput divided by the fastest site's; None if the method does no
             learning-rate scaling.
-        always_scales: see `Method.always_scales`.
+        always_scales: scale learning rates even if they are not known to be safe to raise.
         schedule, moments: the schedulers' state, and the names, shapes and dtypes of the optimizer
             state, if these are to be loaded.
         entry: changes to the site's position in the data; see `Position.follow`.

@@ -1,4 +1,4 @@
-"""Represents tensors that are sharded by ranges of elements, as in DeepSpeed ZeRO, not by rows.
+"""Lets a site exchange tensors that DeepSpeed ZeRO shards by ranges of elements, not by rows.
 
 `Partitioned` wraps one rank's range, and `repartition` moves values between two such shardings.
 """

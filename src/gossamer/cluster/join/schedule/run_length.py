@@ -1,4 +1,4 @@
-"""The planned length of a run, and a check that a token budget agrees with it.
+"""Detects a loop that counts its samples in another unit than the run's token budget.
 
 If `train.tokens` ends a run, a loop that counts another unit would make the run far longer or
 shorter than its schedule. So the counts of the first steps are extrapolated.

@@ -1,8 +1,8 @@
-"""Applies learning-rate scaling (`gossamer.training.step_factor`) to a program's optimizers.
+"""Raises an optimizer's learning rates without disturbing the program's own schedule.
 
 Sites that divide the data take fewer steps than the standalone program, and make up for that with a
-higher learning rate. Hooks replace each group's learning rate only during `optimizer.step()`, so
-schedulers, closures and checkpoints see the program's own.
+higher learning rate (`gossamer.training.step_factor`). Hooks replace each group's learning rate
+only during `optimizer.step()`, so schedulers, closures and checkpoints see the program's own.
 """
 
 from __future__ import annotations

@@ -42,7 +42,8 @@ class PacedSchedule:
     Attributes:
         expects_late_calls: the loop is told to step its schedulers after `run.step`.
         has_clock: times are converted by a `ScheduleClock`, and so are unknown to the loop.
-        time_units: see `WatchedScheduler.learn_time`.
+        time_units: for a scheduler that is passed a fractional epoch, maps that argument's increase
+            in a step of this loop to its increase in a step of the standalone program.
     """
 
     expects_late_calls = has_clock = False

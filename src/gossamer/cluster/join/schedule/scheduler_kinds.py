@@ -1,4 +1,4 @@
-"""Inspects the learning-rate schedulers of PyTorch, Transformers, DeepSpeed and timm.
+"""Hides the differences between the LR schedulers of PyTorch, Transformers, DeepSpeed and timm.
 
 They share no interface: some count their calls, others are passed the step or a metric, and each
 stores its length under another name. These functions give uniform answers.

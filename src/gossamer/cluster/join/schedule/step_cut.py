@@ -1,4 +1,4 @@
-"""Computes the speed-up by which a site scales its learning rates, and reports it to the user.
+"""Keeps a site's learning-rate scaling right while other sites fail, join or slow down.
 
 Sites that divide a program's data take fewer steps than the standalone program would. The ratio is
 the speed-up (`cut` in the code), and changes as sites fail, join or slow down. `ScaledSteps` raises

@@ -1,4 +1,4 @@
-"""Reads, writes and checks the training state of a user's program.
+"""Lets a run exchange and checkpoint the training state of any user's program.
 
 Training methods compute on flat vectors, and checkpoints hold named tensors, but a program has its
 own modules, optimizers and loaders. `models` wraps all that it trains in one module, and

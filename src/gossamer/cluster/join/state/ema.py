@@ -1,4 +1,4 @@
-"""Saves, transfers and adjusts the exponential moving averages (EMAs) passed as `ema=`.
+"""Keeps a program's exponential moving averages (`ema=`) right across sites and restarts.
 
 Averaging EMAs between sites like buffers would be most of each round's traffic. Instead each site
 updates its EMAs from its own weights, which follow the run's, and they are merged only at the end

@@ -1,4 +1,4 @@
-"""Saves, restores and reseeds a rank's global RNGs: those of PyTorch, NumPy and Python.
+"""Keeps sites and restarts from repeating the random numbers of PyTorch, NumPy and Python.
 
 Sites that run the same program must draw different random numbers, and a restarted site must
 continue its sequence. So the RNGs are saved in checkpoints, and reseeded for each epoch or round.

@@ -1,4 +1,4 @@
-"""Tracks model tensors that change without being averaged, and parameters frozen mid-run.
+"""Keeps a restart from losing model tensors that change without being averaged.
 
 A frozen parameter may still change, for example as a moving average of the trained ones, and a
 restart would lose its values. From the round in which it first changes it is therefore *kept*:

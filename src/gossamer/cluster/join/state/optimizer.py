@@ -1,8 +1,7 @@
-"""Saves and loads the state of a user's optimizers and learning-rate schedulers.
+"""Lets a worker that joins or restarts continue with the run's optimizer and scheduler state.
 
-A worker that joins or restarts needs that state, but nothing may be pickled, and workers may group
-and shard their parameters differently. So optimizer state becomes tensors that are named after
-their parameters, and scheduler state becomes JSON.
+Nothing may be pickled, and workers may group and shard their parameters differently. So optimizer
+state becomes tensors that are named after their parameters, and scheduler state becomes JSON.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Copies the parameters and buffers of a user's model from and to flat vectors.
+"""Lets training methods work on any user's model, by copying it from and to flat vectors.
 
 Training methods compute on one flat vector, while the user's model may be sharded, on any device,
 and of lower precision. Each rank keeps its *share* (some rows) of every parameter in a local flat

@@ -1,4 +1,4 @@
-"""Checkpoints the objects that a program passes as `state=`, and its global RNGs.
+"""Lets each rank resume its own state: the objects passed as `state=`, and its global RNGs.
 
 Such state, for example a data loader's position, differs between ranks, so a restarted worker
 cannot copy it from another worker. Each rank's state is encoded without pickle, gathered on rank 0
