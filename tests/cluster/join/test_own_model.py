@@ -64,9 +64,8 @@ def test_parts_of_a_model_may_be_compiled_or_checkpointed_on_some_workers() -> N
     one, other = (UserEngine(model) for model in models)
     assert other.layout == one.layout and other.values.about() == one.values.about()
     assert other.replica.buffers.numel() == 4
-    assert list(other.values.state_dict(tensors_to_save(other.values.model))) == list(
-        models[0].state_dict()
-    )
+    saved = other.values.state_dict(tensors_to_save(models[1]))
+    assert list(saved) == list(models[0].state_dict())
     for model in models:
         for parameter in model.parameters():
             parameter.grad = torch.ones_like(parameter)

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from gossamer.cluster.join.loop_exit import keeping_process_group
 from gossamer.cluster.join.ranks import process_group
 from gossamer.cluster.join.ranks.process_group import GroupSite
+from gossamer.cluster.join.ranks.site import Site
 from gossamer.errors import RunFailed
 
 
@@ -61,6 +62,12 @@ def test_a_long_wait_names_it_too(
     GroupSite(group)
     assert "set GLOO_SOCKET_IFNAME" in caplog.text
     assert "it is not set here" in caplog.text
+
+
+def test_a_group_inherits_no_operation_of_a_single_process() -> None:
+    """Such an operation would silently leave out the other ranks."""
+    operations = {name for name, member in vars(Site).items() if callable(member)}
+    assert "barrier" in operations and operations <= vars(GroupSite).keys()
 
 
 NEVER_ENTERED = """
