@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -146,7 +147,8 @@ class UserEngine:
         self._has_copies = master_weights is not None  # the optimizer may hold only master weights
         self.layout = self.values.layout
         self._turns = Handoff()
-        self._moments = self.optimizer and UserMoments(lambda: self._ask(SiteCommand("moments")))
+        ask_moments = partial(self._ask, SiteCommand("moments"))
+        self._moments = None if self.optimizer is None else UserMoments(ask_moments)
         self.replica = Replica(
             worker=0,
             layout=self.layout,
