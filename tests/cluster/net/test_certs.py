@@ -76,7 +76,7 @@ def test_workers_can_be_added(folder: Path, tmp_path: Path) -> None:
     assert [path.name for path in written] == ["worker-2-key.pem", "worker-2.pem"]
     for worker in range(3):
         Credentials.load(grown, worker_name(worker))
-    with pytest.raises(ConfigError, match=r"no ca\.pem and ca-key\.pem"):
+    with pytest.raises(ConfigError, match=r"ca\.pem and ca-key\.pem, which .*nowhere lacks"):
         issue(tmp_path / "nowhere", 3, extend=True)
 
 

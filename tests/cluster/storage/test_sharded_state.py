@@ -105,19 +105,19 @@ def assert_equal(first: dict[str, Tensor], second: dict[str, Tensor]) -> None:
 @pytest.fixture
 def gathers(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The bytes of each tensor that moves between the ranks, or through rank 0."""
-    sizes, move, call = [], ShardGroup.move, ShardGroup.call
+    sizes, move, call = [], group_module.move_values, ShardGroup.call
 
-    def counted(group: ShardGroup, source: Any, target: Any) -> None:
-        if group.rank == 0:
+    def counted(backend: Any, tag: int, source: Any, target: Any) -> None:
+        if backend.rank() == 0:
             sizes.append(source.placement.numel * source.local.element_size())
-        move(group, source, target)
+        move(backend, tag, source, target)
 
     def counted_call(group: ShardGroup, function: Any, *args: Any) -> Any:
         if function is _own_bytes:
             sizes.append(args[0].nbytes)
         return call(group, function, *args)
 
-    monkeypatch.setattr(ShardGroup, "move", counted)
+    monkeypatch.setattr(group_module, "move_values", counted)
     monkeypatch.setattr(ShardGroup, "call", counted_call)
     return sizes
 
