@@ -259,5 +259,5 @@ def test_a_loop_of_ones_own_has_none() -> None:
         trainer = ThreadTrainer(
             own, own.replica, thread=thread, progress=ProcessProgress(), step_time_s=0.0
         )
-        with pytest.raises(ConfigError, match="gradients stay in your own training loop"):
+        with pytest.raises(ConfigError, match="cannot get them from your own training loop"):
             asyncio.run(trainer.gradients([own.replica.parameters], 1))

@@ -225,7 +225,10 @@ def coordinator(
     if bucket is not None:
         _fetch_own_store(bucket, store, certs or _certificates_in(recipe, changes or []), take_over)
     elif take_over is not None:
-        raise ConfigError("--take-over: this run has no bucket; give its URL, or leave this out")
+        raise ConfigError(
+            "--take-over continues a run from its bucket, and no bucket is given; pass the URL as "
+            "--bucket (to `gossamer start` as --out), or leave out --take-over"
+        )
     loaded, configuration = _coordinated(
         recipe, method, workers, rounds, changes or [], store=None if begin_again else store
     )

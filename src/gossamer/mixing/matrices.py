@@ -38,7 +38,10 @@ def matching_matrix(
     row = {worker: k for k, worker in enumerate(members)}
     met = [worker for pair in matching for worker in pair]
     if len(set(met)) != len(met) or not set(met) <= row.keys():
-        raise ConfigError(f"{matching} is not a matching of the members {tuple(members)}")
+        raise ConfigError(
+            f"{matching} is not a matching: each pair must be two different workers of "
+            f"{tuple(members)}, and no worker may be in more than one pair"
+        )
     lost = {frozenset(pair) for pair in failed}
     if not lost <= {frozenset(pair) for pair in matching}:
         raise ConfigError("a failed pair is not one of the matching's pairs")

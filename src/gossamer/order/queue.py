@@ -108,7 +108,11 @@ class StepQueue:
         return 1.0 if head is None else (head.due - float(self._exact)) / self._count_to(head.due)
 
     def peek(self, index: int) -> QueuedStep | None:
-        """Return the upcoming step at `index`, or None if unknown; the coordinator is not asked."""
+        """Return the step `index` entries ahead in the queue (0: the next), without removing it.
+
+        A synchronous site first extends its queue from its own share of the data. Return None if
+        the queue is still too short; the coordinator is not asked for more.
+        """
         while index >= len(self._queued) and self._queue_shard():
             pass
         return self._queued[index] if index < len(self._queued) else None

@@ -116,7 +116,10 @@ class Syncers:
         work = self._merge(ctx, run.syncer_states[peer_id], is_new=is_new)
         crash = await until_crash(run, peer_id, f"method-{peer_id}", work)
         if crash is None:
-            raise RunFailed(f"the syncer of {run.method.name} has ended by itself")
+            raise RunFailed(
+                f"the syncer code of the method {run.method.name} returned before the run's "
+                f"end; it must keep running until it is cancelled, so this is a bug in the method"
+            )
         return crash
 
     async def _merge(self, ctx: WorkerContext, state: MethodState, *, is_new: bool) -> None:

@@ -327,7 +327,8 @@ class Process(Participant):
     def hangs(self) -> bool:
         """Wait for the training thread to go idle, and return True if it does not in time.
 
-        The wait lasts one failure timeout; an evicted process whose method has ended does not wait.
+        The wait lasts at most one failure timeout. An evicted process whose method has ended does
+        not wait, and returns whether the thread is busy right now.
         """
         timeout_s = (
             0.0 if self._was_evicted and not self._in_method else self.job.settings.deadline_s

@@ -277,7 +277,16 @@ class Position:
             )
 
     def _read_at_entry(self, skipped_steps: int, skipped_before: int) -> int:
-        """Return how many examples the loader must skip on joining (`QueueSettings.read`)."""
+        """Return how many examples a stream's loader must skip on joining (`QueueSettings.read`).
+
+        A site with its own position in the data skips what it has read, and what `gossamer rollback
+        --skip-data` has left out. A stream whose shards the coordinator hands out skips only what
+        a new rollback leaves out. For other data the result is 0.
+
+        Args:
+            skipped_steps: the steps whose data all of the run's rollbacks have left out.
+            skipped_before: how many of those this site's saved state already accounts for.
+        """
         if self.data_plan.shards:
             return (skipped_steps - skipped_before) * self.data_plan.size
         if (cursor := self.data_plan.cursor) is None:

@@ -419,7 +419,10 @@ class SyncerProcess(Process):
                     return
                 await self._done_or_changed(method)
             method.result()
-            raise RunFailed(f"the syncer of {self.job.method.name} has ended by itself")
+            raise RunFailed(
+                f"the syncer code of the method {self.job.method.name} returned before the run's "
+                f"end; it must keep running until it is cancelled, so this is a bug in the method"
+            )
         finally:
             await uninterrupted(asyncio.create_task(self._end(method, state), name="ending"))
 

@@ -308,8 +308,8 @@ class ThreadTrainer:
         """
         if not isinstance(self._engine, Engine):
             raise ConfigError(
-                "the gradients stay in your own training loop, and it sets the learning rate; this "
-                "method needs them"
+                "this method needs each step's gradients and learning rate, and cannot get them "
+                "from your own training loop; choose another method, or train with a recipe"
             )
         return self._engine
 

@@ -49,7 +49,10 @@ class UserWorkerProcess(WorkerProcess):
 
     @property
     def position(self) -> Position | None:
-        """Return the tracker of the program's step and data; None without a length or a loader."""
+        """Return the tracker of the program's step and position in the data.
+
+        It is None if the program has neither given the run's length nor prepared a loader.
+        """
         return self._program.position
 
     @cached_property

@@ -805,7 +805,10 @@ class WorkerProcess(Process, Worker):
         return self._member.last_round
 
     def _is_due(self, index: int) -> bool:
-        """Return whether round `index` gets a checkpoint: by schedule, or as a rollback target."""
+        """Return whether round `index` gets a checkpoint.
+
+        It does if the schedule says so, or if the latest rollback has returned the run to it.
+        """
         assert self._ctx is not None
         is_end = index >= self._ctx.num_rounds
         is_first = any(index == last.to_round for last in self._source.rollbacks[-1:])

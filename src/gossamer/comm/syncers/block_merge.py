@@ -103,6 +103,11 @@ def merge_by_blocks(
 
     Tensors marked `is_direct` get a weighted average. The others get the Radial-Directional
     Average, which averages norms and directions separately; see `merge_fragment`.
+
+    Args:
+        tensors: where each tensor lies in the fragment's vector.
+        rows: for each tensor, the number of equal rows that get that average separately, each with
+            its own norm. None: one norm for each tensor.
     """
     shares = relative_weights(readers, weights)
     averaged = []

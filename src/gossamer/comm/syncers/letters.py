@@ -34,7 +34,7 @@ from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.training.turn import Turn
 
 NOTHING = torch.zeros(1, dtype=torch.uint8, device="cpu")
-"""The payload of letters that have only a header."""
+"""The payload of messages that have only a header."""
 
 LOST = -1  # the version of values that a syncer has lost with its disk; older than all others
 _DOUBLINGS_MAX = 10
@@ -108,7 +108,10 @@ class Mail(Protocol):
         """Hand a best-effort message to the transport; runtimes implement this for `post`."""
 
     def poll(self, src: int, kind: str, part: int = 0) -> Letter | None:
-        """Remove and return the newest message of this sender, kind and part; None if none came."""
+        """Remove and return the newest message of this sender, kind and part; None if none came.
+
+        Older unread ones have been dropped. This does not wait.
+        """
 
     def arrived(self) -> tuple[tuple[int, str, int], ...]:
         """Return (sender, kind, part) of each message that has been received but not yet read."""
@@ -193,5 +196,7 @@ class LetterContext(Context, Mail, Protocol):
 def with_letters(ctx: Context) -> LetterContext:
     """Return `ctx` as a `LetterContext`; raises `ConfigError` if it cannot message syncers."""
     if not isinstance(ctx, LetterContext):
-        raise ConfigError("methods with a syncer need a runtime that has letters")
+        raise ConfigError(
+            "methods with a syncer need a runtime with best-effort messages (a `LetterContext`)"
+        )
     return ctx

@@ -112,8 +112,11 @@ class MergeWatch:
         """After the last round: mark the result as failed if merges of these syncers have ceased.
 
         Args:
-            has_merge: the learner's values include any merge, also from before this process.
-            harmless_steps: the longest absence of a syncer that the final model makes up for.
+            has_merge: the learner's weights include a merge, perhaps from before a restart. A
+                learner that has trained without any fails if the syncers are disconnected or the
+                deadline has passed; otherwise the run was just too short, which is no failure.
+            harmless_steps: if the syncers are disconnected, up to so many steps since the last
+                merge give only a warning, as the final model averages the workers' unmerged steps.
         """
         ctx = self._ctx
         last = self._last.get(syncers, self._first)

@@ -176,8 +176,9 @@ class UnshardedLoader(IterableLoader):
     """The loader of a stream that every site reads in full, or of an endless sampler.
 
     Args:
-        fixed: the loader to delegate to when resuming a run that an earlier release began. It reads
-            fixed parts for a run from before 0.6.0, and shards for a later one.
+        fixed: the loader to delegate to when resuming a run that an earlier release began. In a
+            run from before 0.6.0, each rank reads a part of the stream that is assigned to it for
+            the whole run. In a later one, the coordinator hands out ranges of the stream's shards.
     """
 
     _is_former = False  # the run began up to 0.6.0

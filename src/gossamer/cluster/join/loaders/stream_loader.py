@@ -20,7 +20,10 @@ from gossamer.order.queue import QueuedStep, StepQueue
 
 
 class StreamLoader(PreparedLoader):
-    """The prepared loader that reads this rank's fixed part of a stream, restarting at its end."""
+    """The prepared loader of the part of a stream that is assigned to this rank for the whole run.
+
+    At the end of that part it starts again.
+    """
 
     def __init__(
         self, user: UserLoader, run: LoaderRun, shards: Shards | None, *, shard: bool

@@ -109,6 +109,7 @@ class Site(ReleasedSiteNames):
 
         Args:
             values: this rank's shard of the new tensor.
+            like: with None, and for a scalar counter, each rank gets the whole, plain tensor.
         """
         return placed(values.view(shape), like)
 
@@ -281,7 +282,7 @@ def named_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 def placed(whole: Tensor, like: Tensor | None) -> Tensor:
     """Give a tensor that all ranks hold whole the sharding and memory layout of `like`.
 
-    Scalar counters, such as an optimizer's step, are returned unchanged.
+    It is returned unchanged if `like` is None, or if it is a counter such as an optimizer's step.
     """
     is_counter = like is not None and whole.numel() == 1 and whole.shape != like.shape
     if like is None or is_counter:

@@ -68,9 +68,9 @@ class ScaledSteps:
     Attributes:
         cut: the speed-up: the standalone program's steps for each step of this site.
         safe: the learning rate up to which Adam's may be raised; see `scaled_rate`.
-        always: scale also groups whose peak learning rate is not below their safe one.
-        safe_of_tables: the safe rate for SparseAdam, and for a model that trains only embeddings.
-            None in a run that was begun before 0.7.0, where only Adam's family has a safe rate.
+        always: scale also groups whose peak learning rate is already at or above that cap.
+        safe_of_tables: the cap for SparseAdam, and for a model that trains only embeddings. None
+            in a run that was begun before 0.7.0, where only Adam's family has such a cap.
         has_stepped: the hooks have run in at least one step.
     """
 
@@ -162,9 +162,11 @@ class ScaledSteps:
         return f"{text}; none for {', '.join(names[:_NAMES_MAX])}{more}"
 
     def state(self) -> dict[str, Any]:
-        """Return the safe, peak and highest learning rates as JSON data, for checkpoints.
+        """Return the state of the learning-rate scaling as JSON, for checkpoints and new workers.
 
-        Joining workers receive it too.
+        It has the caps up to which learning rates may be raised (`safe`, `safe_of_tables`). For
+        each parameter group it has two unscaled learning rates: the peak that the program has
+        declared, and the highest that its schedule has reached so far.
         """
         rates = [
             [[group.peak, float(group.highest)] for group in groups] for groups in self._groups
@@ -172,7 +174,11 @@ class ScaledSteps:
         return {"safe_rate": self.safe, "safe_of_tables": self.safe_of_tables, "rates": rates}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Load a `state`; rescale its highest learning rates if the program's peak differs."""
+        """Restore the learning-rate scaling from a result of `state`.
+
+        If the program now declares another peak learning rate for a parameter group, the highest
+        learning rate that the group had reached is multiplied by new peak / saved peak.
+        """
         self.safe, self.safe_of_tables = state["safe_rate"], state.get("safe_of_tables")
         for groups, saved in zip(self._groups, state["rates"], strict=False):
             for group, (peak, highest) in zip(groups, saved, strict=False):

@@ -66,7 +66,7 @@ class StepCut:
         """Adopt the speed-up and any saved scaling state from a command of rank 0.
 
         The first command to train also installs the optimizer hooks and tells the user. The model
-        must have the run's weights by then, as the safe learning rate is derived from them.
+        must have the run's weights by then, as they determine the cap on raised learning rates.
         """
         self._speedup = command.speedup if self._data_plan and self._has_optimizer else None
         self._steps.always = command.always_scales

@@ -444,7 +444,10 @@ class UserMoments:
 
     def step(self, learning_rate: float) -> None:
         """Raise `ConfigError`, as only the user's training loop may step the optimizer."""
-        raise ConfigError("the steps of the optimizer belong to your own training loop")
+        raise ConfigError(
+            "this method steps the optimizer itself, which it cannot do in your own training loop; "
+            "choose another method, or train with a recipe"
+        )
 
     def state_tensors(self) -> dict[str, Tensor]:
         return self._ask() if self._given is None else self._given

@@ -288,6 +288,7 @@ class UserParameters:
 
         Args:
             slots: the parameters' indices in the layout.
+            shapes: each parameter's shape, or the range of its elements that is updated.
             sources: these parameters, or their master weights; the model gets the result too.
             shares: this rank's shards of the values, concatenated.
         """

@@ -36,9 +36,10 @@ class Outline:
         self._views: dict[Tensor, tuple[int, Tensor]] = {}  # each with its partition's address
 
     def updated(self) -> nn.Module:
-        """Refresh the shallow copy from the model, and return it; it is always the same object.
+        """Return an up-to-date shallow copy of a ZeRO stage 3 model, to inspect, write or save it.
 
-        A model that is not partitioned is returned itself.
+        The copy is always the same object. Its parameters have their true shapes, whereas the
+        model's are empty. A model that ZeRO stage 3 has not partitioned is returned itself.
         """
         return self._copy_of(self._model) if is_partitioned(self._model) else self._model
 

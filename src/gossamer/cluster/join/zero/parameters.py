@@ -96,6 +96,11 @@ class ZeroParameters(UserParameters):
 
         In ZeRO stages 1 and 2 the values go straight to the ranks that own the master weights.
         Reading the weights first, as the base class does, would double the traffic.
+
+        Args:
+            slots: the parameters' indices in the layout.
+            shapes: each parameter's shape, or the range of its elements that is updated.
+            replaces: overwrite the weights instead of adding to them.
         """
         if self._is_partitioned or not isinstance(sources[0], Partitioned):  # mostly cut by rows
             super().update(slots, shapes, sources, shares, replaces=replaces)
@@ -113,7 +118,7 @@ class ZeroParameters(UserParameters):
     def _follow_masters(
         self, slots: Sequence[int], shapes: Shapes, shares: Tensor | None = None
     ) -> None:
-        """Set the model's parameters `slots` to their master weights, rounded to the model's dtype.
+        """Set the parameters with the indices `slots` to their master weights, in their own dtype.
 
         Each rank rounds the partition that it owns, so `shares` need not be sent again.
         """
