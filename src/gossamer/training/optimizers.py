@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.training.fused_optimizers import FusedOptimizer, update_by_adamw, update_by_sgd
+from gossamer.training.fused_optimizers import FusedAdamW, FusedOptimizer, FusedSGD
 from gossamer.training.layout import ParameterLayout, Slot, embeddings_of, merge
 from gossamer.training.optimizer_classes import is_own, own_optimizer
 from gossamer.training.optimizer_state import OWN, Entries, OptimizerState
@@ -69,7 +69,7 @@ class InnerOptimizer:
         self._states: list[OptimizerState] = []
         self._is_own = is_own(training.optimizer)
         if not needs_shapes(training.optimizer):
-            kind = _adamw if training.optimizer == "adamw" else _sgd
+            kind = FusedAdamW if training.optimizer == "adamw" else FusedSGD
             bounds = [slice(0, num_decayed), slice(num_decayed, parameters.numel())]
             self._add(kind, [self._flat(bounds[:1]), self._flat(bounds[1:])])
             return
@@ -82,7 +82,7 @@ class InnerOptimizer:
                 for decay in (True, False)
             ]
             self._add(_muon, [self._shaped(chosen), []])
-            self._add(_adamw, [self._flat(slices) for slices in decayed])
+            self._add(FusedAdamW, [self._flat(slices) for slices in decayed])
         else:
             of_kind = [[s for s in layout.slots if s.decay is decay] for decay in (True, False)]
             self._own_pieces = [self._shaped(slots) for slots in of_kind]
@@ -177,14 +177,6 @@ def hidden_matrices(model: nn.Module) -> frozenset[str]:
 def _groups(pieces: Sequence[list[nn.Parameter]], training: Training) -> list[dict[str, Any]]:
     decays = zip(pieces, (training.weight_decay, 0.0), strict=True)
     return [{"params": group, "weight_decay": decay} for group, decay in decays if group]
-
-
-def _sgd(groups: list[dict[str, Any]], training: Training) -> FusedOptimizer:
-    return FusedOptimizer(update_by_sgd, groups, training)
-
-
-def _adamw(groups: list[dict[str, Any]], training: Training) -> FusedOptimizer:
-    return FusedOptimizer(update_by_adamw, groups, training)
 
 
 def _muon(groups: list[dict[str, Any]], training: Training) -> torch.optim.Optimizer:
