@@ -12,7 +12,7 @@ import pytest
 
 import gossamer as gm
 from gossamer.cluster.coordinator.admission import decided_rollbacks
-from gossamer.cluster.storage.abandoned import write_beside_store
+from gossamer.cluster.storage.abandoned import beside_store, write_rollbacks
 from gossamer.membership.lineage import series_of
 from gossamer.membership.persistence import begun, dump, load
 from gossamer.membership.protocol import (
@@ -141,7 +141,7 @@ def test_a_rollback_counts_only_if_the_coordinator_has_it(
     with pytest.raises(EventRefused, match="has not decided"):
         decided_rollbacks(claim, preempted(), store, has_keys=has_keys)
     real = BACK.model_copy(update={"to_round": 20})
-    write_beside_store(store, RUN, [real])
+    write_rollbacks(beside_store(store), RUN, [real])
     assert decided_rollbacks(claim, preempted(), store, has_keys=has_keys) == (real,)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from typing import Any
 
 import pytest
 import torch
@@ -11,9 +12,13 @@ from torch import Tensor
 
 from gossamer.errors import ConfigError
 from gossamer.tasks.models.llama import Llama, LlamaShape
-from gossamer.training.generate import Writer, draw, generate, stream
+from gossamer.training.generate import Writer, draw, stream
 
 SHAPE = LlamaShape(dim=16, num_layers=1, num_heads=2, num_kv_heads=1, ffn_dim=16, max_length=12)
+
+
+def generate(writer: Writer, prompt: str, **options: Any) -> str:
+    return "".join(stream(writer, prompt, **options))
 
 
 def writer(model: Llama, window: int = 12) -> Writer:

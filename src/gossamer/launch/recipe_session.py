@@ -226,7 +226,9 @@ class RecipeSession(Session):
             "parameters_sha256": sha256_of(rows),
         }
         self._record("end", {"summary": summary})
-        averaged = self._measurer.averaged_state(vectors, models.weights, model)
+        averaged = self._measurer.with_engine(
+            lambda own: averaged_state(own, vectors, models.weights, model)
+        )
         plan.folder.write_parameters(plan.recipe, rows, averaged)
         plan.folder.export_model(engine.task, averaged)
         plan.folder.write_summary(summary)
@@ -258,7 +260,7 @@ class Measurer:
             self._engine = self._job.on_host().build_evaluator()
         return self._engine
 
-    def _with_engine(self, work: Callable[[Engine], R]) -> R:
+    def with_engine(self, work: Callable[[Engine], R]) -> R:
         """Call `work` on the device, or on the CPU if the device is unusable."""
         result = self._on_device(work)
         return self._on_host(work) if result is None else result
@@ -344,24 +346,12 @@ class Measurer:
         return await loop.run_in_executor(self._thread, self._evaluate, vectors, weights, model)
 
     def _evaluate(
-        self,
-        vectors: Sequence[Vectors],
-        weights: Sequence[float] | None = None,
-        model: Vectors | None = None,
+        self, vectors: Sequence[Vectors], weights: Sequence[float] | None, model: Vectors | None
     ) -> dict[str, Any]:
         settings = self._plan.recipe.measure
-        return self._with_engine(
+        return self.with_engine(
             lambda engine: measure_replicas(engine, vectors, settings, weights, model)
         )
-
-    def averaged_state(
-        self,
-        vectors: Sequence[Vectors],
-        weights: Sequence[float] | None = None,
-        model: Vectors | None = None,
-    ) -> dict[str, torch.Tensor]:
-        """Return the state dict of the averaged model, in host memory."""
-        return self._with_engine(lambda engine: averaged_state(engine, vectors, weights, model))
 
     def close(self) -> None:
         """Cancel the pending evaluations, and end the thread."""

@@ -15,9 +15,10 @@ from gossamer.cluster.coordinator.bucket import replace_state
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.settings import inner_steps_in
 from gossamer.cluster.storage.abandoned import (
+    ROLLBACKS,
+    beside_store,
     move_aside,
     read_rollbacks,
-    write_beside_store,
     write_rollbacks,
 )
 from gossamer.cluster.storage.owner import NotOwner
@@ -67,7 +68,7 @@ def roll_back(
         except EventRefused as refused:
             raise ConfigError(str(refused)) from None
         if request.to_round is not None and is_launched:
-            write_rollbacks(path.parent, membership.run_id, reply.rollbacks)
+            write_rollbacks(path.parent / ROLLBACKS, membership.run_id, reply.rollbacks)
             set_results_aside(path.parent)
         elif request.to_round is not None:
             membership.go_back(reply.rollbacks, 0.0)
@@ -75,7 +76,7 @@ def roll_back(
             if url := bucket or saved.get("bucket"):
                 _copy_to_bucket(url, saved)
             store.save(membership.revision, saved)
-            write_beside_store(path, membership.run_id, reply.rollbacks)
+            write_rollbacks(beside_store(path), membership.run_id, reply.rollbacks)
     return reply
 
 

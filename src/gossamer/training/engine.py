@@ -37,7 +37,7 @@ from gossamer.training.devices import (
     rounding,
     to_device,
 )
-from gossamer.training.generate import generate
+from gossamer.training.generate import stream
 from gossamer.training.layout import ParameterLayout, gather, merge, scatter
 from gossamer.training.micro_batches import check_parts, micro_batch_size, probe_logits
 from gossamer.training.norm_statistics import NormStatistics
@@ -651,7 +651,7 @@ class Engine:
         with self._evaluating(parameters, buffers, counters):
             writer = self.task.writer(self.model)
             seeds = [derive_seed(self.seed, "samples", index) for index in range(num_texts)]
-            return [generate(writer, "", length=SAMPLE_LENGTH, seed=seed) for seed in seeds]
+            return ["".join(stream(writer, "", length=SAMPLE_LENGTH, seed=seed)) for seed in seeds]
 
     def state_dict(
         self, parameters: Tensor, buffers: Tensor, counters: Tensor

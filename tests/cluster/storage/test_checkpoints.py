@@ -20,7 +20,7 @@ from gossamer.cluster.process.state_source import SavedStates, StateFetcher
 from gossamer.cluster.process.worker import WorkerProcess
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.syncer_rounds import SyncerRounds
-from gossamer.cluster.storage.tensor_file import read_tensors, write_tensors
+from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.comm.state import shared_tensors
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import CheckpointError, ConfigError, OutOfSync
@@ -28,6 +28,7 @@ from gossamer.launch.recipe_session import first_round
 from gossamer.membership.protocol import Entry
 from gossamer.methods import build_method
 from gossamer.utils.checkpoint_folders import FolderLock, read_sealed
+from gossamer.utils.stored_tensors import StoredTensors
 from harnesses.checkpoints import JOB, RUN, names, save, trained
 from harnesses.notices import Notices
 
@@ -81,7 +82,9 @@ def test_a_damaged_checkpoint_is_not_exported(tmp_path: Path) -> None:
     save(worker_folder(tmp_path, 0), 1, 2)
     flip(worker_folder(tmp_path, 0) / "round-000002/worker.safetensors", -9)
     out = export_averaged(tmp_path, JOB, tmp_path / "model")
-    assert all((values == 1).all() for _, values in read_tensors(out / "model.safetensors"))
+    assert all(
+        (values == 1).all() for _, values in StoredTensors(out / "model.safetensors").items()
+    )
 
 
 def test_fewer_workers_do_not_go_on_without_the_only_one_with_the_newest_state(
@@ -229,7 +232,7 @@ def test_a_syncer_keeps_its_own_fragments_of_a_whole_checkpoint(
         own = SyncerCheckpoints(tmp_path).load(blank, share)
         assert own.point.tolist() == expected == own.momentum.neg().tolist()
         SyncerCheckpoints(tmp_path, RUN).save(own, parts, share)
-    stored = [t for file in newest.glob("*.safetensors") for _, t in read_tensors(file)]
+    stored = [t for file in newest.glob("*.safetensors") for _, t in StoredTensors(file).items()]
     assert sum(t.numel() for t in stored if t.is_floating_point()) == 2 * len(expected)
     for other in (None, SyncerShare([slice(0, len(expected))], replica.layout.numel)):
         with pytest.raises(CheckpointError, match="another syncer's fragments"):

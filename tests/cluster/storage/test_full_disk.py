@@ -32,7 +32,7 @@ from gossamer.cluster.storage.checkpoint import OWNER, Snapshot, WorkerCheckpoin
 from gossamer.cluster.storage.journal import Journal
 from gossamer.cluster.storage.results import write_final, write_summary
 from gossamer.cluster.storage.tape import TAPE
-from gossamer.cluster.storage.tensor_file import read_tensors, write_tensors
+from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.methods import build_method
 from gossamer.methods.base import MethodState
@@ -42,6 +42,7 @@ from gossamer.training.engine import Engine
 from gossamer.training.replica import Replica
 from gossamer.training.settings import Training
 from gossamer.utils.checkpoint_folders import LOCK
+from gossamer.utils.stored_tensors import StoredTensors
 from harnesses.notices import Notices
 from harnesses.processes import Cluster
 
@@ -226,10 +227,10 @@ def test_tensor_files_are_of_the_safetensors_format(tmp_path: Path) -> None:
     tensors |= {"strided": values.t(), "a ü": values[1]}
     path = tmp_path / "file.safetensors"
     write_tensors(path, tensors)
-    for read in (load_file(path), dict(read_tensors(path))):
+    for read in (load_file(path), dict(StoredTensors(path).items())):
         assert sorted(read) == sorted(tensors)
         for name, tensor in tensors.items():
             assert read[name].dtype == tensor.dtype and torch.equal(read[name], tensor), name
     path.write_bytes(path.read_bytes()[:-1])
     with pytest.raises(CheckpointError, match="cannot be read"):
-        list(read_tensors(path))
+        list(StoredTensors(path).items())

@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 from gossamer.cluster.coordinator.bucket import fetch_store
 from gossamer.cluster.coordinator.state_copies import copies_folder
 from gossamer.cluster.storage import remote
-from gossamer.cluster.storage.abandoned import write_rollbacks
+from gossamer.cluster.storage.abandoned import ROLLBACKS, write_rollbacks
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.fetching import export_url
@@ -135,4 +135,4 @@ def test_an_export_averages_whole_checkpoints_and_follows_a_rollback(
         out = tmp_path / f"model-{rounds}"
         assert export_url("s3://bucket/run", out).selection.rounds == rounds
         assert load_file(out / "model.safetensors")["weight"].tolist() == [10 * rounds + 0.5] * 2
-        write_rollbacks(run, "a" * 32, [back])
+        write_rollbacks(run / ROLLBACKS, "a" * 32, [back])

@@ -78,7 +78,7 @@ from gossamer.cluster.progress_lines import TROUBLES_SHOWN, position_of, showing
 from gossamer.cluster.relay.protocol import Server
 from gossamer.cluster.relay.server import WINDOW_BYTES, relay_connections
 from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
-from gossamer.cluster.storage.abandoned import write_beside_store
+from gossamer.cluster.storage.abandoned import beside_store, write_rollbacks
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.owner import Claim, NotOwner
 from gossamer.errors import CheckpointError, ConfigError
@@ -1189,7 +1189,7 @@ class Coordinator:
             membership.rollbacks = reply.rollbacks
         if reply.rollbacks:
             with contextlib.suppress(OSError):  # saving the store says what is wrong with the disk
-                write_beside_store(self._store.path, membership.run_id, reply.rollbacks)
+                write_rollbacks(beside_store(self._store.path), membership.run_id, reply.rollbacks)
         if self._bucket is not None:
             self._commit()
             try:

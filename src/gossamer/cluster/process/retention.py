@@ -15,7 +15,12 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.storage.abandoned import abandoned_name, read_rollbacks, write_rollbacks
+from gossamer.cluster.storage.abandoned import (
+    ROLLBACKS,
+    abandoned_name,
+    read_rollbacks,
+    write_rollbacks,
+)
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.checkpoint import Checkpoints, WorkerCheckpoints
 from gossamer.cluster.storage.remote import UrlCopy
@@ -115,7 +120,7 @@ class Keeper:
     def record(self, view: View) -> None:
         """Write the run's list of rollbacks to the folder, if it has grown. Raises `OSError`."""
         if last_generation(view.rollbacks) > last_generation(self._recorded):
-            write_rollbacks(self._checkpoints.root, view.run_id, view.rollbacks)
+            write_rollbacks(self._checkpoints.root / ROLLBACKS, view.run_id, view.rollbacks)
             self._recorded = view.rollbacks
 
     def enter(self, view: View, generation: int) -> None:

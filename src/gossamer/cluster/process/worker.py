@@ -146,7 +146,6 @@ class WorkerProcess(Process, Worker):
         )
         self._results = Results()
         self._requested_index = worker
-        self._reserved_index = 0
         self._digests = digests
         self._evaluates = evaluates
         self._keeps_journal = journal
@@ -155,9 +154,6 @@ class WorkerProcess(Process, Worker):
         self._schedule = SaveSchedule(job.checkpoint_every, self._model_bytes)
         self._changes: Changes = {}  # settings changed since its checkpoint, not yet announced
         self._step_offset: int | None = None
-        self.on_step_offset = program.on_step_offset
-        self.used_rates = program.used_rates
-        self.loader_length = program.loader_length
         self._advised = set[str]()
         self._warned_of_equal_work = False
         self._equal_works = 0.0, 0.0  # counts of EQUAL_WORK at the last two boundaries
@@ -252,7 +248,7 @@ class WorkerProcess(Process, Worker):
             reservation, holder = await reserve_index(
                 self._client, listen=link.listen, advertise=link.advertise
             )
-            self._reserved_index = reservation.worker
+            self.peer_id = reservation.worker
             stack.enter_context(holder)
             free_port(holder, link.listen)
         await super()._open(stack)
@@ -267,9 +263,8 @@ class WorkerProcess(Process, Worker):
 
     def _take_peer_id(self, status: Status) -> None:
         """Set this worker's index (as requested, or else as reserved), and set up its folder."""
-        self.peer_id = (
-            self._reserved_index if self._requested_index is None else self._requested_index
-        )
+        if self._requested_index is not None:  # otherwise `_open` has reserved one
+            self.peer_id = self._requested_index
         self.index = self._replica.worker = self.peer_id
         self._method = self.job.method  # now with the run's outer learning rate and momentum
         self._measure_every = status.measure_every
@@ -353,7 +348,7 @@ class WorkerProcess(Process, Worker):
         """
         done = state.rounds_completed, self._replica.steps_completed
         self._step_offset = step_offset(self.job.configuration, *done)
-        self.on_step_offset(self._step_offset)
+        self._program.on_step_offset(self._step_offset)
         if isinstance(self._engine, Engine):
             self._engine.step_offset = self._step_offset
 
@@ -456,7 +451,7 @@ class WorkerProcess(Process, Worker):
             platform=self._platform,
             gpus=self._gpus,
             step_offset=self._step_offset,
-            learning_rates=self.used_rates(),
+            learning_rates=self._program.used_rates(),
             **self._rates.for_report(),
         )
 
@@ -830,7 +825,7 @@ class WorkerProcess(Process, Worker):
         agreement = self._newest_view().agreement
         site_data = dict(enumerate(agreement.sites if agreement else ())).get(self.peer_id)
         if not (examples := self._client.own_data.examples) or site_data is None:
-            return DatasetSize(examples, self.loader_length)
+            return DatasetSize(examples, self._program.loader_length)
         return DatasetSize(examples, examples / (site_data.batch * site_data.accumulate))
 
     def _goodput(self) -> float | None:

@@ -61,22 +61,16 @@ def newest_record(
     return found[newest], newest
 
 
-def write_rollbacks(folder: Path, run_id: str, rollbacks: Sequence[Rollback]) -> None:
-    """Record a run's rollbacks in a folder. Raises `OSError`."""
-    _write(folder / ROLLBACKS, run_id, rollbacks)
-
-
 def beside_store(store: Path) -> Path:
-    """Return the file in which a coordinator records its run's rollbacks."""
+    """Return the file in which a coordinator records its run's rollbacks.
+
+    It is for exports, which cannot open a locked store.
+    """
     return Path(f"{store}.{ROLLBACKS}")
 
 
-def write_beside_store(store: Path, run_id: str, rollbacks: Sequence[Rollback]) -> None:
-    """Record a run's rollbacks for exports, which cannot open a locked store. Raises `OSError`."""
-    _write(beside_store(store), run_id, rollbacks)
-
-
-def _write(path: Path, run_id: str, rollbacks: Sequence[Rollback]) -> None:
+def write_rollbacks(path: Path, run_id: str, rollbacks: Sequence[Rollback]) -> None:
+    """Record a run's rollbacks in a file. Raises `OSError`."""
     listed = [back.model_dump() for back in rollbacks]
     document = {"schema_version": SCHEMA_VERSION, "run_id": run_id, "rollbacks": listed}
     path.parent.mkdir(parents=True, exist_ok=True)

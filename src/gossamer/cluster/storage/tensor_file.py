@@ -11,7 +11,7 @@ import os
 import tempfile
 import uuid
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -213,8 +213,3 @@ def _read_own(group: ShardGroup, name: str, index: int, placement: Placement) ->
 @on_ranks
 def _forget(group: ShardGroup, name: str) -> None:
     group.kept.pop(name, None)
-
-
-def read_tensors(path: Path) -> Iterator[tuple[str, Tensor]]:
-    """Yield the tensors of a file, one in memory at a time. Raises `CheckpointError`."""
-    yield from StoredTensors(path).items()
