@@ -265,30 +265,35 @@ class WorkerContext(Outlet, Mail):
         return self.rules.takes_means_early
 
     def connected(self) -> tuple[int, ...]:
-        return self._recorded_peers("connected", self._connected())
+        return tuple(self._taped("connected", self._connected()))
 
     def present_syncers(self) -> tuple[int, ...]:
-        return self._recorded_peers("present_syncers", self._present_syncers())
+        return tuple(self._taped("present_syncers", self._present_syncers()))
 
     def joining(self) -> tuple[int, ...]:
-        return self._recorded_peers("joining", self._joining())
+        return tuple(self._taped("joining", self._joining()))
 
-    def _recorded_peers(self, name: str, peers: tuple[int, ...]) -> tuple[int, ...]:
-        return peers if self.recorder is None else tuple(self.recorder.record_value((name,), peers))
+    def _taped(self, name: str, value: R) -> R:
+        """Pass an answer that depends on timing through the recorder, if there is one."""
+        return value if self.recorder is None else self.recorder.record_value((name,), value)
+
+    def _taped_wait(self, key: tuple[Any, ...], work: Awaitable[R]) -> Awaitable[R]:
+        return work if self.recorder is None else self.recorder.record_wait(key, work)
+
+    def _taped_work(self, name: str, work: Awaitable[R]) -> Awaitable[R]:
+        return work if self.recorder is None else self.recorder.record_work((name,), work)
 
     def ends_at(self, boundary: int) -> bool:
         """See `gossamer.comm.syncers.letters.LetterContext`."""
         ends = boundary >= self.num_rounds or bool(self.leaves_at and self.leaves_at(boundary))
-        return ends if self.recorder is None else self.recorder.record_value(("ends",), ends)
+        return self._taped("ends", ends)
 
     def bytes_ahead(self) -> int:
-        needed = 0 if self.needed_ahead is None else self.needed_ahead()
-        return needed if self.recorder is None else self.recorder.record_value(("ahead",), needed)
+        return self._taped("ahead", 0 if self.needed_ahead is None else self.needed_ahead())
 
     def overhead_s(self) -> float:
         """See `gossamer.comm.syncers.letters.LetterContext`."""
-        total = self.progress.overhead_s()
-        return total if self.recorder is None else self.recorder.record_value(("overhead",), total)
+        return self._taped("overhead", self.progress.overhead_s())
 
     def weight(self, worker: int) -> int:
         return self._settings.share_of_batch(worker)[0]
@@ -396,11 +401,7 @@ class WorkerContext(Outlet, Mail):
         with progress.during("waits"), self.waiting_for((src,) if asks else ()):
             try:
                 work = self._received(src, tag, wait_s)
-                payload = await (
-                    work
-                    if self.recorder is None
-                    else self.recorder.record_wait(("recv", src, tag), work)
-                )
+                payload = await self._taped_wait(("recv", src, tag), work)
             except CommError as error:
                 progress.failed_transfers += 1
                 self._note_cause(src, tag, error)
@@ -590,15 +591,10 @@ class WorkerContext(Outlet, Mail):
         return self._recorded_keys("arriving", self._endpoint.arriving())
 
     def newest_step(self, key: LetterKey) -> int:
-        step = self._endpoint.newest_step(key)
-        return step if self.recorder is None else self.recorder.record_value(("step",), step)
+        return self._taped("step", self._endpoint.newest_step(key))
 
     def _recorded_keys(self, name: str, keys: tuple[LetterKey, ...]) -> tuple[LetterKey, ...]:
-        if self.recorder is None:
-            return keys
-        return tuple(
-            (src, kind, part) for src, kind, part in self.recorder.record_value((name,), keys)
-        )
+        return tuple((src, kind, part) for src, kind, part in self._taped(name, keys))
 
     async def mail(self, seen: int, timeout: float | None = None) -> int:
         # Without a timeout a worker listens in the background, and is not idle; a syncer is.
@@ -610,7 +606,7 @@ class WorkerContext(Outlet, Mail):
             work = self._endpoint.mail(seen, timeout)
             # Two tasks of a worker may listen, one of them without a timeout.
             key = ("mail",) if timeout is None else ("mail", "timed")
-            return await (work if self.recorder is None else self.recorder.record_wait(key, work))
+            return await self._taped_wait(key, work)
 
     # ------------------------------------------------------------------------------------- training
 
@@ -713,16 +709,11 @@ class WorkerContext(Outlet, Mail):
         return gradients
 
     async def predict(self, positions_max: int | None = None) -> Tensor:
-        work = self._trainer.predict(positions_max)
-        return await (
-            work if self.recorder is None else self.recorder.record_work(("predict",), work)
-        )
+        return await self._taped_work("predict", self._trainer.predict(positions_max))
 
     async def _training(self, name: str, work: Awaitable[R]) -> R:
         with self.progress.during("trainings"):
-            return await (
-                work if self.recorder is None else self.recorder.record_work((name,), work)
-            )
+            return await self._taped_work(name, work)
 
     def _count(self, report: TrainReport) -> None:
         self._count_steps(report)

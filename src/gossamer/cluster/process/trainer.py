@@ -387,24 +387,23 @@ class ThreadTrainer:
 
         return step
 
+    async def _train(self, num_steps: int) -> TrainReport:
+        steps = partial(self._engine.train, self._replica, num_steps, on_step=self._pacer())
+        return await self._timed_steps(steps)
+
     async def train(self, num_steps: int) -> TrainReport:
-        pacer = self._pacer()
-        report = await self._timed_steps(
-            lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
-        )
+        report = await self._train(num_steps)
         self._is_in_parts = False
         if self._replica.parameters.nbytes >= LARGE_MODEL_BYTES:  # the method allocates next
             await self._in_thread(return_unused_memory)
         return report
 
     async def train_in_parts(self, num_steps: int) -> TrainReport:
-        pacer, parts = self._pacer(), self._parts
         self._is_in_parts = True
-        if parts is not None:
-            return await self._timed_steps(lambda: parts.train_in_parts(num_steps, pacer))
-        return await self._timed_steps(
-            lambda: self._engine.train(self._replica, num_steps, on_step=pacer)
-        )
+        if self._parts is None:
+            return await self._train(num_steps)
+        steps = partial(self._parts.train_in_parts, num_steps, self._pacer())
+        return await self._timed_steps(steps)
 
     async def take_turn(
         self,
