@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -183,37 +184,30 @@ class RayStarter:
         )
 
 
+@dataclass(eq=False)
 class _RayProcess:
     """A process behind an actor."""
 
-    host = "a Ray actor"
+    ray: Any
+    actor: Any
+    emit: Callable[[str, dict[str, Any]], None]
+    no_room_message: Callable[[], str]
+    host: str = "a Ray actor"
     outcome: Outcome | None = None
-
-    def __init__(
-        self,
-        ray: Any,
-        actor: Any,
-        emit: Callable[[str, dict[str, Any]], None],
-        no_room_message: Callable[[], str],
-    ) -> None:
-        self._ray = ray
-        self._actor = actor
-        self._emit = emit
-        self._no_room_message = no_room_message
-        self._words = ""
-        self._is_started = False
+    _words: str = ""
+    _is_started: bool = False
 
     async def wait(self) -> int:
         """Forward events until the process ends; a lost actor counts as a killed process."""
         try:
-            self._emit("placed", dict(Started(place=await self._placed())))
+            self.emit("placed", dict(Started(place=await self._placed())))
             while True:
-                events, code, self._words, self.outcome = await self._actor.news.remote()
+                events, code, self._words, self.outcome = await self.actor.news.remote()
                 for event in events:
-                    self._emit(*event)
+                    self.emit(*event)
                 if code is not None:
                     return int(code)
-        except self._ray.exceptions.RayError as error:
+        except self.ray.exceptions.RayError as error:
             self._words, is_refused = _describe_failure(error)
             code = REFUSED if is_refused else -signal.SIGKILL
             self.outcome = refusal_of(code, self._words)
@@ -223,22 +217,22 @@ class _RayProcess:
 
     async def _placed(self) -> str:
         """Wait for the process to start, and return where it runs; warn if that takes long."""
-        starting = asyncio.ensure_future(self._actor.start.remote())
+        starting = asyncio.ensure_future(self.actor.start.remote())
         done, _ = await asyncio.wait([starting], timeout=PLACED_S)
         if not done:
-            self._emit(*NoticeRecord("no_room", self._no_room_message()).event())
+            self.emit(*NoticeRecord("no_room", self.no_room_message()).event())
         host = str(await starting)
         self._is_started = True
         return host
 
     def stop(self) -> None:
         if self._is_started:
-            self._actor.stop.remote()
+            self.actor.stop.remote()
         else:
             self.kill()
 
     def kill(self) -> None:
-        self._ray.kill(self._actor)
+        self.ray.kill(self.actor)
 
     def last_words(self) -> str:
         return self._words

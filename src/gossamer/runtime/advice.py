@@ -8,6 +8,7 @@ says so. Gossamer's own methods get no advice.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from gossamer.comm.context import Outgoing
 from gossamer.comm.points import ORIGIN
@@ -24,6 +25,7 @@ AGREED_PARTNERS = (
 )
 
 
+@dataclass(eq=False)
 class MethodAdvice:
     """Gives each warning once: in a simulation for all workers, else for one process.
 
@@ -33,19 +35,11 @@ class MethodAdvice:
         knows_faults: `seems_sound` knows of every fault.
     """
 
-    def __init__(
-        self,
-        method: Method,
-        notify: Notify,
-        seems_sound: Callable[[int], bool],
-        *,
-        knows_faults: bool,
-    ) -> None:
-        self._method = method
-        self._notify = notify
-        self._seems_sound = seems_sound
-        self._knows_faults = knows_faults
-        self._given = set[str]()
+    method: Method
+    notify: Notify
+    seems_sound: Callable[[int], bool]
+    knows_faults: bool
+    _given: set[str] = field(default_factory=set)
 
     def explains_failure(self, failure: str, peer: int, error: CommError) -> bool:
         """Return whether the method seems to be why an exchange has failed, and warn if it does.
@@ -53,19 +47,19 @@ class MethodAdvice:
         Args:
             failure: the exchange and its error, in words.
         """
-        if self._method.is_built_in or isinstance(error, PayloadCorrupt | PeerLost):
+        if self.method.is_built_in or isinstance(error, PayloadCorrupt | PeerLost):
             return False
         is_unanswered = isinstance(error, TimedOut | OutOfSync)
-        if not (self._knows_faults or is_unanswered) or not self._seems_sound(peer):
+        if not (self.knows_faults or is_unanswered) or not self.seems_sound(peer):
             return False
         premise = (
             "This run has no faults, so probably"
-            if self._knows_faults
+            if self.knows_faults
             else "Unless a machine or link has failed, probably"
         )
         self._warn_once(
             "partners",
-            f"{failure}. {premise} the workers of {self._method.name} disagree on who exchanges "
+            f"{failure}. {premise} the workers of {self.method.name} disagree on who exchanges "
             f"what with whom, and the results are wrong. {AGREED_PARTNERS}. If they do agree, a "
             f"timeout or the deadline is too short",
         )
@@ -74,11 +68,11 @@ class MethodAdvice:
     def check_encoded(self, message: Outgoing) -> None:
         """Warn if a payload is sent as it is, although the method has a codec."""
         is_plain = message.traffic.is_encoded and message.payload.dtype.is_floating_point
-        if is_plain and not self._method.is_built_in and message.tag.kind not in _SENT_EXACTLY:
+        if is_plain and not self.method.is_built_in and message.tag.kind not in _SENT_EXACTLY:
             self._warn_once(
                 "codec",
-                f"{self._method.name} sends {message.tag.kind!r} without its codec "
-                f"{self._method.codec!r}: `ctx.send` encodes nothing. Use an average or mix, such "
+                f"{self.method.name} sends {message.tag.kind!r} without its codec "
+                f"{self.method.codec!r}: `ctx.send` encodes nothing. Use an average or mix, such "
                 f"as `gm.average_pair`; or, for a few exact values, `ctx.send(..., "
                 f"traffic=gossamer.comm.traffic.CONTROL)`",
             )
@@ -86,4 +80,4 @@ class MethodAdvice:
     def _warn_once(self, topic: str, message: str) -> None:
         if topic not in self._given:
             self._given.add(topic)
-            self._notify(f"method_{topic}", message)
+            self.notify(f"method_{topic}", message)

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 from gossamer.cluster.coordinator.client import Client
@@ -33,6 +33,7 @@ _SILENCE_S = 1.0  # after this wait, beyond the round trips, a learner picks its
 _ROUND_TRIPS = 3  # that an answer may take
 
 
+@dataclass(eq=False)
 class DataClaims:
     """A site's client for reporting its data progress to the coordinator and requesting more data.
 
@@ -44,28 +45,21 @@ class DataClaims:
         on_wait: called while waiting for other sites, so that this site does not seem to hang.
     """
 
-    def __init__(
-        self,
-        account: Account,
-        client: Client,
-        view: Callable[[], View],
-        members: Callable[[int], Sequence[int]],
-        on_wait: Callable[[], None],
-    ) -> None:
-        self.account = account
-        self.members = members
-        self._loop = asyncio.get_running_loop()
-        self.has_news = asyncio.Event()
-        self.is_closed = False  # the worker has left; when it rejoins it gets a new account
-        self._client = client
-        self._view = view
-        self._on_wait = on_wait
-        self._turn = asyncio.Lock()
-        self._answered_s = self._asked_s = -math.inf
-        self._round_trip_s = 0.0  # a decaying maximum
-        self._repeat_s = REPEAT_S
-        self._steps = 0  # asked for in the latest request
-        self._is_alone = False  # a request timed out, and the coordinator cannot grant again yet
+    account: Account
+    client: Client
+    view: Callable[[], View]
+    members: Callable[[int], Sequence[int]]
+    on_wait: Callable[[], None]
+    has_news: asyncio.Event = field(default_factory=asyncio.Event)
+    is_closed: bool = False  # the worker has left; when it rejoins it gets a new account
+    _loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
+    _turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _answered_s: float = -math.inf
+    _asked_s: float = -math.inf
+    _round_trip_s: float = 0.0  # a decaying maximum
+    _repeat_s: float = REPEAT_S
+    _steps: int = 0  # asked for in the latest request
+    _is_alone: bool = False  # a request timed out, and the coordinator cannot grant again yet
 
     def is_calm(self, sharers: Sequence[int]) -> bool:
         """Return whether all expected sites are running and no data is overdue.
@@ -73,7 +67,7 @@ class DataClaims:
         There is then no leftover data, so asking the coordinator for some would only cost time.
         """
         planned = sharers or range(len(self.account.claim.batching.sizes))
-        return not self.account.answer.overdue and {*planned} <= {*self._view().running_workers()}
+        return not self.account.answer.overdue and {*planned} <= {*self.view().running_workers()}
 
     async def count_skipped(self, sharers: Sequence[int]) -> int:
         """Return the number of examples that should have been trained by now, but that no site has.
@@ -85,7 +79,7 @@ class DataClaims:
         if sharers:  # they have trained the absent sites' shards too
             return self.account.answer.overdue
         present = {
-            peer.worker for peer in self._view().peers if peer.phase in ("running", "finished")
+            peer.worker for peer in self.view().peers if peer.phase in ("running", "finished")
         }
         return self.account.missed({*range(len(self.account.claim.batching.sizes))} - present)
 
@@ -98,7 +92,7 @@ class DataClaims:
         old = claim.division
         changes = (old.batching, old.skipped_steps) != (claim.batching, claim.skipped_steps)
         while not await self.send(until=lambda answer: answer.division is not None) and changes:
-            self._client.check_reach()
+            self.client.check_reach()
             await asyncio.sleep(_POLL_S)
 
     async def repeat(self) -> None:
@@ -214,10 +208,10 @@ class DataClaims:
         Returns that reply, or None if the coordinator is unreachable or none comes in time.
         """
         until_s = self._loop.time() + PATIENCE_S
-        while self._client.connected and not self.is_closed:
+        while self.client.connected and not self.is_closed:
             async with self._turn:
                 sent_s = self._loop.time()
-                answer = await self._client.claim_data(self.account.next_claim(request))
+                answer = await self.client.claim_data(self.account.next_claim(request))
                 if answer is None:
                     break
                 self._take(answer, sent_s)
@@ -225,6 +219,6 @@ class DataClaims:
                 return answer
             if self._loop.time() > until_s:
                 break
-            self._on_wait()
+            self.on_wait()
             await asyncio.sleep(_POLL_S)
         return None

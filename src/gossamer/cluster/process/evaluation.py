@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from torch import Tensor
@@ -81,35 +82,25 @@ def report_held_out(
     return True
 
 
+@dataclass(eq=False)
 class Evaluator:
     """Evaluates one worker's model between rounds, and sends the results to the coordinator.
 
     The work runs in the training thread, and the other workers are told to wait for it.
     """
 
-    def __init__(
-        self,
-        engine: StepEngine,
-        replica: Replica,
-        *,
-        thread: Executor,
-        progress: ProcessProgress,
-        client: Client,
-        emit: Callable[[str, dict[str, Any]], None],
-        data_weights: Sequence[float] | None = None,
-    ) -> None:
-        self.data_weights = data_weights
-        self._awaited: tuple[int, bool] | None = None
-        self._engine = engine
-        self._replica = replica
-        self._thread = thread
-        self._progress = progress
-        self._client = client
-        self._emit = emit
-        self._sending: set[asyncio.Task[None]] = set()
-        self._evaluated: tuple[int, bool, bool] | None = None
-        self._sketched: int | None = None
-        self._has_sent_losses = False
+    engine: StepEngine
+    replica: Replica
+    thread: Executor
+    progress: ProcessProgress
+    client: Client
+    emit: Callable[[str, dict[str, Any]], None]
+    data_weights: Sequence[float] | None = None
+    _awaited: tuple[int, bool] | None = None
+    _sending: set[asyncio.Task[None]] = field(default_factory=set)
+    _evaluated: tuple[int, bool, bool] | None = None
+    _sketched: int | None = None
+    _has_sent_losses: bool = False
 
     async def evaluate(
         self, round_index: int, *, is_own: bool, shared: Tensor | None = None
@@ -134,10 +125,10 @@ class Evaluator:
         The last site to send its results thus gets the result pooled over all sites in the reply.
         """
         is_sent = report_held_out(
-            self._emit, round_index, sums, is_own=is_own, data_weights=self.data_weights
+            self.emit, round_index, sums, is_own=is_own, data_weights=self.data_weights
         )
-        self._progress.count()
-        await self._client.send_events(DELIVERY_S)
+        self.progress.count()
+        await self.client.send_events(DELIVERY_S)
         self._awaited = (round_index, is_own) if is_sent and awaits else None
 
     async def await_pooled(self) -> None:
@@ -145,14 +136,14 @@ class Evaluator:
 
         The user's program may read the combined result afterwards.
         """
-        client = self._client
+        client = self.client
         with suppress(TimeoutError):
             async with asyncio.timeout(_LAST_POOLED_S):
                 while self._awaited is not None and client.connected:
                     index, is_own = self._awaited
                     if any(e.round >= index and e.replica <= is_own for e in client.held_out):
                         return
-                    self._progress.count()
+                    self.progress.count()
                     await asyncio.sleep(0.05)
                     await client.send_events(DELIVERY_S, always=True)
 
@@ -166,9 +157,9 @@ class Evaluator:
             return
         self._sketched = round_index
         parameters, probs = await self._announced(self._sketches)
-        if is_finite(parameters) and self._client.connected:
+        if is_finite(parameters) and self.client.connected:
             rows = probs.tolist() if probs is not None and is_finite(probs) else []
-            task = asyncio.create_task(self._client.sketch(round_index, parameters.tolist(), rows))
+            task = asyncio.create_task(self.client.sketch(round_index, parameters.tolist(), rows))
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
 
@@ -177,14 +168,14 @@ class Evaluator:
 
         This happens once, in the background. `advise` is called with the lines of the reply.
         """
-        early = self._replica.early_losses
-        if self._has_sent_losses or len(early) < EARLY_STEPS or not self._client.connected:
+        early = self.replica.early_losses
+        if self._has_sent_losses or len(early) < EARLY_STEPS or not self.client.connected:
             return
         self._has_sent_losses = True
         losses = [float(loss) for loss in early]
 
         async def send() -> None:
-            advise(await self._client.compare_losses(losses))
+            advise(await self.client.compare_losses(losses))
 
         if all(map(math.isfinite, losses)):
             task = asyncio.create_task(send())
@@ -197,13 +188,13 @@ class Evaluator:
 
     async def _announced(self, work: Callable[[], R]) -> R:
         """Run `work` in the training thread, and tell the other workers to wait for it."""
-        with self._progress.busy("evaluation", EVALUATION_S):
-            result = await asyncio.get_running_loop().run_in_executor(self._thread, work)
-            self._progress.count()
+        with self.progress.busy("evaluation", EVALUATION_S):
+            result = await asyncio.get_running_loop().run_in_executor(self.thread, work)
+            self.progress.count()
         return result
 
     def _held_out(self, shared: Tensor | None) -> Sums | None:
-        engine, replica = self._engine, self._replica
+        engine, replica = self.engine, self.replica
         if isinstance(engine, Engine):  # without data weights all sites have the same batches
             parameters = replica.parameters if shared is None else shared
             vectors = engine.renewed(parameters, replica.buffers, replica.counters, replica.worker)
@@ -213,7 +204,7 @@ class Evaluator:
         return engine.held_out() if isinstance(engine, EvaluatingEngine) else None
 
     def _sketches(self) -> tuple[Tensor, Tensor | None]:
-        engine, replica = self._engine, self._replica
+        engine, replica = self.engine, self.replica
         log_probs = engine.probe(POSITIONS) if isinstance(engine, EvaluatingEngine) else None
         if isinstance(engine, Engine) and engine.predicts:
             log_probs = engine.predict(

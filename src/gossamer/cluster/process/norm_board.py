@@ -7,6 +7,7 @@ status.
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.process.trainer import ProcessProgress
@@ -16,6 +17,7 @@ from gossamer.runtime.guard.peers import PeerNorms
 _PAUSE_S = 0.1  # between two requests
 
 
+@dataclass(eq=False)
 class StatusNormBoard:
     """Publishes a worker's update norms and reads the other workers', through the coordinator.
 
@@ -27,29 +29,26 @@ class StatusNormBoard:
 
     is_timed = False
 
-    def __init__(
-        self, client: Client, worker: int, progress: ProcessProgress, timeout_s: float
-    ) -> None:
-        self._client = client
-        self._worker = worker
-        self._progress = progress
-        self._timeout_s = timeout_s
+    client: Client
+    worker: int
+    progress: ProcessProgress
+    timeout_s: float
 
     def publish(self, norms: UpdateNorms, *, is_urgent: bool) -> None:
-        self._progress.update_norms = norms
+        self.progress.update_norms = norms
         if is_urgent:
-            self._progress.report_now.set()
+            self.progress.report_now.set()
 
     async def read(self) -> list[PeerNorms] | None:
         try:
-            async with asyncio.timeout(self._timeout_s):
-                status = await self._client.status()
+            async with asyncio.timeout(self.timeout_s):
+                status = await self.client.status()
         except TimeoutError:
             return None
         return [
             PeerNorms(peer.update_norms or UpdateNorms(), peer.phase == "running", peer.trains)
             for peer in status.workers
-            if peer.role == "worker" and peer.worker != self._worker
+            if peer.role == "worker" and peer.worker != self.worker
             if peer.phase in ("running", "finished")
         ]
 

@@ -11,6 +11,7 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
 
@@ -37,6 +38,7 @@ class Leaving(Enum):
     CUT_SHORT = auto()  # its round does not fit into the grace period
 
 
+@dataclass(eq=False)
 class Shutdown:
     """Decides when a worker exits after a signal, and what it saves first.
 
@@ -45,26 +47,17 @@ class Shutdown:
         second_signal_note: text that tells the user what another signal would do.
     """
 
-    def __init__(
-        self,
-        progress: ProcessProgress,
-        notices: Channel,
-        *,
-        is_training: Callable[[], bool],
-        member: Callable[[], Member],
-        second_signal_note: str,
-    ) -> None:
-        self._progress = progress
-        self._notices = notices
-        self._is_training = is_training
-        self._member = member
-        self._second_signal_note = second_signal_note
-        self._grace_s = math.inf  # the grace period, once SIGTERM has come
-        self._merges_until_s = math.inf  # then the worker must save, even without its last merge
-        self._boundary_s = math.inf  # when the last round ended
-        self.round_s = 0.0  # the duration of the last round; 0: unknown
-        self.leaving = Leaving.NO
-        self.saver: Saver | None = None  # once the run, and so the folder, is known
+    progress: ProcessProgress
+    notices: Channel
+    is_training: Callable[[], bool]
+    member: Callable[[], Member]
+    second_signal_note: str
+    round_s: float = 0.0  # the duration of the last round; 0: unknown
+    leaving: Leaving = Leaving.NO
+    saver: Saver | None = None  # once the run, and so the folder, is known
+    _grace_s: float = math.inf  # the grace period, once SIGTERM has come
+    _merges_until_s: float = math.inf  # then the worker must save, even without its last merge
+    _boundary_s: float = math.inf  # when the last round ended
 
     @property
     def saves_and_ends(self) -> bool:
@@ -92,16 +85,16 @@ class Shutdown:
         """Return whether exiting now would lose completed rounds that the worker can save."""
         if self.saver is None:
             return False
-        is_new = self._progress.rounds_completed not in (0, self.saver.saved_round)
-        return is_new and self._is_training()
+        is_new = self.progress.rounds_completed not in (0, self.saver.saved_round)
+        return is_new and self.is_training()
 
     @property
     def is_saving(self) -> bool:
         """Return whether the worker may be saving: it is between rounds, or writes a checkpoint."""
-        progress = self._progress
+        progress = self.progress
         is_writing = self.saver is not None and self.saver.writing_round is not None
         return is_writing or (
-            self._is_training() and progress.round_started < progress.rounds_completed
+            self.is_training() and progress.round_started < progress.rounds_completed
         )
 
     def end_after_round(self) -> bool:
@@ -111,20 +104,20 @@ class Shutdown:
         False if nothing needs saving.
         """
         if self.saver is not None and self.is_unsaved and not self.saves_and_ends:
-            completed = self._progress.rounds_completed
+            completed = self.progress.rounds_completed
             is_writing = self.saver.writing_round == completed
             self.leaving = Leaving.AFTER_SAVING if is_writing else Leaving.AFTER_ROUND
             self._tell_syncers(needs_merge=True)
-            self._progress.report_now.set()  # a launcher waits for a worker that reports this
-            again = self._second_signal_note
+            self.progress.report_now.set()  # a launcher waits for a worker that reports this
+            again = self.second_signal_note
             if is_writing:
-                self._notices.notify(
+                self.notices.notify(
                     "ends_after_saving",
                     f"round {completed} is being saved: ending when that is done{again}",
                 )
-                self.saver.when_written(self._progress.report_now.set)
+                self.saver.when_written(self.progress.report_now.set)
             else:
-                self._notices.notify(
+                self.notices.notify(
                     "ends_after_round",
                     f"round {completed} is not saved: ending after this round{again}",
                 )
@@ -132,7 +125,7 @@ class Shutdown:
 
     def _tell_syncers(self, *, needs_merge: bool) -> None:
         """Tell the syncers that this worker is stopping, and whether it needs a last merge."""
-        member, step = self._member(), time.monotonic_ns()
+        member, step = self.member(), time.monotonic_ns()
         message = Stopping(step=step, incarnation=member.incarnation if needs_merge else None)
         for syncer in member.view().running_syncers():
             send(member.transport, syncer, message)
@@ -170,7 +163,7 @@ class Shutdown:
             stop()
         elif math.isfinite(allowed_s):
             self._merges_until_s = time.monotonic() + MERGE_SHARE * grace_s
-            loop.call_later(MERGE_SHARE * grace_s + _POLL_S, self._member().transport.notify)
+            loop.call_later(MERGE_SHARE * grace_s + _POLL_S, self.member().transport.notify)
             loop.call_later(allowed_s, cut_short)
 
     def start_training(self) -> None:
@@ -190,7 +183,7 @@ class Shutdown:
 
     def stop_note(self, note: str, root: Path | None) -> str:
         """Return the exit message `note`, extended with which round is saved and what is lost."""
-        completed = self._progress.rounds_completed
+        completed = self.progress.rounds_completed
         saved = 0 if self.saver is None else self.saver.saved_round
         if saved:
             note += f", of round {saved} in {root}"

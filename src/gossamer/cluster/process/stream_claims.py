@@ -6,7 +6,7 @@ So rank 0 gathers the ranks' requests for examples, asks the coordinator, and br
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import starmap
 from typing import Any
@@ -25,27 +25,19 @@ Broadcast = Callable[[Callable[[], dict[str, Any]]], dict[str, Any]]
 Gather = Callable[[Any], list[Any]]
 
 
+@dataclass(eq=False)
 class StreamClaims:
     """Gets stream positions for all ranks of a site from the coordinator, through rank 0.
 
     Implements `StreamSupply`, until the worker next rejoins. `claims` is None on the other ranks.
     """
 
-    def __init__(
-        self,
-        claims: DataClaims | None,
-        gather: Gather,
-        broadcast: Broadcast,
-        request: StreamRequest,
-    ) -> None:
-        self._claims, self._gather, self._broadcast, self._request = (
-            claims,
-            gather,
-            broadcast,
-            request,
-        )
-        self._drawn = NONE
-        self._longest = 0  # examples in the longest shard found so far
+    claims: DataClaims | None
+    gather: Gather
+    broadcast: Broadcast
+    request: StreamRequest
+    _drawn: Ranges = NONE
+    _longest: int = 0  # examples in the longest shard found so far
 
     def exchange(self, report: RankReport, examples_left: int) -> tuple[list[Ranges], bool]:
         """Gather all ranks' reports on rank 0, and broadcast more stream positions to read.
@@ -53,7 +45,7 @@ class StreamClaims:
         Returns the new positions for each of this rank's readers, and whether all ranks have a
         batch.
         """
-        reply = self._broadcast(partial(self._answer, self._gather(report), examples_left))
+        reply = self.broadcast(partial(self._answer, self.gather(report), examples_left))
         granted = reply["ranks"][report.rank] if reply["ranks"] else ()
         return [Ranges.of(spans) for spans in granted], reply["all_have_batches"]
 
@@ -64,7 +56,7 @@ class StreamClaims:
 
     def _answer(self, gathered: list[Any], examples_left: int) -> dict[str, Any]:
         """Build rank 0's reply to the ranks' reports, asking the coordinator for more if needed."""
-        assert self._claims is not None
+        assert self.claims is not None
         # Tensor-parallel ranks read the same batches, and so give the same report.
         by_rank = {fields[0]: RankReport(*fields) for fields in gathered}
         reports = [by_rank[rank] for rank in sorted(by_rank)]
@@ -75,9 +67,9 @@ class StreamClaims:
         if not ends and not any(report.is_short for report in reports):
             return reply
         request = replace(
-            self._request,
+            self.request,
             ranks=tuple(tuple(starmap(ReaderRequest, report.wishes)) for report in reports),
             shards_left=self._longest and examples_left // self._longest,
         )
         beyond_ends = Ranges.union(map(rest_of_slot, ends))
-        return reply | {"ranks": self._claims.ask_for_stream(request, beyond_ends).ranks}
+        return reply | {"ranks": self.claims.ask_for_stream(request, beyond_ends).ranks}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
 
 from gossamer.cluster.process.saving import NOTICEABLE_S, InThread
 from gossamer.cluster.storage.host_copies import HostCopies
@@ -20,6 +21,7 @@ from gossamer.utils.units import format_bytes
 Rounds = Mapping[int, list[int]]  # see `SyncerRounds.take_due`
 
 
+@dataclass(eq=False)
 class MergeSaver:
     """Writes the checkpoints of one syncer (the server that merges updates), one at a time.
 
@@ -28,20 +30,12 @@ class MergeSaver:
         on_kept: called when a round's checkpoint is ready to be uploaded.
     """
 
-    def __init__(
-        self,
-        rounds: SyncerRounds,
-        write: Callable[[MethodState, int], None],
-        *,
-        in_thread: InThread,
-        on_kept: Callable[[], None],
-    ) -> None:
-        self._rounds = rounds
-        self._write = write
-        self._in_thread = in_thread
-        self._on_kept = on_kept
-        self._copies = HostCopies()
-        self._writing: asyncio.Task[None] | None = None
+    rounds: SyncerRounds
+    write: Callable[[MethodState, int], None]
+    in_thread: InThread
+    on_kept: Callable[[], None]
+    _copies: HostCopies = field(default_factory=HostCopies)
+    _writing: asyncio.Task[None] | None = None
 
     async def save(self, state: MethodState, number: int) -> None:
         """Write the syncer's state, uncopied, as the checkpoint of merge `number`, and wait.
@@ -49,14 +43,14 @@ class MergeSaver:
         Raises `OSError`.
         """
         await self.finish()
-        await self._in_thread("saving a merge", self._write, state, number)
+        await self.in_thread("saving a merge", self.write, state, number)
 
     async def keep(self, due: Rounds) -> None:
         """Retain the syncer's latest saved merge as its checkpoint for the rounds in `due`."""
         if not due:
             return
-        if await self._in_thread("keeping a merge", self._rounds.keep, due):
-            self._on_kept()
+        if await self.in_thread("keeping a merge", self.rounds.keep, due):
+            self.on_kept()
 
     async def save_if_due(self, state: MethodState, number: int, running: Collection[int]) -> None:
         """Start a background checkpoint if the `running` workers have ended a round to be saved.
@@ -64,14 +58,14 @@ class MergeSaver:
         It is skipped if the previous one is still being written, unless the round is a milestone.
         Without memory for a copy, the state is written directly.
         """
-        if not (due := self._rounds.take_due(running)):
+        if not (due := self.rounds.take_due(running)):
             return
-        is_milestone = any(map(self._rounds.retention.is_milestone, due))
+        is_milestone = any(map(self.rounds.retention.is_milestone, due))
         if not await self.finish(None if is_milestone else NOTICEABLE_S):
             notify(
                 "slow_disk",
                 f"this syncer skips a checkpoint, so no rollback can go to its round: the last one "
-                f"is still being written to {self._rounds.root}. Raise `checkpoint_every`",
+                f"is still being written to {self.rounds.root}. Raise `checkpoint_every`",
             )
             return
         tensors = state_tensors(state)
@@ -83,7 +77,7 @@ class MergeSaver:
             )
             await self.try_to_save(state, number, due)
             return
-        tensors = await self._in_thread("copying its state", self._copies.of, tensors)
+        tensors = await self.in_thread("copying its state", self._copies.of, tensors)
         copy = with_tensors(type(state), tensors, state_scalars(state))
         self._writing = asyncio.create_task(self.try_to_save(copy, number, due), name="saving")
 
@@ -93,7 +87,7 @@ class MergeSaver:
         A disk error is reported to the user, and not raised.
         """
         try:
-            await self._in_thread("saving a merge", self._write, state, number)
+            await self.in_thread("saving a merge", self.write, state, number)
             await self.keep(due)
         except OSError as error:
             text = f"{error}; after a restart this syncer takes the weights from the workers"

@@ -6,6 +6,7 @@ import asyncio
 import math
 import socket
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
 
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.relay.dialer import DIRECT, Target
@@ -16,6 +17,7 @@ from gossamer.cluster.relay.tunnels import Tunnels
 _HEAD_START_S = 0.25  # in which a near peer is connected, so that nothing is sought
 
 
+@dataclass(eq=False)
 class Detour:
     """The search for another path to a peer's gRPC server, and the local port for that path.
 
@@ -29,22 +31,15 @@ class Detour:
         opened_at: the time at which a path was last found or opened.
     """
 
-    def __init__(
-        self,
-        tunnels: Tunnels,
-        target: Target,
-        is_connected: Callable[[], bool],
-        on_open: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._tunnels = tunnels
-        self._target = target
-        self._is_connected = is_connected
-        self._on_open = on_open
-        self._tasks = Tasks()
-        self._task: asyncio.Task[None] | None = None
-        self.address: str | None = None
-        self.failure: str | None = None
-        self.opened_at = -math.inf
+    tunnels: Tunnels
+    target: Target
+    is_connected: Callable[[], bool]
+    on_open: Callable[[], Awaitable[None]]
+    address: str | None = None
+    failure: str | None = None
+    opened_at: float = -math.inf
+    _tasks: Tasks = field(default_factory=Tasks)
+    _task: asyncio.Task[None] | None = None
 
     def seek(self) -> None:
         """Look for a path, unless the direct channel connects soon."""
@@ -56,17 +51,17 @@ class Detour:
         await self._tasks.close()
 
     async def _seek(self) -> None:
-        await asyncio.sleep(min(_HEAD_START_S, self._tunnels.settings.keepalive_s / 8))
-        if self._is_connected():
+        await asyncio.sleep(min(_HEAD_START_S, self.tunnels.settings.keepalive_s / 8))
+        if self.is_connected():
             return
         try:
-            path = await self._tunnels.find(self._target)
+            path = await self.tunnels.find(self.target)
         except NoPath as error:
             self._note(error)
             return
         if path == DIRECT:
             self.failure = "it can be dialled, but does not take the connection"
-        elif not self._is_connected():
+        elif not self.is_connected():
             self._note(None)
             await self._serve()
 
@@ -75,7 +70,7 @@ class Detour:
         with socket.create_server(("127.0.0.1", 0)) as server:
             server.setblocking(False)
             self.address = join_address(*server.getsockname())
-            await self._on_open()
+            await self.on_open()
             # Not `sock_accept`, which logs a traceback if it is cancelled just as a caller comes.
             is_called = asyncio.Event()
             loop.add_reader(server, is_called.set)
@@ -100,7 +95,7 @@ class Detour:
 
     async def _connect(self, local: socket.socket) -> None:
         try:
-            await self._tunnels.connect(self._target, local)
+            await self.tunnels.connect(self.target, local)
         except NoPath as error:
             self._note(error)
         else:
