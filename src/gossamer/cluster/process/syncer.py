@@ -27,7 +27,6 @@ from torch import nn
 
 from gossamer.cluster.coordinator import client
 from gossamer.cluster.job import StepEngine, SyncerWork
-from gossamer.cluster.net.certs import peer_name
 from gossamer.cluster.net.channels import ProcessLink
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.shutdown import MERGE_SHARE
@@ -526,11 +525,6 @@ class SyncerProcess(Process):
         assert self.root is not None
         write_summary(self.root, summary)
         return summary
-
-    @property
-    def name(self) -> str:
-        """Return the syncer's name, as in its certificate."""
-        return peer_name(self.peer_id, self.job.training.workers)
 
 
 def _digest(state: MethodState) -> str | None:
