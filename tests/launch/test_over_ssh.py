@@ -5,24 +5,30 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
+import socket
 import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from safetensors.torch import load_file
 
 from gossamer import __version__, cli, exporting
 from gossamer.commands import launch_hosts
-from gossamer.errors import RunFailed
-from gossamer.launch.ssh import working_folder
+from gossamer.errors import ConfigError, RunFailed
+from gossamer.launch.ssh import monitor, startup, working_folder
 from gossamer.launch.ssh.agent import Agent
 from gossamer.launch.ssh.monitor import Monitor
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.record import HostsRecord, parse_hosts
 from gossamer.launch.ssh.working_folder import files_to_copy
+from gossamer.report.run_folder import claim_folder
+from harnesses.polling import wait_until
 from harnesses.ssh_hosts import ACTIVATE, SshHosts, missing, ssh_hosts
 
 TRAIN = """
@@ -43,6 +49,8 @@ with gm.join(model=model, optimizer=optimizer) as run:
 json.dump([sys.argv[2:], os.environ["MY_TOKEN"][::-1]], open("-my $result.json", "w"))
 open(os.environ["MY_HOST"], "w").close()
 """
+# An agent is a process of its own, whose end closes them.
+LEAVES_FILES_OPEN = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
 
 def put(root: Path, files: dict[str, str]) -> None:
@@ -74,6 +82,14 @@ def test_a_host_keeps_its_site_at_a_resume(now: str, indices: list[int]) -> None
         HostsRecord(directory=Path(), hosts=parse_hosts("a,b,c"), indices=[0, 1, 2])
     )
     assert record.indices == indices
+
+
+@pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+@pytest.mark.parametrize(("now", "address"), [("a,c", "10.0.0.1"), ("b,a", None)])
+def test_the_coordinators_address_goes_with_its_host(now: str, address: str | None) -> None:
+    fields = {"hosts": parse_hosts("a,b"), "indices": [0, 1], "words": ("x",)}
+    kept = HostsRecord(directory=Path(), coordinator="10.0.0.1", **fields)
+    assert launch_hosts._record_of({"hosts": now}, kept).coordinator == address
 
 
 @pytest.mark.parametrize(
@@ -127,13 +143,152 @@ def test_ignored_files_runs_and_environments_are_not_copied(
     assert left_out.startswith("data/x is not copied")
 
 
-def test_a_link_out_of_the_folder_is_named(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("target", ["../data", "{root}/a", "../{root.name}/a"])
+def test_a_link_out_of_the_hosts_copy_is_named(
+    target: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (tmp_path / "data").symlink_to("../data")
-    (tmp_path / "inner").symlink_to(".")
-    assert files_to_copy(tmp_path, []) == ["data", "inner"]
-    assert caplog.messages == [f"{tmp_path}/data is a link, so each host needs ../data"]
+    (tmp_path / "data").symlink_to(target := target.format(root=tmp_path))
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/inner").symlink_to("..")
+    assert files_to_copy(tmp_path, []) == ["a/inner", "data"]
+    assert caplog.messages == [f"{tmp_path}/data is a link, so each host needs {target}"]
+
+
+class ScriptedNode(Node):
+    """A node without a host. A coordinator gives its `answers` in turn, and repeats the last."""
+
+    is_connected = True
+
+    def __init__(self, index: int | None, state: int | str, *answers: object) -> None:
+        super().__init__(HostsRecord(directory=Path(), hosts=[], indices=[0, 1]), "gpu", index)
+        self.state, self.answers = state, list(answers)
+
+    def call(self, method: str, *_: object) -> Any:
+        if method == "ask":
+            return self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        if method == "signal":
+            self.state = 130
+        return self.state if method == "state" else ([], 0)
+
+    def start(self) -> None:
+        self.state = "running"
+
+
+@pytest.fixture
+def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("POLL_S", "RECONNECT_S"):
+        monkeypatch.setattr(monitor, name, 0.001)
+
+
+@pytest.mark.usefixtures("no_pauses")
+@pytest.mark.parametrize(
+    ("phase", "members", "code"), [("running", [0], 0), ("ended", [], 0), ("gathering", [], 130)]
+)
+@pytest.mark.parametrize("silences", [0, 2])  # as when a laptop that has slept connects again
+def test_a_failed_host_stops_the_others_only_if_they_wait_for_it(
+    silences: int, phase: str, members: list[int], code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = ScriptedNode(None, "running", *[None] * silences, {"phase": phase, "members": members})
+    healthy = ScriptedNode(0, "running")
+
+    def finish_after_warning(kind: str, *_: object, **__: object) -> None:
+        if kind == "host_failed":
+            first.state = healthy.state = 0
+
+    monkeypatch.setattr(monitor, "notify", finish_after_warning)
+    with pytest.raises(RunFailed, match="gpu") if code else nullcontext():
+        Monitor([first, healthy, ScriptedNode(1, 3)]).run()
+    assert healthy.state == code
+
+
+@pytest.mark.usefixtures("no_pauses")
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_killed_host_is_started_again_until_the_run_ends(has_ended: bool) -> None:
+    first, site = ScriptedNode(None, 0 if has_ended else "running"), ScriptedNode(0, "killed")
+
+    def train_to_the_end() -> None:
+        first.state = site.state = 0
+
+    site.start = train_to_the_end  # type: ignore[method-assign]
+    console = Monitor([first, site])
+    console.states[first] = first.state
+    console.run()
+    assert site.state == ("killed" if has_ended else 0)
+
+
+def fail(*_: object, **__: object) -> None:
+    raise RunFailed("gpu: the connection has ended")
+
+
+def test_a_host_that_is_lost_at_its_start_is_left_to_the_monitor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, site = ScriptedNode(None, "killed"), ScriptedNode(0, "killed")
+    monkeypatch.setattr(startup, "_install", lambda *_: None)
+    monkeypatch.setattr(Node, "start", lambda node: fail() if node is site else first.start())
+    startup.start(tmp_path, [], [first, site], [])
+    assert (first.state, site.state) == ("running", "killed")
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_a_failed_copy_leaves_a_folder_that_resumes(
+    is_resumed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now, before = (HostsRecord(directory=tmp_path, hosts=[(h, None)], indices=[0]) for h in "ab")
+    if is_resumed:
+        before.write(tmp_path)
+    monkeypatch.setattr(startup, "_install", fail)
+    with pytest.raises(ConfigError, match="has ended"):
+        startup.start(tmp_path, [], nodes_of(now), nodes_of(before) if is_resumed else [])
+    with pytest.raises(ConfigError, match="launch --resume"):
+        claim_folder(tmp_path)
+    assert HostsRecord.read(tmp_path) == (before if is_resumed else now)  # who has the checkpoints
+
+
+@pytest.fixture
+def listening(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Agent, int]]:
+    """An agent and its reserved port. In place of `gossamer start` it runs until a file exists."""
+    waits = f"until test -e '{tmp_path}/go'; do sleep 0.01; done"
+    monkeypatch.setattr("gossamer.launch.ssh.agent._GOSSAMER", ("sh", "-c", waits))
+    monkeypatch.setattr(Agent, "root", tmp_path)
+    (agent := Agent()).folder = tmp_path / "site-0"
+    agent.prepare("", [])
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        port = unused.getsockname()[1]
+    assert agent.listen([port]) == port
+    yield agent, port
+    (tmp_path / "go").touch()
+    wait_until(lambda: agent.state() != "running")
+    for held in filter(None, (agent._listener, agent._port_lock)):
+        held.close()
+
+
+@LEAVES_FILES_OPEN
+def test_a_hundred_hosts_can_try_the_way_to_the_coordinator(listening: tuple[Agent, int]) -> None:
+    agent, port = listening
+    assert all(agent.dial("127.0.0.1", port) for _ in range(200))  # each of them twice
+
+
+@LEAVES_FILES_OPEN
+def test_a_site_gets_no_signal_for_its_agent(listening: tuple[Agent, int]) -> None:
+    agent, _ = listening
+    agent.start([], "site-0", {}, [])
+    (pid,) = (int(path.read_text()) for path in agent.folder.glob("*.pid"))
+    assert os.getsid(pid) != os.getsid(0)
+    agent.signal(signal.SIGKILL)
+    wait_until(lambda: agent.state() == 130)
+
+
+@LEAVES_FILES_OPEN
+def test_the_agent_of_a_vanished_launcher_keeps_no_port(
+    listening: tuple[Agent, int], tmp_path: Path
+) -> None:
+    agent, port = listening
+    agent.start([], "site-0", {}, [])
+    assert Agent().listen([port]) is None  # the coordinator is still loading
+    (tmp_path / "go").touch()
+    wait_until(lambda: agent.state() == 0)
+    assert Agent().listen([port]) == port
 
 
 @pytest.fixture
@@ -165,6 +320,20 @@ def test_outputs_in_an_empty_folder_and_rewritten_files_come_back(
     site.call("prepare", "", ["train.py", "losses.csv"])  # a resume
     os.utime(code / "losses.csv", (time.time() + 1,) * 2)
     assert sorted(site.call("outputs")) == ["losses.csv", "out/model.pt"]
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_a_run_that_rewrites_a_file_leaves_that_of_the_run_before(
+    nodes: list[Node], tmp_path: Path
+) -> None:
+    put(tmp_path, {"site-0.json": "", "losses.csv": "none"})
+    for run in ("a/first", "a/second"):
+        nodes[1].record.remote = run
+        startup._install(tmp_path, ["losses.csv"], [], nodes[1])
+    first, second = sorted(tmp_path.glob("gossamer-runs/a/*/site-0/code/losses.csv"))
+    second.write_text("0.5")
+    assert first.read_text() == "none"
 
 
 @pytest.mark.extended

@@ -350,14 +350,9 @@ class Child:
             reached = reported_round(self._outcome_file)
         self.outcome = written or refusal_of(code, last_words := self.last_words())
         # A coordinator or a syncer reports no rounds, so a long life counts as its progress.
-        is_program = (
-            isinstance(self._program, SiteProgram) and self._program.environment.coordinator
-        )
-        if (
-            code == 1
-            and not self.outcome
-            and (is_program or time.monotonic() < began_s + HEALTHY_S)
-        ):
+        program, is_young = self._program, time.monotonic() < began_s + HEALTHY_S
+        reports_rounds = isinstance(program, SiteProgram) and program.environment.coordinator
+        if code == 1 and not self.outcome and (reports_rounds or is_young):
             traceback = lasting_exception(self._tail.decode(errors="replace"), last_words)
             self._emit("raised", {"traceback": traceback, "round": reached})
         return code

@@ -69,6 +69,7 @@ class Agent:
             if lock := _try_lock(self.root / f".{_HOST}-{port}.lock"):
                 with suppress(OSError):
                     listener = socket.create_server(("", port), family=family, dualstack_ipv6=dual)
+                    listener.listen(socket.SOMAXCONN)  # as each host's `dial` stays in the queue
                     self._listener, self._port_lock = listener, lock
                     return port
         return None
@@ -120,6 +121,7 @@ class Agent:
             held = [file.fileno() for file in (lock, self._port_lock) if file]
             keeper = Popen(words, stdout=log, pass_fds=held, env=env, start_new_session=True)
             (folder / f"{_HOST}.pid").write_text(str(keeper.pid))
+        self._port_lock = None  # the agent of a laptop that has vanished may stay for hours
         return offset
 
     def state(self) -> int | str:

@@ -25,7 +25,7 @@ class Monitor:
     def __init__(self, nodes: list[Node]) -> None:
         self._first, *self._sites = nodes
         self.states: dict[Node, int | str] = dict.fromkeys(nodes, "running")  # or "unreachable"
-        self._errors: dict[Node, str] = {}  # each node's last line
+        self._errors = {node: f"{node.label}: has failed" for node in nodes}  # or its last line
         shown: set[str] = set()
         self._filters = {node: TracebackFilter(shown) for node in nodes}
         self._is_interrupted = self._is_stopping = self._is_done = False
@@ -49,7 +49,7 @@ class Monitor:
         """Raise the error of the first of these nodes that has failed, if any."""
         for node in nodes:
             if (code := self.states[node]) in FAILED:
-                raise (ConfigError if code == REFUSED else RunFailed)(self._errors.get(node))
+                raise (ConfigError if code == REFUSED else RunFailed)(self._errors[node])
 
     def _interrupt(self, *_: object) -> None:
         if self._is_interrupted:
@@ -78,11 +78,12 @@ class Monitor:
                 self._ask("drain", str(index))
             for site in self._sites:
                 if states[site] in FAILED and site not in failed and not self._is_stopping:
-                    failed.add(site)
-                    if states[self._first] == 0 or self._ask("status").get("members"):
-                        notify("host_failed", self._errors.get(site, site.label))
-                    else:  # the others would wait for this site
-                        must_stop = True
+                    # Without an answer, as just after the laptop has woken, the run may be well.
+                    phase = self._ask("status").get("phase")
+                    if states[self._first] == 0 or phase in ("running", "ended"):
+                        failed.add(site)
+                        notify("host_failed", self._errors[site])
+                    must_stop |= phase == "gathering"  # the others would wait for this site
             if must_stop and not self._is_stopping:
                 self._is_stopping = True
                 notify("stopping", "saving; Ctrl-C again stops at once", severity="info")

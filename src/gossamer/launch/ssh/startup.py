@@ -36,9 +36,10 @@ def check(nodes: list[Node], former: list[Node]) -> str:
 
 def start(folder: Path, files: list[str], nodes: list[Node], former: list[Node]) -> None:
     """Copy the site files in `folder` and the code to the hosts, and start the run."""
+    (former or nodes)[0].record.write(folder)  # with which `--resume` follows an interrupted copy
     _on_all(partial(_install, folder, files, former), nodes)
     nodes[0].record.write(folder)
-    _on_all(Node.start, nodes)
+    failures_of(Node.start, nodes)  # the others run by now, so the monitor reports and retries
 
 
 def _coordinator_address(nodes: list[Node]) -> str:

@@ -25,7 +25,8 @@ def files_to_copy(root: Path, words: list[str]) -> list[str]:
         paths = [Path(parent, name) for name in (*folders, *files) if name not in _SKIPPED]
         folders.clear()
         for path in set(paths) - ignored:
-            if path.is_symlink() and not Path(os.path.realpath(path)).is_relative_to(root):
+            target = path.is_symlink() and path.parent.relative_to(root) / path.readlink()
+            if target and os.path.normpath(target).split("/")[0] in ("", ".."):  # leaves the copy
                 notify("link_copied", f"{path} is a link, so each host needs {path.readlink()}")
             if not (path.is_symlink() or os.access(path, os.R_OK)):
                 notify("file_not_copied", f"{path} is not copied, as you may not read it")
