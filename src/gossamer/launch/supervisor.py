@@ -369,7 +369,11 @@ class Child:
             with self._program.log.open("ab") as file:
                 file.write(shown + b"\n")
         except OSError as error:
-            notify("log_not_written", f"lines are missing in {self._program.log}: {error.strerror}")
+            notify(
+                "log_not_written",
+                f"cannot write to the log {self._program.log}: {error.strerror}; the process "
+                f"keeps running, but its log will lack lines",
+            )
         self._emit("says", {"line": shown.decode(errors="replace")})
 
     def stop(self) -> None:
