@@ -10,6 +10,7 @@ from typing import Any
 from gossamer.errors import ConfigError, nearest
 from gossamer.recipe.loading import read_network
 from gossamer.sim.network.settings import Limit, Network, PairLink, RelayLink, WorkerLink
+from gossamer.utils.checks import prefixed
 from gossamer.utils.text_files import find_file
 from gossamer.utils.units import parse_latency, parse_rate, units_needed
 
@@ -123,11 +124,8 @@ def _rate(given: object, setting: str = "network") -> float:
 def _latency(given: object, setting: str) -> float:
     if isinstance(given, str) and given.replace(".", "").strip("0").isdecimal():  # ms, or seconds?
         raise ConfigError(f"{setting}: latency {given} needs a unit, such as {given}ms")
-    try:
-        with units_needed():
-            return parse_latency(given)
-    except ValueError as error:
-        raise ConfigError(f"{setting}: latency: {error}") from None
+    with prefixed(f"{setting}: latency", ValueError), units_needed():
+        return parse_latency(given)
 
 
 def relay_of(given: object, names: Sequence[str]) -> RelayLink:

@@ -8,6 +8,7 @@ from gossamer.errors import ConfigError, nearest
 from gossamer.plan.links import scaled
 from gossamer.plan.question import Question, with_batch
 from gossamer.sim.network.links import Network
+from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import PLAN_POINTS_MAX, check_limit
 from gossamer.utils.units import (
     format_count,
@@ -59,11 +60,8 @@ def parse_sweep(text: str) -> tuple[str, list[float], list[str]]:
     parse, write = _KINDS[key]
     check_limit(given.count(",") + 1, PLAN_POINTS_MAX, "--sweep: values")
     low, dots, high = given.partition("..")
-    try:
-        with units_needed():
-            values = [parse(part) for part in ([low, high] if dots else given.split(","))]
-    except ValueError as error:
-        raise ConfigError(f"--sweep {key}: {error}") from None
+    with prefixed(f"--sweep {key}", ValueError), units_needed():
+        values = [parse(part) for part in ([low, high] if dots else given.split(","))]
     if min(values) <= 0 or (dots and values[0] >= values[1]):
         raise ConfigError(f"--sweep {key}: numbers above 0, the lower one first; got {given!r}")
     if dots:

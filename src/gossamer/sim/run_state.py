@@ -19,7 +19,6 @@ from gossamer.comm.ledger import Ledger
 from gossamer.comm.segments import TABLE
 from gossamer.comm.state import progress_of, put_back, tensors_by_name
 from gossamer.comm.syncers.messages import Metadata, Remainder
-from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.measure.site_shares import SiteWork
 from gossamer.membership import persistence as stored
@@ -48,6 +47,7 @@ from gossamer.sim.network.messages import SimMessages
 from gossamer.sim.network.transport import SimEndpoint
 from gossamer.sim.trace import Trace
 from gossamer.training.engine import Engine
+from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import WORKERS_MAX, check_limit
 from gossamer.utils.seeding import derive_seed
 
@@ -95,10 +95,8 @@ def count_peers(method: Method, num_workers: int, faults: Faults) -> int:
     """
     newcomers = sum(join.count for join in faults.joins)
     check_limit(num_workers + newcomers, WORKERS_MAX, "faults.joins: workers, with train.workers")
-    try:
+    with prefixed("faults.joins"):
         method.check_growth(num_workers, num_workers + newcomers)
-    except ConfigError as error:
-        raise ConfigError(f"faults.joins: {error}") from None
     return num_workers + method.num_syncers + newcomers
 
 

@@ -52,6 +52,7 @@ from gossamer.tasks.text import shipped_text
 from gossamer.training.generate import Writer
 from gossamer.training.settings import Training
 from gossamer.training.task import Batch, Task
+from gossamer.utils.checks import prefixed
 from gossamer.utils.text_files import find_file
 
 SHIPPED = "shakespeare"
@@ -583,10 +584,8 @@ class CausalLMSettings(TaskSettings):
 
     def build(self, train: Training) -> Task:
         """Return the task. Raises `ConfigError` for an unknown model or unusable data."""
-        try:
+        with prefixed("task"):
             return self._task(train.batch_size, train.sequence_length)
-        except ConfigError as error:
-            raise ConfigError(f"task: {error}") from None
 
     def _task(self, batch_size: int = 1, sequence_length: int = 1) -> CausalLMTask:
         return CausalLMTask(

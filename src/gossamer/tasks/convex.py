@@ -10,9 +10,8 @@ drawn in blocks, so that a simulated run and a vectorised loop see the same.
 
 from __future__ import annotations
 
-import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Generic, TypeVar
 
 import torch
@@ -21,6 +20,7 @@ from torch import Tensor, nn
 from gossamer.errors import ConfigError
 from gossamer.tasks.toy import Vector
 from gossamer.training.devices import to_host
+from gossamer.utils.checks import check_not_negative, check_positive
 from gossamer.utils.seeding import torch_stream
 
 BLOCK_STEPS = 64  # steps of a worker whose noise is drawn at a time
@@ -48,9 +48,7 @@ class Convex(ABC, Generic[B]):
     def __init__(
         self, num_parameters: int, *, batch_size: int, seed: int, dtype: torch.dtype
     ) -> None:
-        for name, value in (("num_parameters", num_parameters), ("batch_size", batch_size)):
-            if value < 1:
-                raise ConfigError(f"{name} must be at least 1, got {value}")
+        check_positive({"num_parameters": num_parameters, "batch_size": batch_size})
         self.num_parameters = num_parameters
         self.batch_size = batch_size
         self.seed = seed
@@ -250,10 +248,3 @@ class HardConvex(Convex[tuple[Tensor, Tensor]]):
 def power_law(length: int, power: float) -> Tensor:
     """i^-power for i = 1 .. length, fp64."""
     return torch.arange(1, length + 1, dtype=torch.float64, device="cpu") ** -power
-
-
-def check_not_negative(values: Mapping[str, float]) -> None:
-    """Raise `ConfigError` if a value is negative, infinite or NaN."""
-    for name, value in values.items():
-        if not 0 <= value < math.inf:
-            raise ConfigError(f"{name} must be finite and not negative, got {value}")

@@ -8,12 +8,12 @@ from typing import Literal
 import torch
 from pydantic import Field
 
-from gossamer.errors import ConfigError
 from gossamer.tasks.convex import HardConvex
 from gossamer.tasks.finite_sums import LeastSquares, LogisticRegression
 from gossamer.tasks.settings import TaskSettings
 from gossamer.training.settings import Training, refuse_sequence_length
 from gossamer.training.task import Task
+from gossamer.utils.checks import prefixed
 
 _DTYPES = {"fp32": torch.float32, "fp64": torch.float64}
 
@@ -36,10 +36,8 @@ class ConvexSettings(TaskSettings):
     def build(self, train: Training) -> Task:
         """Return the task. Raises `ConfigError` for invalid settings."""
         refuse_sequence_length(train, self.name)
-        try:
+        with prefixed("task"):
             return self.make(train.batch_size)
-        except ConfigError as error:
-            raise ConfigError(f"task: {error}") from None
 
     @abstractmethod
     def make(self, batch_size: int) -> Task:

@@ -13,13 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
-from gossamer.tasks.convex import (
-    BLOCK_STEPS,
-    Blocks,
-    Convex,
-    check_not_negative,
-    power_law,
-)
+from gossamer.tasks.convex import BLOCK_STEPS, Blocks, Convex, power_law
+from gossamer.utils.checks import check_not_negative, check_positive
 from gossamer.utils.seeding import torch_stream
 
 _NEWTON_STEPS_MAX = 200
@@ -50,8 +45,7 @@ class FiniteSum(Convex[tuple[Tensor, Tensor]]):
         dtype: torch.dtype,
     ) -> None:
         super().__init__(num_parameters, batch_size=batch_size, seed=seed, dtype=dtype)
-        if num_samples < 1:
-            raise ConfigError(f"num_samples must be at least 1, got {num_samples}")
+        check_positive({"num_samples": num_samples})
         check_not_negative({"power": power, "ridge": ridge})
         self.num_samples = num_samples
         self.power = power

@@ -34,6 +34,7 @@ from gossamer.tasks.models.vision import ConvNet, Norm, ResNet, build_model
 from gossamer.tasks.settings import TaskSettings
 from gossamer.training.settings import Training, refuse_sequence_length
 from gossamer.training.task import Task
+from gossamer.utils.checks import check_positive, prefixed
 from gossamer.utils.text_files import find_file
 
 Split = Literal["iid", "dirichlet"]
@@ -201,8 +202,7 @@ class ImageTask:
         concentration: float = 0.5,
         probe_samples: int | None = None,
     ) -> None:
-        if batch_size < 1:
-            raise ConfigError(f"batch_size must be at least 1, got {batch_size}")
+        check_positive({"batch_size": batch_size})
         if split not in ("iid", "dirichlet"):
             raise ConfigError(f'split must be "iid" or "dirichlet", got {split!r}')
         if model != "cnn" and norm == "batch" and batch_size < 2:
@@ -449,7 +449,7 @@ class ImageSettings(TaskSettings):
     def build(self, train: Training) -> Task:
         """Return the task. Raises `ConfigError` for an unknown model or unusable data."""
         refuse_sequence_length(train, self.name)
-        try:
+        with prefixed("task"):
             return ImageTask.from_files(
                 self.data,
                 model=self.model,
@@ -459,5 +459,3 @@ class ImageSettings(TaskSettings):
                 concentration=self.concentration,
                 probe_samples=self.probe_samples,
             )
-        except ConfigError as error:
-            raise ConfigError(f"task: {error}") from None

@@ -15,6 +15,7 @@ from gossamer.settings import Settings
 from gossamer.tasks.text import TextTask
 from gossamer.training.settings import Training
 from gossamer.training.task import Task
+from gossamer.utils.checks import prefixed
 from gossamer.utils.text_files import find_file
 
 SHIPPED_TEXTS = ("shakespeare",)
@@ -148,7 +149,7 @@ class TextSettings(TaskSettings):
 
     def build(self, train: Training) -> Task:
         """Return the task. Raises `ConfigError` for an unknown model or unusable data."""
-        try:
+        with prefixed("task"):
             return TextTask(
                 model=self.model,
                 data=self.data,
@@ -157,5 +158,3 @@ class TextSettings(TaskSettings):
                 eval_sequences=self.eval_sequences,
                 probe_sequences=self.probe_sequences,
             )
-        except ConfigError as error:
-            raise ConfigError(f"task: {error}") from None

@@ -6,6 +6,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
+from gossamer.utils.checks import check_not_negative, check_positive
 from gossamer.utils.seeding import torch_stream
 
 
@@ -50,8 +51,8 @@ class Quadratic:
         condition: float = 10.0,
         dtype: torch.dtype = torch.float32,
     ) -> None:
-        _check_sizes(num_parameters=num_parameters, num_workers=num_workers)
-        _check_scales(noise=noise, heterogeneity=heterogeneity)
+        check_positive({"num_parameters": num_parameters, "num_workers": num_workers})
+        check_not_negative({"noise": noise, "heterogeneity": heterogeneity})
         if condition < 1:
             raise ConfigError(f"condition must be at least 1, got {condition}")
         self.num_parameters = num_parameters
@@ -60,12 +61,10 @@ class Quadratic:
         self.noise = noise
         self.dtype = dtype
         generator = torch_stream(seed, "optimum")
-        shifts = torch.randn(
-            num_workers, num_parameters, generator=generator, dtype=dtype, device="cpu"
-        )
+        shifts = _normal(generator, dtype, num_workers, num_parameters)
         shifts = heterogeneity * (shifts - shifts.mean(0))
         # c, [N]
-        self.optimum = torch.randn(num_parameters, generator=generator, dtype=dtype, device="cpu")
+        self.optimum = _normal(generator, dtype, num_parameters)
         self.optima = self.optimum + shifts  # c_m, [M, N]
         exponents = torch.rand(
             num_parameters, generator=torch_stream(seed, "curvature"), dtype=dtype, device="cpu"
@@ -85,9 +84,7 @@ class Quadratic:
         if self.noise == 0:
             return torch.zeros(self.num_parameters, dtype=self.dtype, device="cpu")
         generator = torch_stream(self.seed, "noise", worker, step)
-        values = torch.randn(
-            self.num_parameters, generator=generator, dtype=self.dtype, device="cpu"
-        )
+        values = _normal(generator, self.dtype, self.num_parameters)
         return self.noise * values
 
     def eval_batches(self) -> list[tuple[Tensor, Tensor]]:
@@ -132,8 +129,8 @@ class PureNoise:
         *,
         dtype: torch.dtype = torch.float32,
     ) -> None:
-        _check_sizes(num_parameters=num_parameters)
-        _check_scales(sigma=sigma)
+        check_positive({"num_parameters": num_parameters})
+        check_not_negative({"sigma": sigma})
         self.num_parameters = num_parameters
         self.sigma = sigma
         self.seed = seed
@@ -146,9 +143,7 @@ class PureNoise:
     def train_batch(self, worker: int, step: int) -> Tensor:
         """The gradient of this worker's step, [N]."""
         generator = torch_stream(self.seed, "noise", worker, step)
-        return self.sigma * torch.randn(
-            self.num_parameters, generator=generator, dtype=self.dtype, device="cpu"
-        )
+        return self.sigma * _normal(generator, self.dtype, self.num_parameters)
 
     def eval_batches(self) -> list[Tensor]:
         """One batch of zeros: the loss is zero everywhere."""
@@ -186,21 +181,19 @@ class TinyMLP:
         noise: float = 0.1,
         dtype: torch.dtype = torch.float32,
     ) -> None:
-        _check_sizes(num_inputs=num_inputs, num_hidden=num_hidden, num_outputs=num_outputs)
-        _check_sizes(batch_size=batch_size)
-        _check_scales(noise=noise)
+        check_positive(
+            {"num_inputs": num_inputs, "num_hidden": num_hidden, "num_outputs": num_outputs}
+        )
+        check_positive({"batch_size": batch_size})
+        check_not_negative({"noise": noise})
         self.sizes = (num_inputs, num_hidden, num_outputs)
         self.batch_size = batch_size
         self.seed = seed
         self.noise = noise
         self.dtype = dtype
         generator = torch_stream(seed, "teacher")
-        self.inner = torch.randn(
-            num_inputs, num_hidden, generator=generator, dtype=dtype, device="cpu"
-        )
-        self.outer = torch.randn(
-            num_hidden, num_outputs, generator=generator, dtype=dtype, device="cpu"
-        )
+        self.inner = _normal(generator, dtype, num_inputs, num_hidden)
+        self.outer = _normal(generator, dtype, num_hidden, num_outputs)
         self.outer /= num_hidden**0.5
 
     @property
@@ -241,21 +234,11 @@ class TinyMLP:
         return logits.float()
 
     def _samples(self, count: int, generator: torch.Generator) -> tuple[Tensor, Tensor]:
-        inputs = torch.randn(
-            count, self.sizes[0], generator=generator, dtype=self.dtype, device="cpu"
-        )
+        inputs = _normal(generator, self.dtype, count, self.sizes[0])
         clean = torch.tanh(inputs @ self.inner) @ self.outer
-        errors = torch.randn(clean.shape, generator=generator, dtype=self.dtype, device="cpu")
+        errors = _normal(generator, self.dtype, *clean.shape)
         return inputs, clean + self.noise * errors
 
 
-def _check_sizes(**sizes: int) -> None:
-    for name, size in sizes.items():
-        if size < 1:
-            raise ConfigError(f"{name} must be at least 1, got {size}")
-
-
-def _check_scales(**scales: float) -> None:
-    for name, scale in scales.items():
-        if not 0 <= scale < float("inf"):
-            raise ConfigError(f"{name} must be finite and not negative, got {scale}")
+def _normal(generator: torch.Generator, dtype: torch.dtype, *shape: int) -> Tensor:
+    return torch.randn(shape, generator=generator, dtype=dtype, device="cpu")

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossamer.errors import ConfigError
+from gossamer.tasks.data.partition import permutation
 from gossamer.tasks.data.sequences import (
     HELD_OUT_SHARE_MAX,
     Ids,
@@ -19,7 +20,6 @@ from gossamer.tasks.data.sequences import (
     outside,
     split_conversations,
 )
-from gossamer.utils.seeding import stream
 
 IGNORED = -100  # as a label
 _SMALL_SHARE = 0.1  # held out of data that are too few for all evaluation sequences
@@ -164,6 +164,5 @@ class Examples:
 
 
 @lru_cache(maxsize=64)
-def _order(seed: int, worker: int, epoch: int, count: int) -> NDArray[np.intp]:
-    bits = stream(seed, worker, "examples", epoch).bit_generator.random_raw(count)
-    return np.argsort(bits, kind="stable")
+def _order(seed: int, worker: int, epoch: int, count: int) -> NDArray[np.int64]:
+    return permutation(count, seed, worker, "examples", epoch)

@@ -18,6 +18,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError
+from gossamer.utils.checks import check_positive
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,11 +50,8 @@ class LlamaShape:
     max_length: int = 1024
 
     def __post_init__(self) -> None:
-        for name in ("vocab_size", "dim", "num_layers", "num_heads", "num_kv_heads", "ffn_dim"):
-            if getattr(self, name) < 1:
-                raise ConfigError(f"{name} must be at least 1, got {getattr(self, name)}")
-        if self.max_length < 1:
-            raise ConfigError(f"max_length must be at least 1, got {self.max_length}")
+        sizes = ("vocab_size", "dim", "num_layers", "num_heads", "num_kv_heads", "ffn_dim")
+        check_positive({name: getattr(self, name) for name in (*sizes, "max_length")})
         if self.dim % (2 * self.num_heads):
             raise ConfigError(
                 f"dim must be a multiple of 2 x num_heads (rotary positions turn pairs), got "
