@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -22,11 +23,13 @@ from gossamer.commands.options import (
     SetOption,
     print_files,
     print_json,
+    print_picture,
 )
 from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.notices import notify
 from gossamer.utils.cgroups import usable_cores
+from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import JOBS_MAX, RUNS_MAX, check_limit, shortened
 from gossamer.utils.shell import gossamer_command, print_note
 
@@ -406,11 +409,9 @@ def check_all(base: Recipe, entries: Sequence[ComparedRun], tuning: Tuning | Non
         own = ranges.get(entry.written, [])
         lows = tuple(f"{r.key}={r.low}" for r in own)
         highs = tuple(f"{r.key}={r.high}" for r in own)
-        try:
+        with prefixed(shortened(entry.label, 200)):
             for tuned in dict.fromkeys((lows, highs)):
                 prepare(replace(entry, changes=(*entry.changes, *tuned)).recipe(base))
-        except ConfigError as error:
-            raise ConfigError(f"{shortened(entry.label, 200)}: {error}") from None
 
 
 def run_comparison(
@@ -464,12 +465,4 @@ def _draw(comparison: Comparison, console: Console) -> None:
     from gossamer.report.terminal_plot import terminal_plot
 
     curves = loss_curves(read_records([comparison.path]), "eval_loss", OVER_TIME)
-    try:
-        picture = terminal_plot(
-            curves, width=console.width, coloured=console.color_system is not None
-        )
-    except ConfigError as error:
-        print_note(f"no picture: {error}")
-        return
-    if picture:
-        console.file.write(f"\n{picture}\n")
+    print_picture(partial(terminal_plot, curves), console)

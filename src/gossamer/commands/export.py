@@ -12,6 +12,7 @@ from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import ProxyOption, require_cluster_extra
 from gossamer.commands.status import through_ssh
 from gossamer.errors import ConfigError
+from gossamer.utils.files import SCHEMA_VERSION, refuse_url
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -67,7 +68,6 @@ def export(
         gossamer export s3://bucket/run --out model
     """
     from gossamer.exporting import export_run
-    from gossamer.utils.files import refuse_url
 
     if best and round_number is not None:
         raise ConfigError("--best and --round both choose the round; give one of them")
@@ -93,8 +93,6 @@ def export(
 
 
 def _print_export(exported: Exported, out: Path, *, json: bool) -> None:
-    from gossamer.utils.files import SCHEMA_VERSION
-
     selection = exported.selection
     if json:
         print_json(

@@ -7,6 +7,7 @@ from copy import copy
 from itertools import pairwise
 from typing import Any
 
+from pydantic import ValidationError
 from typer.core import TyperCommand, TyperGroup
 
 from gossamer.errors import ConfigError
@@ -90,8 +91,6 @@ def _program_in(words: list[str]) -> str | None:
 
 def _number_refusal(error: Any) -> str | None:
     """Return the refusal of a number with its value and range, which newer typers leave out."""
-    from pydantic import ValidationError
-
     fault = error.__cause__.errors()[0] if isinstance(error.__cause__, ValidationError) else None
     if fault is None or not fault["type"].startswith(("int_", "float_", "greater_", "less_")):
         return None

@@ -11,6 +11,8 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from importlib import resources
+from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -27,6 +29,7 @@ from gossamer.commands.options import (
 from gossamer.errors import ConfigError, GossamerError, nearest
 from gossamer.utils.cgroups import usable_cores
 from gossamer.utils.shell import gossamer_command
+from gossamer.utils.units import format_bytes
 
 SHAKESPEARE_SHA256 = "78a72a12249abd2727f764acfa223b759135f8143c58692e80180d719114d5b8"
 
@@ -226,8 +229,6 @@ def _facts() -> dict[str, Any]:
 
 
 def _version_of(package: str) -> str:
-    from importlib.metadata import PackageNotFoundError, version
-
     try:
         return version(package)
     except PackageNotFoundError:
@@ -235,8 +236,6 @@ def _version_of(package: str) -> str:
 
 
 def _memory() -> str:
-    from gossamer.utils.units import format_bytes
-
     if not hasattr(os, "sysconf") or "SC_PHYS_PAGES" not in os.sysconf_names:
         return "unknown"
     return format_bytes(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
@@ -251,8 +250,6 @@ def _checked(check: Callable[[], str]) -> dict[str, Any]:
 
 
 def _check_data() -> str:
-    from importlib import resources
-
     content = (resources.files("gossamer") / "data" / "shakespeare.txt.xz").read_bytes()
     digest = hashlib.sha256(content).hexdigest()
     if digest != SHAKESPEARE_SHA256:
@@ -282,8 +279,6 @@ def _check_writing() -> str:
 
 
 def _check_disk() -> str:
-    from gossamer.utils.units import format_bytes
-
     free = shutil.disk_usage(Path.cwd()).free
     if free < 1e9:
         raise OSError(

@@ -12,6 +12,7 @@ import typer
 
 from gossamer.commands.options import JsonOption, complete_from, print_json
 from gossamer.errors import ConfigError, nearest
+from gossamer.utils.files import SCHEMA_VERSION, write_atomically
 from gossamer.utils.shell import gossamer_command, print_note, printable
 
 _DATA = Path(__file__).parents[1] / "data"
@@ -126,8 +127,6 @@ def _example_files() -> dict[Path, str]:
 
 def _write(files: dict[Path, str], command: str | None = None, *, json: bool) -> None:
     """Write new files, all or none, and print their names and the command that runs them."""
-    from gossamer.utils.files import SCHEMA_VERSION, write_atomically
-
     there = [str(path) for path in files if path.exists()]
     if there:
         raise ConfigError(f"{' and '.join(there)}: exists already; give another NAME")

@@ -15,13 +15,18 @@ from gossamer.commands.options import (
     JsonOption,
     OptionalRecipeArgument,
     OutOption,
+    RunRoundsOption,
     SetOption,
     VerboseOption,
     print_files,
     print_json,
 )
-from gossamer.commands.prepare import MethodOption
-from gossamer.commands.processes import MetricsOption, require_cluster_extra
+from gossamer.commands.processes import (
+    MetricsOption,
+    ProgramMethodOption,
+    load_cluster_recipe,
+    require_cluster_extra,
+)
 from gossamer.errors import ConfigError
 from gossamer.events import Start
 from gossamer.notices import notify
@@ -96,17 +101,12 @@ def launch(
     coordinator: Annotated[str | None, _COORDINATOR] = None,
     activate: Annotated[str | None, _ACTIVATE] = None,
     env: Annotated[list[str] | None, _ENV] = None,
-    method: MethodOption = None,
+    method: ProgramMethodOption = None,
     workers: Annotated[
         int | None,
         typer.Option(metavar="N", help="Number of workers; default: train.workers of the recipe."),
     ] = None,
-    rounds: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N", help="Number of rounds; default: the recipe's, or the program's length."
-        ),
-    ] = None,
+    rounds: RunRoundsOption = None,
     attach: AttachOption = False,
     restarts: RestartsOption = None,
     out: OutOption = None,
@@ -277,7 +277,6 @@ def _launch_recipe(
 
 
 def _new(path: Path, changes: list[str], out: Path | None, on: On) -> LaunchPlan:
-    from gossamer.commands.processes import load_cluster_recipe
     from gossamer.deployment import job_of
     from gossamer.launch.recipe_session import LaunchPlan
     from gossamer.recipe.loading import with_outer_values

@@ -11,7 +11,9 @@ import typer
 
 from gossamer.commands.options import JsonOption, SetOption, print_json
 from gossamer.errors import CheckpointError, ConfigError
+from gossamer.utils.files import write_atomically
 from gossamer.utils.limits import SAMPLE_LENGTH_MAX, check_limit
+from gossamer.utils.run_files import WORKER_GLOB
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -129,7 +131,6 @@ def sensitivity(
         gossamer sensitivity demo-short --set method.name=GlobalM1 --rounds 3 --out subset.toml
     """
     from gossamer.measure.sensitivity import propose_subset, recipe_fragment, sensitivity_of
-    from gossamer.utils.files import write_atomically
 
     if not 0 < share <= 1:
         raise ConfigError(f"--share must be above 0 and at most 1; got {share}")
@@ -174,7 +175,6 @@ class _Trained:
 def _of_run(path: Path) -> _Trained:
     from gossamer.recipe.validation import prepare
     from gossamer.report.run_folder import RunFolder
-    from gossamer.utils.run_files import WORKER_GLOB
 
     folder = RunFolder(path)
     if any(path.glob(WORKER_GLOB)) and (

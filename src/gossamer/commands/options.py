@@ -5,12 +5,16 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from gossamer.errors import ConfigError
+from gossamer.utils.files import to_json
 from gossamer.utils.shell import gossamer_command, print_note
+
+if TYPE_CHECKING:
+    from rich.console import Console
 
 
 def complete_from(names: Callable[[], Iterable[str]]) -> Callable[[str], list[str]]:
@@ -38,22 +42,13 @@ def _recipes() -> list[str]:
     return [*shipped_names(), *(str(path) for path in sorted(Path().glob("*.toml")))]
 
 
-RecipeArgument = Annotated[
-    Path,
-    typer.Argument(
-        metavar="RECIPE",
-        help="A TOML file, or the name of an included recipe.",
-        autocompletion=complete_from(_recipes),
-    ),
-]
-OptionalRecipeArgument = Annotated[
-    Path | None,
-    typer.Argument(
-        metavar="RECIPE",
-        help="A TOML file, or the name of an included recipe.",
-        autocompletion=complete_from(_recipes),
-    ),
-]
+_RECIPE = typer.Argument(
+    metavar="RECIPE",
+    help="A TOML file, or the name of an included recipe.",
+    autocompletion=complete_from(_recipes),
+)
+RecipeArgument = Annotated[Path, _RECIPE]
+OptionalRecipeArgument = Annotated[Path | None, _RECIPE]
 SetOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -68,6 +63,12 @@ OutOption = Annotated[
         "--out",
         metavar="DIR",
         help="New or empty folder for the results; default: the next free one in runs/.",
+    ),
+]
+RunRoundsOption = Annotated[
+    int | None,
+    typer.Option(
+        metavar="N", help="Number of rounds; default: the recipe's, or the program's length."
     ),
 ]
 AttachOption = Annotated[
@@ -99,11 +100,20 @@ def check_ending(option: str, file: Path | None, *endings: str) -> None:
 
 def print_json(content: dict[str, Any]) -> None:
     """Print a command's result as JSON on stdout."""
-    from gossamer.utils.files import to_json
-
     sys.stdout.write(to_json(content, indent=2) + "\n")
 
 
 def print_files(folder: Path) -> None:
     """Print where a run's or comparison's files are, and how to look at them."""
     print_note(f"files: {folder}; next: {gossamer_command('report', folder)}")
+
+
+def print_picture(draw: Callable[..., str], console: Console) -> None:
+    """Print what `draw(width=, coloured=)` returns, or a note where nothing can be drawn."""
+    try:
+        picture = draw(width=console.width, coloured=console.color_system is not None)
+    except ConfigError as error:
+        print_note(f"no picture: {error}")
+        return
+    if picture:
+        console.file.write(f"\n{picture}\n")

@@ -16,15 +16,16 @@ from gossamer.commands.options import (
     complete_from,
     method_names,
     print_json,
+    print_picture,
 )
 from gossamer.commands.plan_network import network_lines, network_shares
 from gossamer.errors import ConfigError
 from gossamer.experiments.pool import cores_to_fork_on, run_cells
+from gossamer.utils.checks import prefixed
 from gossamer.utils.shell import print_note
+from gossamer.utils.units import WITH_UNITS
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
     from gossamer.commands.plan_network import Shares
     from gossamer.plan.decision import Decision, DroppedSite, Result
     from gossamer.plan.estimate import RunEstimate
@@ -207,16 +208,13 @@ def _check_methods(question: Question, names: list[str], start: str | None) -> N
 
     given = [("--method", name) for name in names] + ([("--start", start)] if start else [])
     for option, name in given:
-        try:
+        with prefixed(option):
             settled(name, question)
-        except ConfigError as error:
-            raise ConfigError(f"{option}: {error}") from None
 
 
 def _question(given: dict[str, Any], file: Path | None, changes: list[str]) -> Question:
     from gossamer.plan.question import build_question
     from gossamer.recipe.overrides import apply_overrides
-    from gossamer.utils.units import WITH_UNITS
 
     values = {}
     if file is not None:
@@ -384,7 +382,7 @@ def _sweep(
     from gossamer.plan.evidence import METHODS_WITH_LOSSES
     from gossamer.plan.sweep import parse_sweep
     from gossamer.report.run_folder import write_file
-    from gossamer.report.sweep_plot import Sweep, sweep_as_svg
+    from gossamer.report.sweep_plot import Sweep, sweep_as_svg, sweep_in_terminal
     from gossamer.report.tables import stdout_console
 
     key, values, labels = parse_sweep(text)
@@ -399,7 +397,7 @@ def _sweep(
     console = stdout_console()
     console.print(_sweep_table(sweep))
     if svg is None:
-        _draw(sweep, console)
+        print_picture(partial(sweep_in_terminal, sweep), console)
 
 
 def _utilizations(
@@ -442,17 +440,3 @@ def _sweep_table(sweep: Sweep) -> Any:
     for method, shares in sweep.utilization.items():
         table.add_row(method, *(f"{share:.1%}" for share in shares))
     return table
-
-
-def _draw(sweep: Sweep, console: Console) -> None:
-    """Draw the curves below the table, if plotext is installed."""
-    from gossamer.report.sweep_plot import sweep_in_terminal
-
-    try:
-        picture = sweep_in_terminal(
-            sweep, width=console.width, coloured=console.color_system is not None
-        )
-    except ConfigError as error:
-        print_note(f"no picture: {error}")
-        return
-    console.file.write(f"\n{picture}\n")

@@ -12,7 +12,9 @@ import typer
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.errors import ConfigError
 from gossamer.experiments.pool import JobsOption, beside, print_findings, run_cells
+from gossamer.utils.checks import prefixed
 from gossamer.utils.limits import GOODPUT_STEPS_MAX, WORKERS_MAX
+from gossamer.utils.units import format_count, parse_count, parse_duration
 
 if TYPE_CHECKING:
     from gossamer.reproduce.findings import Findings
@@ -95,9 +97,10 @@ def computed(
     """Return the cells as JSON, by default the paper's; see `plan_goodput`."""
     from gossamer.reproduce.goodput import CHIPS, LEARNERS, Cell, measure
 
-    columns = [_count(text) for text in chips] if chips else list(CHIPS)
+    columns = [_parsed("--chips", parse_count, text) for text in chips] if chips else list(CHIPS)
+    step_time_s = _parsed("--step-time", parse_duration, step_time)
     cells = [
-        Cell(number, row, _seconds(step_time), learner_steps, seed)
+        Cell(number, row, step_time_s, learner_steps, seed)
         for row in sorted({0, 1, *(learners or LEARNERS)}, reverse=True)
         for number in sorted(set(columns), reverse=True)
     ]
@@ -111,23 +114,9 @@ def findings(content: dict[str, Any]) -> list[Findings]:
     return [goodput, replace(uptime, remarks=tuple(_remarks(content)))]
 
 
-def _count(text: str) -> float:
-    from gossamer.utils.units import parse_count
-
-    return _parsed("--chips", parse_count, text)
-
-
-def _seconds(text: str) -> float:
-    from gossamer.utils.units import parse_duration
-
-    return _parsed("--step-time", parse_duration, text)
-
-
 def _parsed(option: str, parse: Callable[[object], float], text: str) -> float:
-    try:
+    with prefixed(option, ValueError):
         value = parse(text)
-    except ValueError as error:
-        raise ConfigError(f"{option}: {error}") from None
     if not 0 < value < math.inf:
         raise ConfigError(f"{option}: a number above 0 expected; got {text!r}")
     return value
@@ -195,7 +184,6 @@ def _name(learners: int) -> str:
 
 def _table(name: str, rows: list[dict[str, Any]]) -> Findings:
     from gossamer.reproduce.findings import Findings
-    from gossamer.utils.units import format_count
 
     chips = dict.fromkeys(format_count(row["chips"]) for row in rows)
     cells: dict[str, list[str]] = {}
@@ -207,8 +195,6 @@ def _table(name: str, rows: list[dict[str, Any]]) -> Findings:
 
 
 def _remarks(content: dict[str, Any]) -> list[str]:
-    from gossamer.utils.units import format_count
-
     lines = []
     if (cell := content["largest_deviation"]) is not None:
         lines.append(

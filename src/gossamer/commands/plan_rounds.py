@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from gossamer.commands.options import JsonOption, print_json
-from gossamer.errors import ConfigError
+from gossamer.utils.checks import prefixed
+from gossamer.utils.units import format_count, parse_count
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -39,12 +40,9 @@ def plan_rounds(
     """
     from gossamer.measure.round_complexity import plan_rounds as needed_rounds
     from gossamer.report.tables import stdout_console
-    from gossamer.utils.units import parse_count
 
-    try:
+    with prefixed("--samples", ValueError):
         count = parse_count(samples)
-    except ValueError as error:
-        raise ConfigError(f"--samples: {error}") from None
     plan = needed_rounds(count, workers)
     if json:
         print_json(_as_json(plan))
@@ -70,7 +68,6 @@ def _as_json(plan: RoundPlan) -> dict[str, Any]:
 
 def _table(plan: RoundPlan) -> Table:
     from gossamer.report.tables import plain_table
-    from gossamer.utils.units import format_count
 
     title = f"N = {format_count(plan.samples)} samples, M = {plan.workers} workers"
     averaged = "model vectors\naveraged"

@@ -8,8 +8,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption, print_json
-from gossamer.commands.processes import require_cluster_extra
+from gossamer.commands.options import (
+    JsonOption,
+    OptionalRecipeArgument,
+    RunRoundsOption,
+    SetOption,
+    print_json,
+)
+from gossamer.commands.processes import ProgramMethodOption, require_cluster_extra
 from gossamer.errors import ConfigError
 from gossamer.utils.files import refuse_url
 from gossamer.utils.shell import gossamer_command, print_note
@@ -17,13 +23,6 @@ from gossamer.utils.shell import gossamer_command, print_note
 if TYPE_CHECKING:
     from gossamer.launch.preparation import Preparation
 
-MethodOption = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NAME[:KEY=VALUE,...]",
-        help="Without a RECIPE: the method of your program; default: the preset `recommended`.",
-    ),
-]
 RevokeOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -66,14 +65,9 @@ def prepare(
         str | None,
         typer.Option(metavar="HOST:PORT", help="Address at which all sites reach the coordinator."),
     ] = None,
-    method: MethodOption = None,
+    method: ProgramMethodOption = None,
     workers: WorkersOption = None,
-    rounds: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N", help="Number of rounds; default: the recipe's, or the program's length."
-        ),
-    ] = None,
+    rounds: RunRoundsOption = None,
     add_site: Annotated[
         bool, typer.Option("--add-site", help="Write the file of one more site.")
     ] = False,

@@ -19,6 +19,7 @@ from gossamer.commands.processes import (
 )
 from gossamer.errors import ConfigError
 from gossamer.utils.shell import gossamer_command, print_note
+from gossamer.utils.units import WITH_UNITS, parse_duration
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -190,7 +191,6 @@ def _write(measured: MeasuredLinks, out: Path) -> None:
     from gossamer.cluster.probe.verdict import verdict_of
     from gossamer.plan.links import network_of_pairs
     from gossamer.report.run_folder import write_file
-    from gossamer.utils.units import WITH_UNITS
 
     rates = [[float(f"{rate * 8:.3g}") / 8 for rate in row] for row in measured.rates]
     findings = measured.findings
@@ -216,8 +216,6 @@ def _matrix(measured: MeasuredLinks, value: Callable[[Finding], T], other: T) ->
 
 
 def _rounded(seconds: list[list[float]]) -> list[list[float]]:
-    from gossamer.utils.units import parse_duration
-
     # Read from text, as a recipe is: only such a number is written back as it was, "5.1ms".
     return [[parse_duration(f"{float(f'{1e3 * s:.3g}'):f}ms") for s in row] for row in seconds]
 

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from gossamer.commands.options import JsonOption, OptionalRecipeArgument, SetOption, print_json
-from gossamer.commands.processes import require_cluster_extra
+from gossamer.commands.processes import load_cluster_recipe, require_cluster_extra
 from gossamer.errors import ConfigError, RunFailed
+from gossamer.utils.fingerprint import canonical
 from gossamer.utils.run_files import FINAL, round_name, worker_folder
 from gossamer.utils.shell import print_note
 
@@ -117,11 +118,10 @@ def replay(
 def _recipe_of(run: Path, path: Path | None, parts: Sequence[TapedPart]) -> Recipe:
     """Return the run's recipe. Raises `ConfigError` if it or its data differ from the tapes'."""
     from gossamer.cluster.changes import PER_SITE
-    from gossamer.commands.processes import load_cluster_recipe
     from gossamer.deployment import job_of
     from gossamer.recipe.loading import with_changes, with_outer_values, with_stored_task
     from gossamer.report.run_folder import RunFolder
-    from gossamer.utils.fingerprint import canonical, first_difference
+    from gossamer.utils.fingerprint import first_difference
 
     if path is None and not (run / "config.toml").is_file():
         raise ConfigError(
@@ -150,7 +150,6 @@ def _with_taped_settings(recipe: Recipe, then: dict[str, Any]) -> Recipe:
     from gossamer.deployment import job_of
     from gossamer.launch.site_file import check_names_no_code
     from gossamer.recipe.loading import build_recipe, recipe_tables
-    from gossamer.utils.fingerprint import canonical
 
     now, tables = loads(canonical(job_of(recipe).configuration)), recipe_tables(recipe)
     values = {key: (then.get(name), now[name]) for name, key in _TAPED_AS.items()}

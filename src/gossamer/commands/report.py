@@ -11,6 +11,7 @@ import typer
 from gossamer.commands.options import JsonOption, check_ending, print_json
 from gossamer.errors import ConfigError
 from gossamer.migrations.flags import report_files
+from gossamer.utils.files import SCHEMA_VERSION
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -84,7 +85,6 @@ def report(
     from gossamer.report.followed import read_runs
     from gossamer.report.records import pairs_by_run, whole_runs
     from gossamer.report.run_folder import write_file
-    from gossamer.utils.files import SCHEMA_VERSION
 
     out, png = report_files(runs[0], out, png, plots=plots)
     check_ending("--out", out, ".html")
@@ -156,7 +156,7 @@ def _print_incidents(histories: Sequence[RunHistory]) -> None:
         lines = [history.line(event) for event in history.incidents()[-_INCIDENTS_PRINTED:]]
         if lines:
             text = "\n".join(["", f"{history.label}: newest incidents and changes", *lines])
-            stdout_console().print(text, markup=False, highlight=False, soft_wrap=True)
+            stdout_console().print(text, soft_wrap=True)
 
 
 def write_page(folder: Path) -> None:

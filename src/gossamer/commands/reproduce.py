@@ -17,6 +17,7 @@ from gossamer.experiments.pool import print_findings
 from gossamer.notices import notify
 from gossamer.utils.cgroups import usable_cores
 from gossamer.utils.shell import print_note
+from gossamer.utils.units import format_duration
 
 if TYPE_CHECKING:
     from gossamer.recipe.loading import Recipe
@@ -184,8 +185,6 @@ class Pace:
 
     def show(self, num_done: int, num_runs: int, newest: str) -> None:
         """Print a line on stderr."""
-        from gossamer.utils.units import format_duration
-
         if not 0 <= self._before < num_done:  # the first pass of a comparison
             self._begun = time.monotonic()
             self._before = num_done

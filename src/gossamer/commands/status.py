@@ -15,6 +15,7 @@ import typer
 from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
 from gossamer.errors import SPOILT, ConfigError, RunFailed
+from gossamer.report.event_lines import event_line, is_routine
 from gossamer.utils.files import HOSTS_JSON, PROGRAM_JSON
 from gossamer.utils.shell import gossamer_command, printable
 from gossamer.utils.text_files import parse_toml, read_text
@@ -85,7 +86,6 @@ def _print_status(answer: dict[str, Any]) -> None:
         newest_events,
         worker_table,
     )
-    from gossamer.report.event_lines import event_line, is_routine
     from gossamer.report.pair_rates import pairs_of_status, rate_table
     from gossamer.report.share_table import share_table
     from gossamer.report.site_table import SITE_HEADINGS, site_rows, trouble_lines
@@ -97,7 +97,7 @@ def _print_status(answer: dict[str, Any]) -> None:
     if sites := site_rows(answer):
         console.print("", plain_table(None, SITE_HEADINGS, sites, texts=range(4), drop=()), "")
     for line in filter(None, (goodput_line(answer), held_out_line(answer))):
-        console.print(line, markup=False, highlight=False, soft_wrap=True)
+        console.print(line, soft_wrap=True)
     console.print(worker_table(answer, {}))
     if (shares := share_table(answer["shares"], answer["held_out"])) is not None:
         console.print("", shares.for_terminal())
@@ -108,22 +108,20 @@ def _print_status(answer: dict[str, Any]) -> None:
     syncers = sum(row["role"] == "syncer" for row in answer["workers"])
     name = partial(describe_peer, num_workers=answer["num_workers"], num_syncers=syncers)
     for line in merge_interval_lines(answer["workers"]) + age_lines(answer["workers"], name):
-        console.print(line, markup=False, highlight=False, soft_wrap=True)
+        console.print(line, soft_wrap=True)
     for platform, peers in answer["platforms"].items():
         line = printable(f"{', '.join(map(name, peers))}: {platform}")
-        console.print(line, markup=False, highlight=False, soft_wrap=True)
+        console.print(line, soft_wrap=True)
     recent = [event["fields"].get("message") for event in newest_events(answer)]
     for line in (line for line in answer["advice"] if line not in recent):
-        console.print(f"warning: {line}", markup=False, highlight=False, soft_wrap=True)
+        console.print(f"warning: {line}", soft_wrap=True)
     for event in newest_events(answer):
         if is_routine(event["kind"], event["fields"]):
             continue
         at = datetime.now() - timedelta(seconds=event["age_s"])
         line = event_line(event["kind"], event["fields"], name=name)
         day = "" if at.date() == datetime.now().date() else f"{at:%Y-%m-%d} "
-        console.print(
-            f"{day}{at:%H:%M:%S}  {printable(line)}", markup=False, highlight=False, soft_wrap=True
-        )
+        console.print(f"{day}{at:%H:%M:%S}  {printable(line)}", soft_wrap=True)
 
 
 def _headline(answer: dict[str, Any]) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 from pathlib import Path
 from typing import Annotated, Any
@@ -12,6 +13,7 @@ from gossamer.commands.options import JsonOption, check_ending, print_json
 from gossamer.errors import ConfigError
 from gossamer.utils.limits import GRAPH_WORKERS_MAX, check_limit
 from gossamer.utils.shell import print_note
+from gossamer.utils.text_files import read_text
 
 _MATRIX_SHOWN_MAX = 12  # workers
 # Of CSV files, and the empty attributes that networkx writes after each edge.
@@ -120,8 +122,6 @@ def _read_edges(path: Path) -> list[list[int]]:
 
     Empty lines, what follows a #, and titles and a header before the first pair are left out.
     """
-    from gossamer.utils.text_files import read_text
-
     try:
         lines = read_text(path).split("\n")
     except (OSError, ValueError) as error:
@@ -159,7 +159,6 @@ def _is_heading(line: str) -> bool:
 
 def _facts(chosen: Any, rule: Any, workers: int, alpha: float) -> dict[str, Any]:
     """Return the mixing figures of a graph by name."""
-    import dataclasses
 
     from gossamer.methods import GASLoC
     from gossamer.mixing.consensus import (

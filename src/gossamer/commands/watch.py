@@ -17,6 +17,7 @@ from gossamer.commands.options import JsonOption, print_json
 from gossamer.commands.processes import CertsOption, ProxyOption
 from gossamer.commands.status import ask, through_ssh
 from gossamer.errors import ConfigError
+from gossamer.utils.files import SCHEMA_VERSION
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -55,7 +56,6 @@ def watch(
         gossamer watch 10.0.0.1:7700 --certs certs
     """
     from gossamer.report.serving import PageServer
-    from gossamer.utils.files import SCHEMA_VERSION
 
     newest = _follow(runs, certs, proxy)
     # Says at once what is wrong with a run, or that a package is missing.

@@ -123,7 +123,7 @@ def print_findings(found: Sequence[Findings]) -> None:
         rows = [[_text(value) for value in row] for row in findings.rows]
         console.print(plain_table(findings.title, findings.headings, rows, texts=texts))
         for line in (*findings.remarks, ""):
-            console.print(line, markup=False, highlight=False, soft_wrap=True)
+            console.print(line, soft_wrap=True)
 
 
 def _is_word(value: Value) -> bool:
