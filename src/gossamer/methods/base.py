@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gossamer.codec import PLAIN, check_codec, codec_of, is_lossy, is_sparse
 from gossamer.comm.coding import Encoding
-from gossamer.comm.context import Context, MethodState
+from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.manifest import Writing
 from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
@@ -23,6 +23,8 @@ from gossamer.migrations import names
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
 from gossamer.mixing.final_model import Anchored
 from gossamer.mixing.fragments import Fragment
+from gossamer.mixing.graphs import MixingGraph, Weights
+from gossamer.mixing.topologies import Topology, mixing_graph
 from gossamer.notices import notify_once
 from gossamer.settings import Scope, Settings
 from gossamer.training.layout import ParameterLayout
@@ -573,3 +575,20 @@ def state_of(kind: type[S], state: MethodState) -> S:
     if not isinstance(state, kind):
         raise ConfigError(f"state of {type(state).__qualname__} given, {kind.__qualname__} needed")
     return state
+
+
+def allow_unstable() -> Any:
+    """Return the setting `allow_unstable`, for a method that checks whether its workers agree."""
+    return Field(
+        False,
+        description="accept settings with which the workers' parameters drift apart; false: "
+        "refuse them",
+    )
+
+
+def graph_of(
+    ctx: Context, round_: Round, topology: Topology, mix: int, weights: Weights = "metropolis"
+) -> MixingGraph:
+    """Return the graph among a round's members for the run's exchange with the index `mix`."""
+    members = round_.members.workers
+    return mixing_graph(topology, weights, seed=ctx.seed, round_index=mix, members=members)

@@ -70,7 +70,15 @@ from gossamer.comm.news import News, steps_by_speed
 from gossamer.comm.reuse import reusing_memory
 from gossamer.comm.slow_links import TimedMix
 from gossamer.methods.auto_outer import OuterMethod
-from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.methods.base import (
+    Method,
+    Sends,
+    allow_unstable,
+    graph_of,
+    outer_learning_rate,
+    outer_momentum,
+    state_of,
+)
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC
 from gossamer.migrations.recipes import upgrade_method
 from gossamer.mixing.consensus import (
@@ -86,7 +94,6 @@ from gossamer.mixing.topologies import (
     EdgeList,
     RandomRing,
     TopologySetting,
-    mixing_graph,
     topology_field,
 )
 from gossamer.outer.nesterov import nesterov_step_towards_
@@ -143,11 +150,7 @@ class GASLoC(OuterMethod):
         "ends of a slow link take fewer steps and wait for it; if unset: true, except in a run "
         "that began with that rule",
     )
-    allow_unstable: bool = Field(
-        False,
-        description="accept settings with which the workers' parameters drift apart; false: "
-        "refuse them",
-    )
+    allow_unstable: bool = allow_unstable()
 
     def __new__(cls, **values: Any) -> Any:
         # Settings of the first release's class of this name lead to what it is called now.
@@ -236,13 +239,7 @@ class GASLoC(OuterMethod):
 
     async def _round(self, ctx: Context, round_: Round, state: GASLoCState, point: Tensor) -> None:
         """Do one round; `point` is x, which equals the parameters before and after."""
-        graph = mixing_graph(
-            self.topology,
-            "metropolis",
-            seed=ctx.seed,
-            round_index=round_.index,
-            members=round_.members.workers,
-        )
+        graph = graph_of(ctx, round_, self.topology, round_.index)
         neighbours = graph.neighbours(ctx.worker)
         news = News.of_round(state.news, ctx, round_)
         row = self._row(ctx, round_, news, graph)

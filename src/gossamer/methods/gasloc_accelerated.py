@@ -50,7 +50,7 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
-from gossamer.methods.base import Method, Sends, state_of
+from gossamer.methods.base import Method, Sends, allow_unstable, graph_of, state_of
 from gossamer.mixing.consensus import HeavyBallGossip, check_agreement, fastest_gossip
 from gossamer.mixing.graphs import MixingGraph, Weights
 from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
@@ -84,11 +84,7 @@ class AcceleratedGASLoC(Method):
         description='outer momentum; "auto": the fastest for the graph, which must be the same '
         "in every round",
     )
-    allow_unstable: bool = Field(
-        False,
-        description="accept settings with which the workers' parameters drift apart; false: "
-        "refuse them",
-    )
+    allow_unstable: bool = allow_unstable()
 
     @model_validator(mode="after")
     def _check_choice(self) -> AcceleratedGASLoC:
@@ -132,13 +128,7 @@ class AcceleratedGASLoC(Method):
             await ctx.compute(mixed.add_, moved, alpha=gamma)
             state.previous = point
             # A large alpha can make own weights negative, and variances have to stay positive.
-            fair = mixing_graph(
-                self.topology,
-                "metropolis",
-                seed=ctx.seed,
-                round_index=round_.index,
-                members=members,
-            )
+            fair = graph_of(ctx, round_, self.topology, round_.index)
             await mix_buffers(ctx, round_, fair.neighbours(ctx.worker))
 
     def graph(self, *, seed: int, round_index: int, members: tuple[int, ...]) -> MixingGraph:

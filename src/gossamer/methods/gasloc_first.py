@@ -37,7 +37,7 @@ from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import add_differences_, mix_buffers, swap
 from gossamer.comm.news import News
 from gossamer.comm.shown import PeerView
-from gossamer.methods.base import Method, state_of
+from gossamer.methods.base import Method, graph_of, state_of
 from gossamer.methods.gasloc import GASLoC, Neighbours
 from gossamer.methods.gasloc_accelerated import AcceleratedGASLoC, AcceleratedGASLoCState
 from gossamer.migrations.round_time import RoundTime, exchange_seconds
@@ -49,7 +49,6 @@ from gossamer.mixing.consensus import (
 )
 from gossamer.mixing.data_weights import GossipRow
 from gossamer.mixing.graphs import MixingGraph
-from gossamer.mixing.topologies import mixing_graph
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 
@@ -120,13 +119,7 @@ class FirstGASLoC(AcceleratedGASLoC):
             await ctx.compute(values.add_, moved, alpha=gamma)
             state.previous = point
             # A large alpha can make own weights negative, and variances have to stay positive.
-            fair = mixing_graph(
-                self.topology,
-                "metropolis",
-                seed=ctx.seed,
-                round_index=round_.index,
-                members=members,
-            )
+            fair = graph_of(ctx, round_, self.topology, round_.index)
             await mix_buffers(ctx, round_, fair.neighbours(ctx.worker))
 
 

@@ -42,14 +42,21 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
-from pydantic import Field
 from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
-from gossamer.methods.base import Method, Sends, outer_learning_rate, outer_momentum, state_of
+from gossamer.methods.base import (
+    Method,
+    Sends,
+    allow_unstable,
+    graph_of,
+    outer_learning_rate,
+    outer_momentum,
+    state_of,
+)
 from gossamer.mixing.consensus import NesterovGossip, check_agreement
-from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
+from gossamer.mixing.topologies import TopologySetting, topology_field
 from gossamer.outer.nesterov import nesterov_step_
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
@@ -76,7 +83,7 @@ class DAdam(Method):
             neighbours: Neighbours = ()
             for step in range(self.inner_steps):
                 mix = round_.index * self.inner_steps + step
-                neighbours = _neighbours(self.topology, ctx, round_, mix)
+                neighbours = graph_of(ctx, round_, self.topology, mix).neighbours(ctx.worker)
                 disagreement = await _train_and_mix(ctx, round_, neighbours, 1, step)
                 await ctx.compute(ctx.replica.parameters.sub_, disagreement)
             await mix_buffers(ctx, round_, neighbours)
@@ -98,11 +105,7 @@ class LocalDAdam(Method):
     topology: TopologySetting = topology_field("random_ring")
     outer_learning_rate: float = outer_learning_rate(1.0)
     outer_momentum: float = outer_momentum(0.0)
-    allow_unstable: bool = Field(
-        False,
-        description="accept settings with which the workers' parameters drift apart; false: "
-        "refuse them",
-    )
+    allow_unstable: bool = allow_unstable()
 
     def validate_for(self, layout: ParameterLayout, num_workers: int) -> None:
         self.topology.validate_for(num_workers)
@@ -119,7 +122,7 @@ class LocalDAdam(Method):
     async def run(self, ctx: Context, state: MethodState) -> None:
         state = state_of(LocalDAdamState, state)
         async for round_ in ctx.rounds(state):
-            neighbours = _neighbours(self.topology, ctx, round_, round_.index)
+            neighbours = graph_of(ctx, round_, self.topology, round_.index).neighbours(ctx.worker)
             disagreement = await _train_and_mix(ctx, round_, neighbours, self.inner_steps)
             await ctx.compute(
                 nesterov_step_,
@@ -130,14 +133,6 @@ class LocalDAdam(Method):
                 momentum=self.outer_momentum,
             )
             await mix_buffers(ctx, round_, neighbours)
-
-
-def _neighbours(topology: TopologySetting, ctx: Context, round_: Round, mix: int) -> Neighbours:
-    """Return (peer, W_ij) of one mix of the run: a pure function of seed, mix and members."""
-    graph = mixing_graph(
-        topology, "metropolis", seed=ctx.seed, round_index=mix, members=round_.members.workers
-    )
-    return graph.neighbours(ctx.worker)
 
 
 async def _train_and_mix(

@@ -47,10 +47,10 @@ from torch import Tensor
 
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.neighbours import mix_buffers, mix_neighbours
-from gossamer.methods.base import Method, Sends
+from gossamer.methods.base import Method, Sends, graph_of
 from gossamer.migrations.recipes import warn_of_weights
 from gossamer.mixing.graphs import Weights
-from gossamer.mixing.topologies import TopologySetting, mixing_graph, topology_field
+from gossamer.mixing.topologies import TopologySetting, topology_field
 from gossamer.training.layout import ParameterLayout
 
 Neighbours = tuple[tuple[int, float], ...]
@@ -140,11 +140,4 @@ class DSGD(Method):
 
     def _neighbours(self, ctx: Context, round_: Round, mix: int) -> Neighbours:
         """Return (peer, W_ij) of one mix: a pure function of seed, mix and members."""
-        graph = mixing_graph(
-            self.topology,
-            self.weights,
-            seed=ctx.seed,
-            round_index=mix,
-            members=round_.members.workers,
-        )
-        return graph.neighbours(ctx.worker)
+        return graph_of(ctx, round_, self.topology, mix, self.weights).neighbours(ctx.worker)

@@ -58,7 +58,7 @@ from gossamer.comm.collectives import average_survivors
 from gossamer.comm.context import Context, MethodState, Round
 from gossamer.comm.pairs import average_pair
 from gossamer.errors import ConfigError
-from gossamer.methods.base import Method, Sends, state_of
+from gossamer.methods.base import Method, Sends, allow_unstable, state_of
 from gossamer.mixing.groups import group_of, pull_of_random_groups, random_groups
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
@@ -97,11 +97,7 @@ class NoLoCo(Method):
         description="n, number of workers that average with each other in a round (released "
         "code: 2)",
     )
-    allow_unstable: bool = Field(
-        False,
-        description="accept settings with which the workers' parameters drift apart; false: "
-        "refuse them",
-    )
+    allow_unstable: bool = allow_unstable()
 
     def largest_gamma(self, num_workers: int) -> float:
         """Return the gamma at which mean-square disagreement stops shrinking, without gradients."""
