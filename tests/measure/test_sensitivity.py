@@ -115,20 +115,17 @@ def test_rows_equal_doing_it_by_hand() -> None:
         assert row.js_rest_averaged == distance(rest)
 
 
-def test_workers_are_only_read_and_progress_is_told() -> None:
+def test_workers_are_only_read() -> None:
     problem = Problem({"head": 0.1})
     before = problem.workers.clone()
-    told: list[tuple[int, int, str]] = []
     result = rank_blocks(
         problem.workers,
         problem.layout,
         problem.predict,
         problem.blocks,
         complement=False,
-        progress=lambda done, total, block: told.append((done, total, block.name)),
     )
     assert torch.equal(problem.workers, before)
-    assert told == [(k + 1, 5, block.name) for k, block in enumerate(problem.blocks)]
     assert all(row.js_rest_averaged is None for row in result.rows)
 
 

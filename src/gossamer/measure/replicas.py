@@ -15,6 +15,7 @@ from gossamer.measure.consensus import l2_consensus
 from gossamer.measure.divergence import js_distance, js_divergence_mway
 from gossamer.measure.pooled import pool
 from gossamer.measure.settings import Measure
+from gossamer.mixing.final_model import Vectors
 from gossamer.mixing.merge import mean_of, weighted_average
 from gossamer.training.engine import Engine, EvalReport
 from gossamer.training.probes import POSITIONS_MAX, log_probabilities
@@ -23,9 +24,7 @@ from gossamer.training.task import FineTunes, StandsForText, Task
 _PREDICTED_MAX = 1 << 26  # log-probabilities of one worker; those of all are held at once
 
 
-def average(
-    vectors: Sequence[tuple[Tensor, Tensor, Tensor]], weights: Sequence[float] | None = None
-) -> tuple[Tensor, Tensor, Tensor]:
+def average(vectors: Sequence[Vectors], weights: Sequence[float] | None = None) -> Vectors:
     """The averaged model: mean of parameters and float buffers, maximum of integer ones."""
     parameters, buffers, counters = zip(*vectors, strict=True)
     mean = mean_of if weights is None else partial(weighted_average, weights=weights)
@@ -34,9 +33,9 @@ def average(
 
 def averaged_state(
     engine: Engine,
-    vectors: Sequence[tuple[Tensor, Tensor, Tensor]],
+    vectors: Sequence[Vectors],
     weights: Sequence[float] | None = None,
-    model: tuple[Tensor, Tensor, Tensor] | None = None,
+    model: Vectors | None = None,
 ) -> dict[str, Tensor]:
     """Return the state dict of the averaged model, as `measure_replicas` evaluates it."""
     return engine.state_dict(*engine.renewed(*(model or average(vectors, weights))))
@@ -49,10 +48,10 @@ def is_measured_first(task: Task) -> bool:
 
 def measure_replicas(
     engine: Engine,
-    vectors: Sequence[tuple[Tensor, Tensor, Tensor]],
+    vectors: Sequence[Vectors],
     settings: Measure,
     weights: Sequence[float] | None = None,
-    model: tuple[Tensor, Tensor, Tensor] | None = None,
+    model: Vectors | None = None,
 ) -> dict[str, Any]:
     """Held-out loss and metrics of the averaged model, L2 and JS disagreement of the replicas.
 
@@ -89,9 +88,7 @@ def measure_replicas(
     return fields
 
 
-def _held_out(
-    engine: Engine, vectors: tuple[Tensor, Tensor, Tensor]
-) -> tuple[EvalReport, dict[str, Any]]:
+def _held_out(engine: Engine, vectors: Vectors) -> tuple[EvalReport, dict[str, Any]]:
     """Return a model's evaluation; pooled, and with each site's, if they hold out their own."""
     if not engine.holds_out_by_site:
         return engine.evaluate(*vectors), {}

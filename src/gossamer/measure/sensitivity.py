@@ -27,7 +27,6 @@ from gossamer.training.settings import Training
 from gossamer.training.task import Predicts, Task
 
 Predict = Callable[[Tensor], Tensor]
-Progress = Callable[[int, int, Block], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +114,6 @@ def rank_blocks(
     blocks: Sequence[Block],
     *,
     complement: bool = True,
-    progress: Progress | None = None,
 ) -> SensitivityResult:
     """Measure the sensitivity of every block. `parameters` [M, P] are only read.
 
@@ -126,7 +124,6 @@ def rank_blocks(
             vector is reused for the next call and must not be kept.
         blocks: what to compare, usually `blocks_of(layout)`.
         complement: also average everything but the block. M forward passes a block become 2 M.
-        progress: called after each block with the number done, their total and the block.
 
     Raises `ConfigError` for fewer than two workers, vectors of another layout, no blocks, or
     predictions that are NaN.
@@ -144,7 +141,7 @@ def rank_blocks(
     everything = (slice(0, numel),)
     baseline = _js_with_average(parameters, mean, (), (), predict)
     rows: list[BlockSensitivity] = []
-    for index, block in enumerate(blocks):
+    for block in blocks:
         after = _js_with_average(parameters, mean, block.slices, (), predict)
         alone = (
             _js_with_average(parameters, mean, everything, block.slices, predict)
@@ -152,8 +149,6 @@ def rank_blocks(
             else None
         )
         rows.append(BlockSensitivity(block, after, baseline - after, alone))
-        if progress is not None:
-            progress(index + 1, len(blocks), block)
     return SensitivityResult(baseline, tuple(rows))
 
 

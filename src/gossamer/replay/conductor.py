@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import copy
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
 
@@ -52,20 +52,11 @@ class Replay:
         parts: the parts of all its processes, by the time of their start.
         job: the job of the run, or another one for the same sequence of events ("what if").
         until: rounds after which the workers' vectors are wanted; None: those of their ends.
-        tell: called with the number of rounds that all workers have completed.
     """
 
-    def __init__(
-        self,
-        parts: Sequence[TapedPart],
-        job: Job,
-        *,
-        until: int | None = None,
-        tell: Callable[[int], None] = lambda completed: None,
-    ) -> None:
+    def __init__(self, parts: Sequence[TapedPart], job: Job, *, until: int | None = None) -> None:
         self._job = job
         self._parts = parts
-        self._tell = tell
         self._until = until
         self._kept = StartStates(parts)
         self._store = MessageStore()
@@ -159,7 +150,6 @@ class Replay:
     def _note_passed(self, player: Player, completed: int, is_equal: bool) -> None:
         if player.is_worker and not is_equal:
             self._differs_at.setdefault(player.peer_id, completed)
-        self._tell(min(p.completed for p in self._players.values() if p.is_worker))
 
     async def _end(self, player: Player) -> None:
         """End a process's part, so that its next one can begin."""

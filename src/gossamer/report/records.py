@@ -248,12 +248,7 @@ class Record:
 
     def exchanges(self) -> dict[tuple[int, int], int]:
         """Return the rounds in which a worker sent something to another: {(from, to): number}."""
-        counts: dict[tuple[int, int], int] = {}
-        for event in self.of("activity"):
-            for peer in event["sent_to"]:
-                pair = event["worker"], peer
-                counts[pair] = counts.get(pair, 0) + 1
-        return counts
+        return Counter((e["worker"], peer) for e in self.of("activity") for peer in e["sent_to"])
 
     def faults(self) -> list[Event]:
         """Return the events that explain failures."""

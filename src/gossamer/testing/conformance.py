@@ -32,7 +32,6 @@ from gossamer.testing.harness import (
     payloads,
     rule,
     same_bits,
-    start,
 )
 
 TAG = Tag("mix1", 0)
@@ -54,7 +53,7 @@ async def messages_arrive_whole(ends: Endpoints) -> None:
                 await transfer.delivered()
                 received = await ends[1].recv(0, tag, PATIENCE_S)
             else:
-                waiting = start(ends[1].recv(0, tag, PATIENCE_S))
+                waiting = asyncio.create_task(ends[1].recv(0, tag, PATIENCE_S))
                 await asyncio.sleep(0)
                 await ends[0].send(1, tag, payload).delivered()
                 received = await waiting
@@ -192,7 +191,7 @@ async def earlier_rounds_are_refused(ends: Endpoints) -> None:
 async def a_round_that_begins_ends_what_is_under_way(ends: Endpoints) -> None:
     """A message of an earlier round that is on its way fails at both ends."""
     transfer = ends[0].send(1, TAG, numbers(25_000))
-    waiting = start(fate(ends[1].recv(0, TAG, PATIENCE_S)))
+    waiting = asyncio.create_task(fate(ends[1].recv(0, TAG, PATIENCE_S)))
     await ends.under_way(0, 1, TAG)
     ends[1].begin_round(1)
     await expect_error(transfer.delivered(), LinkFailed, "the sender is told")
@@ -202,7 +201,7 @@ async def a_round_that_begins_ends_what_is_under_way(ends: Endpoints) -> None:
 @rule(CHECKS, 2)
 async def a_receiver_that_leaves_loses_nothing(ends: Endpoints) -> None:
     """A message stays available if the task that waits for it is cancelled."""
-    waiting = start(ends[1].recv(0, TAG, PATIENCE_S))
+    waiting = asyncio.create_task(ends[1].recv(0, TAG, PATIENCE_S))
     await asyncio.sleep(0)
     waiting.cancel()
     await asyncio.wait([waiting])
@@ -210,7 +209,7 @@ async def a_receiver_that_leaves_loses_nothing(ends: Endpoints) -> None:
     await ends[1].recv(0, TAG, PATIENCE_S)
     tag = TAG._replace(part=1)
     transfer = ends[0].send(1, tag, torch.ones(3))
-    impatient = start(transfer.delivered())
+    impatient = asyncio.create_task(transfer.delivered())
     await asyncio.sleep(0)
     impatient.cancel()
     await ends[1].recv(0, tag, PATIENCE_S)
@@ -219,8 +218,8 @@ async def a_receiver_that_leaves_loses_nothing(ends: Endpoints) -> None:
 @rule(CHECKS, 2)
 async def who_was_left_behind_is_told(ends: Endpoints) -> None:
     """A wait for a message ends if its sender has advanced to a later step or round."""
-    waiting = start(fate(ends[1].recv(0, TAG, PATIENCE_S)))
-    other = start(ends[1].recv(0, Tag("mix2", 0), PATIENCE_S))
+    waiting = asyncio.create_task(fate(ends[1].recv(0, TAG, PATIENCE_S)))
+    other = asyncio.create_task(ends[1].recv(0, Tag("mix2", 0), PATIENCE_S))
     await asyncio.sleep(0)
     await ends[0].send(1, TAG._replace(step=1), torch.ones(3)).delivered()
     expect(isinstance(await waiting, OutOfSync), "while it waits")
@@ -241,7 +240,7 @@ async def cancel_on_the_way(ends: Endpoints) -> None:
     """Check that a message cancelled on its way is never taken; its payload is free at once."""
     payload = numbers(25_000)
     transfer = ends[0].send(1, TAG, payload)
-    waiting = start(fate(ends[1].recv(0, TAG, PATIENCE_S)))
+    waiting = asyncio.create_task(fate(ends[1].recv(0, TAG, PATIENCE_S)))
     await ends.under_way(0, 1, TAG)
     transfer.cancel()
     payload.fill_(float("nan"))  # would be refused if it were still read, and is not

@@ -22,7 +22,6 @@ from gossamer.testing.harness import (
     numbers,
     rule,
     same_bits,
-    start,
 )
 
 TAG = Tag("mix1", 0)
@@ -50,7 +49,7 @@ async def progress_is_not_timed_out(ends: Endpoints) -> None:
 async def a_stalled_transfer_fails_at_both_ends(ends: Endpoints) -> None:
     """A link that lets nothing through for the keepalive fails what is on it, and nothing more."""
     transfer = ends[0].send(1, TAG, numbers(50_000))
-    waiting = start(fate(ends[1].recv(0, TAG, PATIENCE_S)))
+    waiting = asyncio.create_task(fate(ends[1].recv(0, TAG, PATIENCE_S)))
     await ends.under_way(0, 1, TAG)
     begun = ends.now()
     ends.cut(0, 1)
@@ -77,8 +76,8 @@ async def what_is_sent_into_a_cut_link_fails_at_both_ends(ends: Endpoints) -> No
     ends.cut(0, 1)
     tag = TAG._replace(attempt=1)
     transfer = ends[0].send(1, tag, numbers(25_000))
-    waiting = start(fate(ends[1].recv(0, tag, 1000 * ends.keepalive_s)))
-    bystander = start(ends[1].recv(2, tag, PATIENCE_S))
+    waiting = asyncio.create_task(fate(ends[1].recv(0, tag, 1000 * ends.keepalive_s)))
+    bystander = asyncio.create_task(ends[1].recv(2, tag, PATIENCE_S))
     await expect_error(transfer.delivered(), LinkFailed, "the sender's end")
     expect(isinstance(await waiting, LinkFailed), "the receiver's end")
     took = ends.now() - begun
@@ -123,7 +122,9 @@ async def a_lost_peer_fails_everything_at_once(ends: Endpoints) -> None:
     to_it = ends[0].send(1, TAG, slow)
     from_it = Tag("mix2", 0)
     ends[1].send(0, from_it, slow)
-    waiting = [start(fate(ends[0].recv(1, tag, PATIENCE_S))) for tag in (TAG, from_it)]
+    waiting = [
+        asyncio.create_task(fate(ends[0].recv(1, tag, PATIENCE_S))) for tag in (TAG, from_it)
+    ]
     bystander = ends[0].send(2, TAG, slow)
     await ends.under_way(0, 1, TAG)
     await ends.under_way(1, 0, from_it)

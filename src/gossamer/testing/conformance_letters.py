@@ -23,7 +23,6 @@ from gossamer.testing.harness import (
     payloads,
     rule,
     same_bits,
-    start,
 )
 
 LINE = 200_000.0
@@ -121,7 +120,7 @@ async def frequent_letters_arrive(ends: LetterEnds) -> None:
             here.post(1, "a", torch.ones(1), step=step, traffic=CONTROL)
             await asyncio.sleep(0.0005)
 
-    sender = start(send())
+    sender = asyncio.create_task(send())
     steps = await _reach(there, 0, "a", 20)
     stopped.set()
     await sender
@@ -135,7 +134,7 @@ async def waiting_ends_with_news_or_in_time(ends: LetterEnds) -> None:
     there = ends.letters(1)
     seen = await there.mail(0, 0.0)
     expect(await there.mail(seen, 0.05) == seen, "no news in time")
-    waiting = start(there.mail(seen))
+    waiting = asyncio.create_task(there.mail(seen))
     await asyncio.sleep(0)
     here.post(1, "a", torch.ones(1), step=1)
     async with asyncio.timeout(PATIENCE_S):

@@ -14,6 +14,7 @@ from gossamer.comm.syncers.letters import Mail
 from gossamer.comm.tags import Tag
 from gossamer.errors import CommError
 from gossamer.runtime.transport import Transport
+from gossamer.utils.tensors import raw_bytes
 
 PATIENCE_S = 60.0
 """Time limit for what takes a moment unless the machine is very busy."""
@@ -138,15 +139,7 @@ def same_bits(first: Tensor, second: Tensor) -> bool:
     """Return whether two tensors are equal in dtype, shape and every bit."""
     if first.dtype != second.dtype or first.shape != second.shape:
         return False
-    return torch.equal(
-        first.contiguous().reshape(-1).view(torch.uint8),
-        second.contiguous().reshape(-1).view(torch.uint8),
-    )
-
-
-def start(work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-    """Start a task that runs `work`."""
-    return asyncio.get_running_loop().create_task(work)
+    return torch.equal(raw_bytes(first), raw_bytes(second))
 
 
 async def left_over(known: Set[asyncio.Task[Any] | None]) -> Set[asyncio.Task[Any]]:

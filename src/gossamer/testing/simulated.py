@@ -46,7 +46,6 @@ class _SimulatedEndpoints:
         self._links = _CutLinks(num_workers)
         sim_network = SimNetwork(loop, network, num_workers, self._links, seed=0)
         self._post = SimMessages(loop, sim_network, num_workers)
-        self._network = sim_network
         self._letters = SimLetters(sim_network, num_workers, self._post.is_alive)
         self._endpoints = [SimEndpoint(self._post, self._letters, w) for w in range(num_workers)]
 
