@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.errors import ConfigError
-from gossamer.mixing.graphs import weighted_graph
 from gossamer.mixing.matchings import Matching, random_matching
-from gossamer.mixing.matrices import Matrix, contraction, global_matrix
-from gossamer.mixing.spectra import closed_contraction
-from gossamer.mixing.topologies import RandomPairs
+from gossamer.mixing.matrices import (
+    Matrix,
+    contraction,
+    expected_contraction_of_random_pairs,
+    global_matrix,
+    matching_matrix,
+)
 
 
 def perfect_matchings(workers: tuple[int, ...]) -> list[Matching]:
@@ -30,14 +31,6 @@ def perfect_matchings(workers: tuple[int, ...]) -> list[Matching]:
     return found + (perfect_matchings(rest) if len(workers) % 2 else [])
 
 
-def matching_matrix(matching: Matching, members: Sequence[int]) -> Matrix:
-    return weighted_graph(members, matching).matrix()
-
-
-def rho_of_random_pairs(num_workers: int) -> float | None:
-    return closed_contraction(RandomPairs(), "metropolis", num_workers)
-
-
 def assert_doubly_stochastic(w: Matrix) -> None:
     assert np.array_equal(w, w.T)
     assert (w >= 0).all()
@@ -49,7 +42,7 @@ def test_matrix_does_what_workers_do(num_workers: int, seed: int, data: st.DataO
     members = [3 * k + 1 for k in range(num_workers)]
     matching = random_matching(seed, 0, members)
     failed = data.draw(st.lists(st.sampled_from(matching), unique=True)) if matching else []
-    w = weighted_graph(members, matching).matrix(failed=[(b, a) for a, b in failed])
+    w = matching_matrix(matching, members, [(b, a) for a, b in failed])
     assert_doubly_stochastic(w)
     x = np.random.default_rng(seed).normal(size=(num_workers, 3))
     expected = {worker: x[k] for k, worker in enumerate(members)}
@@ -58,6 +51,27 @@ def test_matrix_does_what_workers_do(num_workers: int, seed: int, data: st.DataO
             mid = (x[members.index(a)] + x[members.index(b)]) / 2
             expected[a] = expected[b] = mid
     np.testing.assert_allclose(w @ x, [expected[m] for m in members], atol=1e-15)
+
+
+def test_rows_follow_the_order_of_members() -> None:
+    w = matching_matrix(((1, 3),), [3, 1, 2])
+    assert w.tolist() == [[0.5, 0.5, 0.0], [0.5, 0.5, 0.0], [0.0, 0.0, 1.0]]
+
+
+@pytest.mark.parametrize(
+    ("matching", "members", "failed", "message"),
+    [
+        (((0, 1), (1, 2)), [0, 1, 2], (), "not a matching"),
+        (((0, 5),), [0, 1], (), "not a matching"),
+        (((0, 0),), [0, 1], (), "not a matching"),
+        (((0, 1),), [0, 1, 2], [(1, 2)], "failed pair"),
+    ],
+)
+def test_what_is_no_matching_is_refused(
+    matching: Matching, members: list[int], failed: list[tuple[int, int]], message: str
+) -> None:
+    with pytest.raises(ConfigError, match=message):
+        matching_matrix(matching, members, failed)
 
 
 def test_contraction_of_known_matrices() -> None:
@@ -76,12 +90,14 @@ def test_expected_contraction_is_exact(num_workers: int) -> None:
     """Against the enumeration of all matchings, which the formula has never seen."""
     everyone = tuple(range(num_workers))
     matrices = [matching_matrix(m, everyone) for m in perfect_matchings(everyone)]
-    assert contraction(matrices) == pytest.approx(rho_of_random_pairs(num_workers), abs=1e-12)
+    assert contraction(matrices) == pytest.approx(
+        expected_contraction_of_random_pairs(num_workers), abs=1e-12
+    )
     assert contraction(matrices[:1]) == pytest.approx(contraction(matrices[0]))
 
 
 def test_the_published_value_for_eight() -> None:
-    assert rho_of_random_pairs(8) == pytest.approx(3 / 7)
+    assert expected_contraction_of_random_pairs(8) == pytest.approx(3 / 7)
 
 
 def test_drawn_matchings_contract_as_expected() -> None:
@@ -106,7 +122,7 @@ def test_independent_matchings_multiply() -> None:
         two = matching_matrix(random_matching(2, r, range(4), "mix2"), range(4))
         both.append(two @ one)
         same.append(one @ one)
-    rho = rho_of_random_pairs(4)
+    rho = expected_contraction_of_random_pairs(4)
     assert contraction(same) == pytest.approx(rho, abs=0.03)
     assert contraction(both) == pytest.approx(rho**2, abs=0.03)
 
@@ -114,3 +130,5 @@ def test_independent_matchings_multiply() -> None:
 def test_nonsense_is_refused() -> None:
     with pytest.raises(ConfigError, match="no matrix"):
         contraction([])
+    with pytest.raises(ConfigError, match="at least one worker"):
+        expected_contraction_of_random_pairs(0)

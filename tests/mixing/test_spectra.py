@@ -11,7 +11,7 @@ import pytest
 from gossamer.errors import ConfigError
 from gossamer.mixing.graphs import Weights
 from gossamer.mixing.matchings import Matching
-from gossamer.mixing.matrices import contraction
+from gossamer.mixing.matrices import contraction, expected_contraction_of_random_pairs
 from gossamer.mixing.spectra import (
     closed_contraction,
     closed_eigenvalues,
@@ -109,8 +109,7 @@ def test_random_pairs_against_all_matchings(count: int, alpha: float) -> None:
     rho = mixing_figures(pairs, "metropolis", count, alpha).rho
     assert rho == pytest.approx(contraction(matrices), abs=1e-12)
     if alpha == 1:
-        expected = 0.5 if count % 2 else (count - 2) / (2 * (count - 1))
-        assert rho == pytest.approx(expected, abs=1e-12)
+        assert rho == pytest.approx(expected_contraction_of_random_pairs(count), abs=1e-12)
     np.testing.assert_allclose(
         expected_laplacian(pairs, "metropolis", count), np.mean(laplacians, axis=0), atol=1e-12
     )

@@ -112,9 +112,10 @@ def test_random_rings_are_uniform() -> None:
     assert sum((n - draws / 12) ** 2 / (draws / 12) for n in counts.values()) < 31.26
 
 
-def test_other_seeds_give_other_rings() -> None:
+def test_streams_and_seeds_give_other_rings() -> None:
     one = [RandomRing().edges(0, r, range(8)) for r in range(5)]
     assert one != [RandomRing().edges(1, r, range(8)) for r in range(5)]
+    assert one != [RandomRing().edges(0, r, range(8), stream="other") for r in range(5)]
 
 
 @pytest.mark.parametrize("count", [2, 4, 8, 16])

@@ -12,8 +12,8 @@ import torch
 
 from gossamer.measure.settings import Measure
 from gossamer.methods import DataParallel, DiLoCo, FactoredGossip, LocalSGD
-from gossamer.mixing.graphs import weighted_graph
 from gossamer.mixing.matchings import random_matching
+from gossamer.mixing.matrices import matching_matrix
 from gossamer.reproduce.factored_gossip import PAPER, utilisation
 from gossamer.sim.compute import Timing
 from gossamer.sim.network.links import Network
@@ -145,7 +145,7 @@ def expected_consensus(mix1: str, mix2: str, shared: bool, rounds: int, workers:
                 return np.full_like(eye, 1 / workers)
             members = range(workers)
             pairs = random_matching(0, r, members, stream)
-            return weighted_graph(members, pairs).matrix()
+            return matching_matrix(pairs, members)
 
         w1, w2 = matrix(mix1, "mix1"), matrix(mix2, "mix1" if shared else "mix2")
         covariance = w1 @ covariance @ w1.T + w2 @ w2.T

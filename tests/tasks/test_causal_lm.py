@@ -31,7 +31,7 @@ from gossamer.tasks.data.corpus import Corpus, Piece, TextFiles
 from gossamer.tasks.data.token_files import open_tokens, tokenize
 from gossamer.tasks.data.tokenizer import Tokenizer, shipped_tokenizer
 from gossamer.tasks.models.llama import SHAPES, LlamaShape
-from gossamer.training.generate import stream
+from gossamer.training.generate import generate
 from gossamer.training.task import Counts, Exports, Predicts, Prepares, StandsForText, Writes
 
 SHAPE = LlamaShape(dim=16, num_layers=2, num_heads=2, num_kv_heads=1, ffn_dim=24, max_length=64)
@@ -297,8 +297,8 @@ def test_models_of_hugging_face(book: Path, tmp_path: Path, values: dict[str, An
     with torch.device("meta"):
         assert next(further.build().parameters()).is_meta
     writer = exported_writer(out, "any", 16)
-    assert "".join(stream(writer, "KING", length=9, seed=0)) == "".join(
-        stream(further.writer(models[0]), "KING", length=9, seed=0)
+    assert generate(writer, "KING", length=9, seed=0) == generate(
+        further.writer(models[0]), "KING", length=9, seed=0
     )
 
 
@@ -319,7 +319,7 @@ def test_a_sample_ends_where_the_text_does(book: Path, tokenizer: Tokenizer) -> 
         return torch.nn.functional.one_hot(torch.tensor([[next(script)]]), tokenizer.size)
 
     writer = dataclasses.replace(task.writer(task.build()), logits=logits)
-    assert "".join(stream(writer, "x", length=9, temperature=0.0, seed=0)) == "Née"
+    assert generate(writer, "x", length=9, temperature=0.0, seed=0) == "Née"
 
 
 def test_a_tokenizer_that_drops_white_space_and_knows_little(book: Path, tmp_path: Path) -> None:
@@ -460,7 +460,7 @@ def test_our_llama_needs_no_transformers(
     model = task.build()
     task.export(model.state_dict(), tmp_path)
     texts = [
-        "".join(stream(writer, "KING", length=20, seed=1))
+        generate(writer, "KING", length=20, seed=1)
         for writer in (task.writer(model), exported_writer(tmp_path, "llama-nano", 16))
     ]
     assert texts[0] == texts[1]

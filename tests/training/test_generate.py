@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import Any
 
 import pytest
 import torch
@@ -12,13 +11,9 @@ from torch import Tensor
 
 from gossamer.errors import ConfigError
 from gossamer.tasks.models.llama import Llama, LlamaShape
-from gossamer.training.generate import Writer, draw, stream
+from gossamer.training.generate import Writer, draw, generate, stream
 
 SHAPE = LlamaShape(dim=16, num_layers=1, num_heads=2, num_kv_heads=1, ffn_dim=16, max_length=12)
-
-
-def generate(writer: Writer, prompt: str, **options: Any) -> str:
-    return "".join(stream(writer, prompt, **options))
 
 
 def writer(model: Llama, window: int = 12) -> Writer:

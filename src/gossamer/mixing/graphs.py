@@ -27,6 +27,9 @@ degrees are equal: pair averages on a matching, a third each on a ring, J on the
 "laplacian" needs an alpha that fits the graph.
 """
 
+StochasticWeights = Literal["metropolis", "uniform"]
+"""The rules of `Weights` that give a doubly stochastic W on every graph."""
+
 
 def parse_weights(text: str) -> Weights:
     """Return the rule of weights with this name. Raises `ConfigError` for an unknown one."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from gossamer.errors import ConfigError
-from gossamer.mixing.graphs import Edge, weighted_graph
+from gossamer.mixing.graphs import Edge
 from gossamer.mixing.topologies import Topology
 from gossamer.utils.seeding import stream as named_stream
 
@@ -99,7 +99,11 @@ def chi_of_meetings(edges: tuple[Edge, ...], num_workers: int, rate: float) -> t
     if not edges or rate <= 0:
         raise ConfigError("chi is defined for a graph with edges, and meetings on them")
     row = {worker: k for k, worker in enumerate(sorted({w for edge in edges for w in edge}))}
-    laplacian = weighted_graph(list(row), edges, "laplacian").laplacian()
+    laplacian = np.zeros((len(row), len(row)))
+    for i, j in edges:
+        a, b = row[i], row[j]
+        laplacian[[a, b], [a, b]] += 1.0
+        laplacian[[a, b], [b, a]] -= 1.0
     laplacian *= rate * num_workers / (2 * len(edges))
     values = np.linalg.eigvalsh(laplacian)
     least = float(values[values > 1e-9 * values[-1]][0])

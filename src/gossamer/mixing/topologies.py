@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 from abc import abstractmethod
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import BeforeValidator, Field, SerializeAsAny, model_validator
 
@@ -25,7 +25,9 @@ from gossamer.settings import Settings
 from gossamer.utils.seeding import derive_seed
 from gossamer.utils.seeding import stream as named_stream
 
-_STREAM = "mix1"  # of random rounds, so "random_pairs" has the partners of Factored Gossip's Mix1
+if TYPE_CHECKING:
+    import networkx
+
 _DRAWS_MAX = 100  # of a random graph, until one is connected
 
 
@@ -52,62 +54,79 @@ class Topology(Settings):
         """Return after how many rounds the graphs repeat; None if they are random."""
         return None if self.changes == "at random" else 1
 
-    def edges(self, seed: int, round_index: int, members: Sequence[int]) -> tuple[Edge, ...]:
+    def edges(
+        self, seed: int, round_index: int, members: Sequence[int], stream: str = "mix1"
+    ) -> tuple[Edge, ...]:
         """Return the undirected edges (i, j), i < j, sorted, of a round.
 
         Args:
             seed: the run's seed, the same on every worker; only random rounds use it.
             round_index: 0-based.
             members: the workers that take part; their order does not matter.
+            stream: random rounds of different names are independent.
         """
-        return self._cached(seed, round_index, members, directed=False)
+        return self._cached(seed, round_index, members, stream, directed=False)
 
-    def arcs(self, seed: int, round_index: int, members: Sequence[int]) -> tuple[Edge, ...]:
+    def arcs(
+        self, seed: int, round_index: int, members: Sequence[int], stream: str = "mix1"
+    ) -> tuple[Edge, ...]:
         """Return the directed edges (from, to) of a round, sorted: for push-sum.
 
         Both directions of each edge, unless the topology has a directed form of its own.
         """
-        return self._cached(seed, round_index, members, directed=True)
+        return self._cached(seed, round_index, members, stream, directed=True)
 
     def mean_degree(self, num_workers: int) -> float:
         """Return the mean number of a worker's neighbours in a round."""
         return 2 * len(self.edges(0, 0, range(num_workers))) / num_workers
 
     def _cached(
-        self, seed: int, round_index: int, members: Sequence[int], *, directed: bool
+        self, seed: int, round_index: int, members: Sequence[int], stream: str, *, directed: bool
     ) -> tuple[Edge, ...]:
         ordered = tuple(sorted(members))
         if self.changes != "at random":
-            seed = 0
+            seed, stream = 0, ""
             round_index %= self.period(len(ordered)) or 1
-        return _edges(self, seed, round_index, ordered, directed=directed)
+        return _edges(self, seed, round_index, ordered, stream, directed=directed)
 
     @abstractmethod
-    def _edges(self, seed: int, round_index: int, members: tuple[int, ...]) -> Iterable[Edge]:
+    def _edges(
+        self, seed: int, round_index: int, members: tuple[int, ...], stream: str
+    ) -> Iterable[Edge]:
         """Edges of the round between members; in any order and direction."""
 
-    def _arcs(self, seed: int, round_index: int, members: tuple[int, ...]) -> Iterable[Edge]:
+    def _arcs(
+        self, seed: int, round_index: int, members: tuple[int, ...], stream: str
+    ) -> Iterable[Edge]:
         """Arcs of the round between members; in any order."""
-        edges = tuple(self._edges(seed, round_index, members))
+        edges = tuple(self._edges(seed, round_index, members, stream))
         return (*edges, *((j, i) for i, j in edges))
 
 
 @functools.lru_cache(maxsize=512)
 def _edges(
-    topology: Topology, seed: int, round_index: int, members: tuple[int, ...], *, directed: bool
+    topology: Topology,
+    seed: int,
+    round_index: int,
+    members: tuple[int, ...],
+    stream: str,
+    *,
+    directed: bool,
 ) -> tuple[Edge, ...]:
     if len(members) < 2:
         return ()
     if directed:
-        return tuple(sorted(frozenset(topology._arcs(seed, round_index, members))))
-    found = topology._edges(seed, round_index, members)
+        return tuple(sorted(frozenset(topology._arcs(seed, round_index, members, stream))))
+    found = topology._edges(seed, round_index, members, stream)
     return tuple(sorted({(min(edge), max(edge)) for edge in found}))
 
 
 class _Ranked(Topology):
     """A graph over ranks: the k-th member is node k."""
 
-    def _edges(self, seed: int, round_index: int, members: tuple[int, ...]) -> Iterable[Edge]:
+    def _edges(
+        self, seed: int, round_index: int, members: tuple[int, ...], stream: str
+    ) -> Iterable[Edge]:
         ranks = self._ranks(len(members), round_index)
         return [(members[a], members[b]) for a, b in ranks]
 
@@ -181,8 +200,10 @@ class Exponential(_Ranked):
     def _ranks(self, count: int, round_index: int) -> Iterable[Edge]:
         return [(a, (a + hop) % count) for hop in hops(count) for a in range(count)]
 
-    def _arcs(self, seed: int, round_index: int, members: tuple[int, ...]) -> Iterable[Edge]:
-        return self._edges(seed, round_index, members)
+    def _arcs(
+        self, seed: int, round_index: int, members: tuple[int, ...], stream: str
+    ) -> Iterable[Edge]:
+        return self._edges(seed, round_index, members, stream)
 
 
 class OnePeerExponential(_Ranked):
@@ -204,7 +225,9 @@ class OnePeerExponential(_Ranked):
         hop = hops(count)[round_index % len(hops(count))]
         return [(a, a ^ hop) for a in range(count) if a < a ^ hop < count]
 
-    def _arcs(self, seed: int, round_index: int, members: tuple[int, ...]) -> Iterable[Edge]:
+    def _arcs(
+        self, seed: int, round_index: int, members: tuple[int, ...], stream: str
+    ) -> Iterable[Edge]:
         count = len(members)
         hop = hops(count)[round_index % len(hops(count))]
         return [(members[a], members[(a + hop) % count]) for a in range(count)]
@@ -303,23 +326,22 @@ class EdgeList(Topology):
         return self
 
     def validate_for(self, num_workers: int) -> None:
-        import networkx
-
         largest = max(max(pair) for pair in self.pairs)
         if largest >= num_workers:
             raise ConfigError(
                 f"topology.pairs: worker {largest} is not in this run, which has {num_workers} "
                 f"workers (0 to {num_workers - 1})"
             )
-        graph = networkx.empty_graph(num_workers)
-        graph.add_edges_from(self.pairs)
-        if not networkx.is_connected(graph):
+        graph = _as_networkx(self.edges(0, 0, range(num_workers)), range(num_workers))
+        if not _is_connected(graph):
             raise ConfigError(
                 "topology.pairs: the graph is not connected, so its parts would never agree; "
                 "add edges between them"
             )
 
-    def _edges(self, seed: int, round_index: int, members: tuple[int, ...]) -> Iterable[Edge]:
+    def _edges(
+        self, seed: int, round_index: int, members: tuple[int, ...], stream: str
+    ) -> Iterable[Edge]:
         present = frozenset(members)
         return [(i, j) for i, j in self.pairs if i in present and j in present]
 
@@ -330,8 +352,10 @@ class RandomPairs(Topology):
     changes: ClassVar[Literal["never", "in turn", "at random"]] = "at random"
     name: Literal["random_pairs"] = "random_pairs"
 
-    def _edges(self, seed: int, round_index: int, members: tuple[int, ...]) -> Iterable[Edge]:
-        return random_matching(seed, round_index, members, _STREAM)
+    def _edges(
+        self, seed: int, round_index: int, members: tuple[int, ...], stream: str
+    ) -> Iterable[Edge]:
+        return random_matching(seed, round_index, members, stream)
 
 
 class RandomRing(Topology):
@@ -340,8 +364,10 @@ class RandomRing(Topology):
     changes: ClassVar[Literal["never", "in turn", "at random"]] = "at random"
     name: Literal["random_ring"] = "random_ring"
 
-    def _edges(self, seed: int, round_index: int, members: tuple[int, ...]) -> Iterable[Edge]:
-        rng = named_stream("ring", _STREAM, seed, round_index, *members)
+    def _edges(
+        self, seed: int, round_index: int, members: tuple[int, ...], stream: str
+    ) -> Iterable[Edge]:
+        rng = named_stream("ring", stream, seed, round_index, *members)
         order = [members[k] for k in rng.permutation(len(members))]
         return [(order[k - 1], order[k]) for k in range(len(order))]
 
@@ -402,12 +428,33 @@ def _weighted(members: tuple[int, ...], edges: tuple[Edge, ...], weights: Weight
 
 
 def mixing_graph(
-    topology: Topology, weights: Weights, *, seed: int, round_index: int, members: Sequence[int]
+    topology: Topology,
+    weights: Weights,
+    *,
+    seed: int,
+    round_index: int,
+    members: Sequence[int],
+    stream: str = "mix1",
 ) -> MixingGraph:
     """Return the weighted graph of a round, which all workers derive without a coordinator.
 
     Args: as `Topology.edges` and `weighted_graph`.
     """
     ordered = tuple(sorted(members))
-    edges = topology.edges(seed, round_index, ordered)
+    edges = topology.edges(seed, round_index, ordered, stream)
     return _weighted(ordered, edges, weights)
+
+
+def _as_networkx(edges: Iterable[Edge], members: Iterable[int]) -> networkx.Graph:
+    import networkx
+
+    graph = networkx.Graph()
+    graph.add_nodes_from(members)
+    graph.add_edges_from(edges)
+    return graph
+
+
+def _is_connected(graph: networkx.Graph) -> bool:
+    import networkx
+
+    return bool(networkx.is_connected(graph))

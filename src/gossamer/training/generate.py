@@ -74,6 +74,21 @@ class Writer:
         return cls(model, model, Bytes(), window)
 
 
+def generate(
+    writer: Writer,
+    prompt: str,
+    *,
+    length: int,
+    temperature: float = 0.8,
+    top_k: int | None = None,
+    seed: int,
+) -> str:
+    """Return the continuation of the prompt; the arguments are those of `stream`."""
+    return "".join(
+        stream(writer, prompt, length=length, temperature=temperature, top_k=top_k, seed=seed)
+    )
+
+
 def stream(
     writer: Writer,
     prompt: str,
