@@ -5,6 +5,7 @@ The loss is linear in the weights, so the right result is known without training
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -75,6 +76,23 @@ def without_trend(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("settings", [{}, {"codec": "int8", "codec_down": "ternary"}])
 def test_rounding_errors_reach_the_final_model(size: int, settings: dict[str, Any]) -> None:
     assert error_of_sgd(Slope(size), 1, settings) < (1 if settings else 0.2)
+
+
+def test_a_syncers_threads_divide_a_merge_and_keep_its_bits(monkeypatch) -> None:
+    step, threads = outer_step.OuterStep.__call__, set()
+
+    def noted(*arguments: Any) -> None:
+        threads.add(threading.get_ident())
+        step(*arguments)
+
+    monkeypatch.setattr(outer_step.OuterStep, "__call__", noted)
+    training = {"optimizer": "sgd", "momentum": 0, "workers": 2, "rounds": 1}
+    task, settings = Slope(2_000_003), {"inner_steps": 8, "merge_every": "auto", "fragments": 1}
+    expected = moved(task, training, settings)
+    assert len(threads) == 1
+    torch.set_num_threads(3)
+    assert torch.equal(moved(task, training, settings), expected)
+    assert len(threads) > 1
 
 
 @pytest.mark.extended

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 
-from gossamer.utils.cores import share_of_cores, use_share_of_cores
+from gossamer.utils.cores import on_threads, share_of_cores, use_share_of_cores
+from gossamer.utils.heartbeat import beat, listening
 
 
 @pytest.fixture
@@ -43,3 +46,33 @@ def test_a_limit_that_is_not_torchruns_is_kept(
     else:
         monkeypatch.setenv(name, value)
     assert share_of_cores() == 1
+
+
+def test_parts_run_side_by_side_with_one_thread_each_and_are_heard() -> None:
+    meeting, beats = threading.Barrier(3), []
+
+    def work(part: int) -> tuple[int, int, bool]:
+        meeting.wait(60)
+        beat()
+        return part, torch.get_num_threads(), torch.is_inference_mode_enabled()
+
+    torch.set_num_threads(3)
+    with listening(lambda: beats.append(1)), torch.inference_mode():
+        assert on_threads(work, range(3)) == [(part, 1, True) for part in range(3)]
+    assert len(beats) == 3
+    with ThreadPoolExecutor(1) as later:
+        assert later.submit(torch.get_num_threads).result() == 3
+
+
+def test_an_error_is_raised_only_when_no_part_still_works() -> None:
+    ended = []
+
+    def work(part: int) -> None:
+        if part == 0:
+            raise ValueError("first")
+        time.sleep(0.05)
+        ended.append(part)
+
+    with pytest.raises(ValueError, match="first"):
+        on_threads(work, range(2))
+    assert ended == [1]

@@ -13,8 +13,9 @@ import math
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, lru_cache, partial
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -28,6 +29,7 @@ from gossamer.codec.base import (
     from_bytes,
     largest_of,
 )
+from gossamer.utils.cores import thread_shares
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
 from gossamer.utils.tensors import as_one_call
@@ -36,6 +38,8 @@ _SLACK = 1 + 2.0**-18  # of error bounds: what rounding in fp32 adds
 # Values: enough to hide the cost of a call, and less than 1 MiB, for the L2 cache and for malloc.
 _PIECE = 7 << 15
 _DEVICE_PIECE = 1 << 24  # hides the kernel launches and one wait, and bounds the scratch memory
+_THREADED_LENGTH = 4  # with shorter pieces, threads mostly wait for the interpreter's lock
+_ALL = slice(None)
 
 
 @cache
@@ -72,7 +76,7 @@ class Scratch:
         return torch.empty_like(self.pairs)
 
 
-@lru_cache(maxsize=16)
+@lru_cache(maxsize=32)
 def _host_scratch(thread: int, is_inference: bool, shape: tuple[int, ...]) -> Scratch:
     return Scratch(torch.device("cpu"), shape)
 
@@ -97,11 +101,13 @@ class BlockCodec:
         name: as recipes write it.
         block: values that share a scale; their codes fill whole bytes.
         scale_dtype: the number type of the scales.
+        piece_length: a multiple of the usual length of pieces on the host; it changes no result.
     """
 
     name: str
     block: int
     scale_dtype: torch.dtype
+    piece_length: int = field(default=1, kw_only=True, repr=False)
 
     @property
     @abstractmethod
@@ -137,6 +143,7 @@ class BlockCodec:
         *,
         rounds: bool = False,
         into: Tensor | None = None,
+        only: slice = _ALL,
     ) -> Iterator[Tensor]:
         """Write each piece of a vector to its payload, and yield it. Raises as `encode` does.
 
@@ -144,9 +151,10 @@ class BlockCodec:
             pieces: cut as `pieces_of(like)`; each may be computed when it is asked for.
             rounds: overwrite each with the values that it decodes to.
             into: with `rounds`, memory for one piece, which is overwritten and yielded instead.
+            only: which of the vector's pieces are given; other threads may write the others.
         """
         stored, packed = self._sections(payload, like.numel())
-        places = self._pieces(like, stored.view(self.scale_dtype).view(-1, 1), packed)
+        places = self._pieces(like, stored.view(self.scale_dtype).view(-1, 1), packed, only)
         scratch_for = _scratches(like.device)
         for piece, (_, stored_scales, codes) in zip(pieces, places, strict=True):
             rows = self._rows(piece)
@@ -183,20 +191,27 @@ class BlockCodec:
                 pass
 
     def decode_pieces(
-        self, payload: Tensor, like: Tensor, *, writes: bool, factor: float = 1.0
+        self,
+        payload: Tensor,
+        like: Tensor,
+        *,
+        writes: bool,
+        factor: float = 1.0,
+        only: slice = _ALL,
     ) -> Iterator[Tensor]:
         """Yield the values of a payload of the right size, cut as `pieces_of(like)`.
 
         Args:
             writes: they are written to `like`; else each piece is valid until the next.
             factor: multiplies the scales, and so the values without a pass over them.
+            only: which of the pieces to decode.
         """
         stored, packed = self._sections(payload, like.numel())
         all_scales = from_bytes(stored, self.scale_dtype).float().view(-1, 1)
         if factor != 1:
             all_scales.mul_(factor)
         scratch_for, room_for = _scratches(like.device), cache(like.new_empty)
-        for piece, scales, codes in self._pieces(like, all_scales, packed):
+        for piece, scales, codes in self._pieces(like, all_scales, packed, only):
             out = piece if writes else room_for(piece.numel())
             self._read_codes(codes, scales, scratch_for((scales.numel(), self.block)), out)
             yield out
@@ -259,7 +274,7 @@ class BlockCodec:
 
     def _cuts(self, values: Tensor) -> list[int]:
         """Return the blocks at which a vector is cut into pieces."""
-        size = _PIECE if values.is_cpu else _DEVICE_PIECE
+        size = _PIECE * self.piece_length if values.is_cpu else _DEVICE_PIECE
         if values.numel() <= size:
             return []
         step = max(1, size // self.block)
@@ -272,19 +287,25 @@ class BlockCodec:
         cuts = self._cuts(values)
         return values.tensor_split([cut * self.block for cut in cuts]) if cuts else (values,)
 
+    def for_threads(self, values: Tensor) -> tuple[Self, list[slice]]:
+        """Return the codec with which threads divide a vector, and the `only` of each thread."""
+        is_shared = torch.get_num_threads() > 1
+        codec = replace(self, piece_length=_THREADED_LENGTH) if is_shared else self
+        return codec, thread_shares(len(codec.pieces_of(values)))
+
     def _pieces(
-        self, values: Tensor, scales: Tensor, codes: Tensor
+        self, values: Tensor, scales: Tensor, codes: Tensor, only: slice = _ALL
     ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yield matching views of a vector, its scales and its packed codes."""
         if not (cuts := self._cuts(values)):
-            yield values, scales, codes
+            yield from [(values, scales, codes)][only]
             return
         parts = (
             self.pieces_of(values),
             scales.tensor_split(cuts),
             codes.tensor_split([cut * self.block // self.values_per_byte for cut in cuts]),
         )
-        for piece in zip(*parts, strict=True):
+        for piece in list(zip(*parts, strict=True))[only]:
             yield piece
             beat()
 

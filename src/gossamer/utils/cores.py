@@ -1,4 +1,4 @@
-"""More threads for the arithmetic of a round than torchrun leaves to a process.
+"""The threads that do the arithmetic of a round or a merge.
 
 torchrun sets `OMP_NUM_THREADS=1` where it starts several processes on a machine. The other cores
 would then be idle in the pause at a round's end. The user's own threads keep that setting.
@@ -8,12 +8,22 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextvars import copy_context
+from functools import cache
+from typing import TypeVar
 
 import torch
 
 from gossamer.utils.cgroups import usable_cores
 
 THREADS_MAX = 8  # memory is no faster with more
+
+Part = TypeVar("Part")
+Result = TypeVar("Result")
+
+_setting_threads = threading.Lock()
 
 
 def share_of_cores() -> int:
@@ -36,11 +46,46 @@ def granted_cores() -> int:
 
 def use_share_of_cores(count: int | None = None) -> None:
     """Let PyTorch's operations in this thread, and in no other, use `count` or `share_of_cores`."""
-    usual = torch.get_num_threads()
-    if (wanted := count or share_of_cores()) <= usual:
-        return
-    torch.set_num_threads(wanted)
-    # That has set the number for threads that start later too. This sets only theirs back.
-    other = threading.Thread(target=torch.set_num_threads, args=(usual,))
-    other.start()
-    other.join()
+    if (wanted := count or share_of_cores()) > torch.get_num_threads():
+        _set_own_threads(wanted)
+
+
+def _set_own_threads(count: int) -> None:
+    with _setting_threads:
+        usual = torch.get_num_threads()
+        torch.set_num_threads(count)
+        # That has set the number for threads that start later too. This sets only theirs back.
+        other = threading.Thread(target=torch.set_num_threads, args=(usual,))
+        other.start()
+        other.join()
+
+
+def thread_shares(count: int) -> list[slice]:
+    """Divide the indices of `count` pieces of work among as many threads as PyTorch may use."""
+    threads = min(torch.get_num_threads(), THREADS_MAX, count)
+    return [slice(first, None, threads) for first in range(threads)]
+
+
+def on_threads(work: Callable[[Part], Result], parts: Sequence[Part]) -> list[Result]:
+    """Return `work(part)` for each part, computed side by side. All calls end before it raises.
+
+    PyTorch's own threads would meet after each short operation, and leave NumPy's to one core.
+    """
+    if len(parts) == 1:
+        return [work(parts[0])]
+    is_inference = torch.is_inference_mode_enabled()
+
+    def run(part: Part) -> Result:
+        with torch.inference_mode(is_inference):
+            return work(part)
+
+    # The context carries the listener for heartbeats.
+    calls = [_pool(os.getpid()).submit(copy_context().run, run, part) for part in parts]
+    wait(calls)
+    return [call.result() for call in calls]
+
+
+@cache
+def _pool(process: int) -> ThreadPoolExecutor:
+    """Return the threads of `on_threads`, by process id, as a fork needs its own."""
+    return ThreadPoolExecutor(THREADS_MAX, "arithmetic", _set_own_threads, (1,))

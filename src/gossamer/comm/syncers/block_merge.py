@@ -5,17 +5,14 @@ This module computes the merge of `mixing.merge` for large fragments in host mem
 One contributor after the other is added to the result, and only a block of its values is decoded
 at a time. So a merge needs memory for its result and a few blocks, however many contribute.
 
-PyTorch's threads share each operation on a block. The bits depend neither on their number
-nor on the vector instructions that a CPU has.
+The bits depend neither on the number of threads nor on the vector instructions that a CPU has.
 """
 
 from __future__ import annotations
 
 import math
-import os
 from bisect import bisect
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from itertools import accumulate
 from typing import Any
@@ -31,6 +28,7 @@ from gossamer.comm.syncers.precision import codec_of_payload
 from gossamer.mixing.merge import CANCELLED, relative_weights
 from gossamer.outer.fused import fused_add_
 from gossamer.training.layout import BLOCK_VALUES, cut_slices, gather, merge, new_like, temporary
+from gossamer.utils.cores import on_threads
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.tensors import as_one_call
 
@@ -138,13 +136,19 @@ def average_payloads(
     bit may differ from the result of `merge_by_blocks`.
     """
     shares = relative_weights(payloads, weights)
-    totals, *others = (
-        codec.decode_pieces(payload, out, writes=index == 0, factor=shares[index] / sum(shares))
-        for index, payload in enumerate(payloads)
-    )
-    for total in totals:
-        for terms in others:
-            total.add_(next(terms))
+    factors = [share / sum(shares) for share in shares]
+    codec, parts = codec.for_threads(out)
+
+    def average(only: slice) -> None:
+        totals, *others = (
+            codec.decode_pieces(payload, out, writes=index == 0, factor=factors[index], only=only)
+            for index, payload in enumerate(payloads)
+        )
+        for total in totals:
+            for terms in others:
+                total.add_(next(terms))
+
+    on_threads(average, parts)
     return out
 
 
@@ -248,8 +252,7 @@ def _sum_of_squares(rows: NDArray[Any]) -> NDArray[np.float64]:
     threads = min(torch.get_num_threads(), runs.size // _THREAD_VALUES)
     if threads > 1:
         axis = int(len(rows) < threads)
-        parts = _threads(os.getpid()).map(_dot, np.array_split(runs, threads, axis))
-        of_runs = np.concatenate(list(parts), axis)
+        of_runs = np.concatenate(on_threads(_dot, np.array_split(runs, threads, axis)), axis)
     else:
         of_runs = _dot(runs)
     sums: NDArray[np.float64] = of_runs.astype(np.float64).sum(axis=1)
@@ -266,9 +269,3 @@ def _sum_of_squares(rows: NDArray[Any]) -> NDArray[np.float64]:
 def _dot(values: NDArray[Any]) -> Any:
     # Unlike PyTorch and BLAS, einsum does not choose its order of additions by the CPU.
     return np.einsum("...i,...i->...", values, values)
-
-
-@cache
-def _threads(process: int) -> ThreadPoolExecutor:
-    """Return the thread pool for norms, cached by process id as a fork needs its own."""
-    return ThreadPoolExecutor(_BLOCK // _THREAD_VALUES, thread_name_prefix="norms")

@@ -46,6 +46,7 @@ from gossamer.training.layout import (
     subtract_from_,
     views_of,
 )
+from gossamer.utils.cores import on_threads
 from gossamer.utils.tensors import as_one_call
 
 UPDATES = {update.kind: update for update in (ExactUpdate, StepUpdate, EmptyUpdate)}
@@ -138,33 +139,39 @@ class UpdateSender:
 
         Return the step's payload, and the checksum of the new weights.
         """
-        weights = self._state.point
-        payload, digest = codec.new_payload(delta), Digest(delta, checks_finite=False)
+        weights, payload = self._state.point, codec.new_payload(delta)
+        codec, shares = codec.for_threads(delta)
         blocks = codec.pieces_of(delta)
-        positions = cut_slices(part.slices, [block.numel() for block in blocks])
-        starts, steps, spare = (new_like(blocks[0]) for _ in range(3))
+        positions = list(cut_slices(part.slices, [block.numel() for block in blocks]))
         kept = self._kept_error(part, delta)
         errors = [None] * len(blocks) if kept is None else codec.pieces_of(kept)
 
-        def step_of(block: Tensor, slices: Sequence[slice], error: Tensor | None) -> Tensor:
-            views, step = list(views_of(weights, slices)), steps[: block.numel()]
-            start = torch.cat(views, out=starts[: block.numel()])
-            self._step(slices, block)
-            torch.sub(start, torch.cat(views, out=step) if views[1:] else views[0], out=step)
-            # Operands of two types would take fresh memory for each block.
-            return step if error is None else step.add_(spare[: step.numel()].copy_(error))
+        def round_blocks(only: slice) -> int:
+            digest = Digest(delta, checks_finite=False)
+            starts, steps, spare = (new_like(blocks[0]) for _ in range(3))
 
-        exact = map(step_of, blocks, positions, errors)
-        into = None if kept is None else spare
-        rounded = codec.encode_pieces(exact, delta, payload, rounds=True, into=into)
-        for step, slices, error in zip(rounded, positions, errors, strict=True):
-            if error is not None:
-                error.copy_(steps[: step.numel()].sub_(step))
-            values = weights[slices[0]] if len(slices) == 1 else step
-            digest.add(torch.sub(starts[: step.numel()], step, out=values))
-            if values is step:
-                scatter(weights, slices, values)
-        return payload, digest.checksum % _CHECKSUMS
+            def step_of(block: Tensor, slices: Sequence[slice], error: Tensor | None) -> Tensor:
+                views, step = list(views_of(weights, slices)), steps[: block.numel()]
+                start = torch.cat(views, out=starts[: block.numel()])
+                self._step(slices, block)
+                torch.sub(start, torch.cat(views, out=step) if views[1:] else views[0], out=step)
+                # Operands of two types would take fresh memory for each block.
+                return step if error is None else step.add_(spare[: step.numel()].copy_(error))
+
+            exact = map(step_of, blocks[only], positions[only], errors[only])
+            into = None if kept is None else spare
+            rounded = codec.encode_pieces(exact, delta, payload, rounds=True, into=into, only=only)
+            for step, slices, error in zip(rounded, positions[only], errors[only], strict=True):
+                if error is not None:
+                    error.copy_(steps[: step.numel()].sub_(step))
+                values = weights[slices[0]] if len(slices) == 1 else step
+                digest.add(torch.sub(starts[: step.numel()], step, out=values))
+                if values is step:
+                    scatter(weights, slices, values)
+            return digest.checksum
+
+        checksums = on_threads(round_blocks, shares)
+        return payload, sum(checksums) % 2**64 % _CHECKSUMS
 
     def _round_at_once(self, part: Fragment, delta: Tensor, codec: str) -> tuple[Tensor, int]:
         """Apply an outer step as `codec` rounds it.

@@ -1,0 +1,58 @@
+"""The time of a syncer's arithmetic for one merge of the default method, by its number of threads.
+
+    python benchmarks/merge_threads.py 1 2 4 8
+
+The syncer averages two learners' ternary answers, takes the outer step, and encodes it. A figure is
+the best of five merges of one fragment.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from types import SimpleNamespace
+
+import torch
+
+from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.syncers.block_merge import average_payloads
+from gossamer.comm.syncers.downlink import UpdateSender
+from gossamer.comm.syncers.outer_step import Occasion, OuterStep
+from gossamer.outer.rule import OuterValues
+
+VALUES, REPETITIONS = 40_000_000, 5
+ENCODING = SimpleNamespace(
+    has_points=True, codec_down="ternary", keeps_error_down=True, feeds_back_down=False
+)
+
+
+def merge_seconds() -> float:
+    codec, weights, mean = block_codec_of("ternary"), torch.randn(VALUES), torch.zeros(VALUES)
+    answers = [codec.encode(torch.randn(VALUES)) for _ in range(2)]
+    plain, rare = OuterValues(1.0, 0.0), OuterValues(0.7, 0.9)
+    step = OuterStep(weights, mean.clone(), plain, 1000, rare, True, Occasion(steps=4))
+    rules = SimpleNamespace(encodes_differences=True)
+    context = SimpleNamespace(continues=True, encoding=ENCODING, rules=rules)
+    state = SimpleNamespace(point=weights, residuals={}, versions=[0])
+    sender = UpdateSender(context, state, [], step)
+    fragment = SimpleNamespace(index=0, numel=VALUES, slices=[slice(0, VALUES)])
+    times = []
+    for _ in range(REPETITIONS):
+        began_s = time.perf_counter()
+        sender.take_step(fragment, average_payloads(answers, [1, 1], codec, out=mean))
+        times.append(time.perf_counter() - began_s)
+    return min(times)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("threads", type=int, nargs="*", default=[1, 2])
+    for threads in parser.parse_args().threads:
+        torch.set_num_threads(threads)
+        print(
+            f"threads: {threads}; seconds for 1B parameters: {merge_seconds() * 1e9 / VALUES:.1f}"
+        )
+
+
+if __name__ == "__main__":
+    main()
