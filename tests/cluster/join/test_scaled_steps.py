@@ -124,7 +124,7 @@ def test_a_stored_run_raises_only_adams_rate():
 def test_the_opening_line_names_the_groups_whose_peak_stays():
     adam = torch.optim.Adam([{"params": [weight()]}, {"params": [weight()], "lr": 1.0}], RATE)
     line = scaled(adam, torch.optim.SGD([weight()], RATE)).describe(3.0)
-    assert line.endswith(f"none for Adam group 1 at lr=1, SGD group 0 at lr={RATE:g}")
+    assert line.endswith(f"stays as it is for Adam group 1 at lr=1, SGD group 0 at lr={RATE:g}")
 
 
 def test_the_opening_line_names_a_factor_only_for_a_schedulers_peak():

@@ -159,7 +159,7 @@ class ScaledSteps:
         if not (names := [f"{name} at lr={peak:g}" for name, peak, safe in limits if peak >= safe]):
             return text
         more = f" and {len(names) - _NAMES_MAX} more" * (len(names) > _NAMES_MAX)
-        return f"{text}; none for {', '.join(names[:_NAMES_MAX])}{more}"
+        return f"{text}; the peak stays as it is for {', '.join(names[:_NAMES_MAX])}{more}"
 
     def state(self) -> dict[str, Any]:
         """Return the state of the learning-rate scaling as JSON, for checkpoints and new workers.
