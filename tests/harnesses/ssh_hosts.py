@@ -126,6 +126,17 @@ class SshHosts:
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
 
+    def hide_from_laptop(self, index: int) -> None:
+        """Take away the laptop's route to a host; the other hosts still reach it."""
+        self._change_route("add", index)
+
+    def show_to_laptop(self, index: int) -> None:
+        self._change_route("del", index)
+
+    def _change_route(self, verb: str, index: int) -> None:
+        words = ["ip", "route", verb, "unreachable", self.network.address(index)]
+        subprocess.run([*self.network.hub, *words], check=True)
+
     def wait_until_idle(self) -> None:
         """Wait until no process is left but the listening sshds."""
 

@@ -16,6 +16,7 @@ import signal
 import sys
 import tempfile
 import time
+from itertools import pairwise
 from pathlib import Path
 
 from safetensors.torch import load_file
@@ -142,6 +143,7 @@ def failures(hosts: SshHosts) -> None:
     output = hosts.gossamer(*words).output(2)
     assert "gpu2: no SSH connection" in output, output
     assert "gpu3: has Gossamer 0.6.0" in output, output
+    hosts.wait_until_idle()
     hosts.network.restore(1)
     activation.write_text(text)
 
@@ -151,7 +153,9 @@ def failures(hosts: SshHosts) -> None:
     trains_on(hosts, "gpu2")
     launcher = hosts.gossamer("launch", "--resume=run")
     launcher.wait_for("round")
+    saved = {}
     for name in ("gpu2", "gpu1"):
+        saved[name] = saved_round(hosts, name)
         hosts.power_off(name)
         launcher.wait_for(f"{name}: no SSH connection")
         hosts.boot(name)
@@ -167,12 +171,48 @@ def failures(hosts: SshHosts) -> None:
     print(output)
     assert all(f"{name} | the new code" in output for name in NAMES)
     assert labels(hosts.work / "run/model") == [0, 1]
-    for index in range(len(NAMES)):
+    for index, name in enumerate(NAMES):
         lines = (hosts.work / f"run/worker-00{index}/metrics.jsonl").read_text().splitlines()
         events = list(map(json.loads, lines))
-        last_start = max(n for n, event in enumerate(events) if event["kind"] == "start")
-        rounds = [event["round"] for event in events[last_start:] if event["kind"] == "round"]
-        assert rounds[0] > stopped_at > 2, (rounds, stopped_at)
+        kept = [event for event in events if event["kind"] in ("start", "round")]
+        pairs = (pair for pair in pairwise(kept) if pair[0]["kind"] == "start")
+        firsts = [then["round"] for _, then in pairs if then["kind"] == "round"]  # of each process
+        print(f"{name}: began with the rounds {firsts}; saved {saved}, and at Ctrl-C {stopped_at}")
+        assert firsts[-1] > stopped_at > 2
+        assert name not in saved or firsts[1] > saved[name]
+
+
+def lost_connections(hosts: SshHosts) -> None:
+    """The laptop is offline while a host fails for good; at Ctrl-C another host is unreachable."""
+    words = ["launch", "--hosts=gpu3,gpu2,gpu1", *ACTIVATE, "--restarts=0", *slow_loop(hosts)]
+    trains_on(hosts, "gpu2", launcher := hosts.gossamer(*words))
+    for index in (1, 2):
+        hosts.hide_from_laptop(index)
+    launcher.wait_for("The launcher keeps trying", times=4)
+    (hosts.root / "gpu2/broken").touch()
+    wait_until(lambda: list(hosts.root.glob("gpu2/gossamer-runs/*/*/*/exit")), timeout_s=PATIENCE_S)
+    trains_on(hosts, "gpu1", launcher)
+    hosts.show_to_laptop(1)  # the coordinator's host follows later
+    launcher.wait_for("gpu2 | error: ")
+    trains_on(hosts, "gpu1", launcher)
+    hosts.show_to_laptop(2)
+    launcher.wait_for("connected again", times=4)
+    launcher.wait_for("warning: gpu2: worker")
+    trains_on(hosts, "gpu1", launcher)
+
+    saved = {name: saved_round(hosts, name) for name in NAMES}
+    hosts.power_off("gpu1")
+    print(output := ctrl_c(launcher))
+    assert "the run was stopped, except on gpu1" in output
+    hosts.wait_until_idle()
+    hosts.boot("gpu1")
+    for name in ("gpu2/broken", "slow"):
+        (hosts.root / name).unlink()
+    output = hosts.gossamer("launch", "--resume=run").output()
+    for name in NAMES:
+        ((begun, weight),) = re.findall(rf"{name} \| begins at round (\d+) with (\S+)", output)
+        assert int(begun) >= saved[name] > 0 and float(weight) > 1, output
+    assert abs(load_file(hosts.work / "run/model/model.safetensors")["weight"] - 5) < 0.1
 
 
 def commands(hosts: SshHosts) -> None:
@@ -292,7 +332,8 @@ def side_by_side(hosts: SshHosts) -> None:
 def main() -> None:
     if reason := missing():
         sys.exit(reason)
-    scenarios = two_experiments, failures, commands, other_hosts, bad_starts, recipe, side_by_side
+    scenarios = [two_experiments, failures, lost_connections, commands, other_hosts]
+    scenarios += [bad_starts, recipe, side_by_side]
     known = {scenario.__name__: scenario for scenario in scenarios}
     for name in sys.argv[1:] or known:
         root, began_s = Path(tempfile.mkdtemp(prefix="over-ssh-")), time.monotonic()
