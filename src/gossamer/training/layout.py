@@ -295,6 +295,11 @@ def gather(flat: Tensor, slices: Sequence[slice], out: Tensor | None = None) -> 
     return torch.cat(parts) if parts else flat.new_empty(0)
 
 
+def read_slices(flat: Tensor, slices: Sequence[slice]) -> Tensor:
+    """Return the values that `gather` gives, only to be read: for a single slice, a view."""
+    return flat[slices[0]] if len(slices) == 1 else gather(flat, slices)
+
+
 @as_one_call
 def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
     """Write `values`, as `gather` gave them, back to their slices of `flat`."""
@@ -302,6 +307,10 @@ def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
         return
     if isinstance(flat, ShardedTensor):
         copy_all([(part, own) for own, part in paired(flat, slices, values)])
+        return
+    if len(slices) > _FEW_SLICES and values.numel() <= BLOCK_VALUES and type(values) is Tensor:
+        parts = [part for _, part in pieces_in(slices, values)]
+        torch._foreach_copy_(list(views_of(flat, slices)), parts)
         return
     for own, part in paired(flat, slices, values):
         own.copy_(part)

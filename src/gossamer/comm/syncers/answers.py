@@ -17,7 +17,14 @@ from torch import Tensor
 from gossamer.codec import encoded
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.coding import Coding
-from gossamer.training.layout import cut_slices, gather, has_blocks, scatter, subtract_from_
+from gossamer.training.layout import (
+    cut_slices,
+    gather,
+    has_blocks,
+    read_slices,
+    scatter,
+    subtract_from_,
+)
 from gossamer.utils.tensors import as_one_call
 
 
@@ -32,7 +39,7 @@ def encode_answer(anchor: Tensor, slices: Sequence[slice], weights: Tensor, name
         return encoded(weights if weights.is_meta else gather(anchor, slices).sub_(weights), name)
     payload = codec.new_payload(weights)
     differences = (
-        torch.sub(_read(anchor, position), block, out=block)
+        torch.sub(read_slices(anchor, position), block, out=block)
         for position, block in _positioned(slices, codec.pieces_of(weights))
     )
     with torch.inference_mode():  # the loop may have copied in that mode
@@ -62,7 +69,7 @@ def advance_anchor(
     differences = codec.decode_pieces(answer, merged, writes=False)
     for position, block in _positioned(slices, codec.pieces_of(merged)):
         difference = next(differences)
-        sent = torch.sub(_read(anchor, position), difference, out=difference)
+        sent = torch.sub(read_slices(anchor, position), difference, out=difference)
         scatter(anchor, position, block)
         block.sub_(sent)
     return merged
@@ -73,7 +80,3 @@ def _positioned(
 ) -> Iterator[tuple[Sequence[slice], Tensor]]:
     """Yield (slices in the flat parameter vector, block) for each block of a fragment."""
     return zip(cut_slices(slices, map(len, blocks)), blocks, strict=True)
-
-
-def _read(anchor: Tensor, slices: Sequence[slice]) -> Tensor:
-    return anchor[slices[0]] if len(slices) == 1 else gather(anchor, slices)

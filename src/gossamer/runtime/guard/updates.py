@@ -27,8 +27,16 @@ from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.interfaces import PartsTrainer, Recorder
 from gossamer.runtime.progress import Progress
 from gossamer.sharding import elementwise
-from gossamer.training.layout import blocks_of, gather, has_blocks, new_like, pieces_in, temporary
-from gossamer.utils.tensors import is_finite
+from gossamer.training.layout import (
+    BLOCK_VALUES,
+    blocks_of,
+    cut_slices,
+    has_blocks,
+    new_like,
+    read_slices,
+    temporary,
+)
+from gossamer.utils.tensors import as_one_call, is_finite
 
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
 _OVERFLOW = 1e19  # the norm whose square fp32 can just hold
@@ -166,10 +174,12 @@ class UpdateGuard:
         base = getattr(self._state, self._state.update_base)
         self._checks_copies = True
 
+        @as_one_call
         def norm() -> float:
-            if not has_blocks(values):
-                return distance(values, gather(base, slices))
-            return math.hypot(*(distance(own, base[at]) for at, own in pieces_in(slices, values)))
+            # By blocks, not by tensors: each call takes the interpreter's lock from the loop.
+            blocks = values.split(BLOCK_VALUES) if has_blocks(values) else (values,)
+            pairs = zip(blocks, cut_slices(slices, map(len, blocks)), strict=True)
+            return math.hypot(*(distance(block, read_slices(base, at)) for block, at in pairs))
 
         return bool(await self._verdict(self._suspects(norm, values.numel(), base)))
 
