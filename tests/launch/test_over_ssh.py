@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 
 from gossamer import __version__, cli, exporting
 from gossamer.commands import launch_hosts
-from gossamer.errors import ConfigError, RunFailed
+from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.ssh import monitor, startup, working_folder
 from gossamer.launch.ssh.agent import Agent
 from gossamer.launch.ssh.monitor import Monitor
@@ -214,6 +214,21 @@ def test_a_killed_host_is_started_again_until_the_run_ends(has_ended: bool) -> N
     console.states[first] = first.state
     console.run()
     assert site.state == ("killed" if has_ended else 0)
+
+
+@pytest.mark.usefixtures("no_pauses")
+@pytest.mark.parametrize(
+    ("answer", "code"), [({"phase": "ended"}, 0), (None, 0), ({"phase": "running"}, 130)]
+)
+def test_a_coordinator_may_outlast_the_sites_only_of_a_finished_run(
+    answer: object, code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = ScriptedNode(None, "running", answer)
+    monkeypatch.setattr(monitor, "LINGER_S", 0)
+    monkeypatch.setattr(monitor, "notify", lambda *_, **__: setattr(first, "state", 0))
+    with pytest.raises(Interrupted) if code else nullcontext():
+        Monitor([first, ScriptedNode(0, 0)]).run()
+    assert first.state == code
 
 
 def fail(*_: object, **__: object) -> None:

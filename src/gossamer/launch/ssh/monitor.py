@@ -66,6 +66,11 @@ class Monitor:
                 return self._first.call("ask", *words) or {}
         return {}
 
+    def _is_saving(self) -> bool:
+        """Return whether the run has finished, but its coordinator or syncer is still at work."""
+        may_be = self.states[self._first] == "running" and 0 in self.states.values()
+        return may_be and self._ask("status").get("phase", "ended") == "ended"
+
     def _supervise(self) -> None:
         due_s, indices, failed = math.inf, self._first.record.indices, set()
         vacant = set(range(max(indices))) - set(indices)  # the sites of hosts that have left
@@ -93,7 +98,11 @@ class Monitor:
             if self._first in ended or ended.issuperset(self._sites):
                 due_s = min(due_s, time.monotonic() + LINGER_S)
             if time.monotonic() >= due_s and self._signal is None:
-                self._is_stopping, self._signal = True, (signal.SIGTERM, True)
+                if self._is_saving():
+                    due_s = time.monotonic() + LINGER_S
+                    notify("stopping", f"{self._first.label}: is still saving", severity="info")
+                else:
+                    self._is_stopping, self._signal = True, (signal.SIGTERM, True)
             self._is_done = self._is_ending() and "running" not in states.values()
 
     def _follow(self, node: Node) -> None:
