@@ -65,6 +65,7 @@ def test_an_edit_is_named(command: str, edited: str, changes: str) -> None:
         ("python -m torch.distributed.run --nnodes={other} -m pkg.main", False),
         ("python train.py --output_dir out/job-{job} --master_port {other}", False),
         ("python train.py --hub_token {other} --run_name {other}", False),
+        ("python train.py --eos_token {other}", True),
     ],
 )
 def test_arguments_count_unless_a_scheduler_varies_them(

@@ -31,7 +31,8 @@ NEW_RUN = "`gossamer launch` without --resume" if is_launched() else _AT_COORDIN
 _BYTES_MAX = 2**20
 # Variables whose values a scheduler changes when it starts the same program again.
 _OF_JOB = (*JOB_IDS, "SLURM_ARRAY_JOB_ID", "HOSTNAME", "SLURMD_NODENAME", "MASTER_ADDR", "TMPDIR")
-_SECRET = r"[\w.-]*(?:token|secret|password|(?:api|access)[-_]?key)"
+_TOKEN = r"(?<!(?:eos|bos|pad|unk|sep|cls)[-_])(?<!mask[-_])token"  # not one of a tokenizer
+_SECRET = rf"[\w.-]*(?:{_TOKEN}|secret|password|(?:api|access)[-_]?key)"
 # Options that may differ between two starts of the same program.
 _VARIED = re.compile(
     rf"-*({_SECRET}|((local|node|machine)[-_])rank|(master|rdzv|main.process)[-_]\w+|host|port"
