@@ -45,7 +45,7 @@ from gossamer.methods import build_method
 from gossamer.recipe.loading import Recipe, RunSettings, build_recipe, load_recipe
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.recipe.validation import prepare
-from gossamer.report.cluster_view import ClusterView
+from gossamer.report.cluster_view import ClusterView, final_view
 from gossamer.report.followed import read_runs
 from gossamer.report.run_folder import RunFolder
 from gossamer.tasks.toy import TinyMLP
@@ -530,6 +530,26 @@ def test_the_view_says_who_waits_for_whom() -> None:
 def test_the_view_counts_repeated_averages_and_failed_exchanges() -> None:
     text = rendered(status(retries=1, failed_exchanges=7), {})
     assert "worker 0: 1 repeated average, 7 failed exchanges" in text
+
+
+@pytest.mark.parametrize(
+    ("worker", "verbose", "has_table"),
+    [
+        ({}, False, False),
+        ({}, True, True),
+        ({"phase": "lost"}, False, True),
+        ({"retries": 1}, False, True),
+        ({"failed_exchanges": 7}, False, True),
+    ],
+)
+def test_only_a_run_without_trouble_ends_with_one_line(
+    worker: dict[str, Any], *, verbose: bool, has_table: bool
+) -> None:
+    console = Console(width=120)
+    with console.capture() as captured:
+        console.print(final_view(status(**{"phase": "finished"} | worker), verbose=verbose))
+    assert ("phase" in captured.get()) == has_table
+    assert (captured.get() == "the run has finished, and sent 3 MB\n") != has_table
 
 
 class Pretrained(nn.Linear):

@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 from gossamer.cluster.outcome import Outcome
 from gossamer.launch import site_session
 from gossamer.launch.programs import SiteProgram
+from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import complete
 from harnesses.command_line import folder, gossamer
 from harnesses.machines import Machines
@@ -214,6 +215,22 @@ def test_a_refusal_is_printed_once(gossamer: Any) -> None:
         prepare(gossamer, f"127.0.0.1:{taken.getsockname()[1]}")
         outcome = gossamer("start", COORDINATOR)
     assert "cannot listen" in outcome.error_line and "cannot listen" not in outcome.out
+
+
+@pytest.mark.parametrize("verbose", [False, True])
+def test_a_sites_details_go_to_its_log_unless_verbose(
+    gossamer: Any, machines: Machines, monkeypatch: pytest.MonkeyPatch, *, verbose: bool
+) -> None:
+    async def run(_: object) -> Outcome:
+        notify("routine", "a routine line", severity="detail")
+        return Outcome("finished")
+
+    prepare(gossamer, machines.address)
+    monkeypatch.setattr(site_session.SiteSession, "run", run)
+    outcome = gossamer("start", SITE, "recipe.toml", *["--verbose"] * verbose)
+    logged = "".join(log.read_text() for log in Path().rglob("start.log"))
+    assert outcome.code == 0
+    assert ("a routine line" in outcome.err, "a routine line" in logged) == (verbose, not verbose)
 
 
 def test_a_late_site_says_so_once_and_loses_no_other_line(

@@ -81,6 +81,14 @@ def test_a_table_drops_columns_before_it_breaks_a_name_or_a_word(width: int) -> 
     assert "56.1%" in table or "0.123" not in table  # the less important one goes first
 
 
+@pytest.mark.parametrize(("width", "is_shown"), [(40, False), (160, True)])
+def test_the_legend_explains_only_the_columns_that_are_shown(width: int, *, is_shown: bool) -> None:
+    console = Console(width=width)
+    with console.capture() as captured:
+        console.print(comparison_table([row(label="a" * 28, consensus_l2=0.123)]))
+    assert ("0.123" in captured.get()) == ("consensus L2: how far" in captured.get()) == is_shown
+
+
 def test_a_table_wraps_sentences_between_words_and_folds_only_what_cannot_fit() -> None:
     def printed(name: str) -> list[str]:
         console = Console(file=io.StringIO(), width=60)

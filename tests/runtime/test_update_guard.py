@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import torch
@@ -22,7 +22,7 @@ from gossamer.sim.faults import CrashAt, Faults, WildUpdate
 from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult, simulate
 from gossamer.tasks.toy import Quadratic
-from gossamer.training.layout import ParameterLayout
+from gossamer.training.layout import BLOCK_VALUES, ParameterLayout
 from gossamer.training.replica import Replica
 from harnesses.shard_groups import shard_groups, sharded
 
@@ -168,6 +168,21 @@ def test_one_value_of_a_long_vector_counts_however_large() -> None:
         assert distance(sharded(group, vector), sharded(group, base)) == 100
     vector[-1] = 3e38
     assert 1e18 < distance(vector, base) < torch.inf
+
+
+async def test_a_copy_has_the_norm_of_all_its_blocks() -> None:
+    slices = (slice(1, 4), slice(9, BLOCK_VALUES), slice(BLOCK_VALUES + 5, 3 * BLOCK_VALUES))
+    anchor = torch.arange(3.0 * BLOCK_VALUES)
+    values = torch.cat([anchor[piece] for piece in slices])
+    values[[0, BLOCK_VALUES, -1]] += torch.tensor([3.0, 4.0, 12.0])
+    ctx = Mock(recorder=None, compute_untaped=AsyncMock(side_effect=lambda work: work()))
+    ctx.replica.update_scale = 1.0
+    judge = Mock(suspects=AsyncMock(return_value=False))
+    guard = UpdateGuard(ctx, None, Mock(update_base="anchor", anchor=anchor), judge)
+    assert not await guard.suspects_copy(slices, values)
+    judge.accept.assert_called_once_with(pytest.approx(13))
+    values[-1] = torch.nan
+    assert await guard.suspects_copy(slices, values)
 
 
 def test_clipping_names_the_worker() -> None:

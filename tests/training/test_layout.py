@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
@@ -166,6 +166,7 @@ def cuts(draw: st.DrawFn) -> tuple[int, tuple[slice, ...]]:
 
 
 @given(cuts())
+@example((30, tuple(slice(start, start + 3) for start in range(1, 30, 5))))  # copied in one call
 def test_scatter_undoes_gather_and_touches_nothing_else(cut: tuple[int, tuple[slice, ...]]) -> None:
     length, slices = cut
     flat = torch.arange(float(length))

@@ -330,9 +330,9 @@ def test_a_program_on_a_new_machine_goes_back_from_its_url(
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("is_prepared", [True, False])
+@pytest.mark.parametrize(("is_prepared", "shard"), [(True, True), (True, False), (False, False)])
 def test_a_loader_skips_if_it_is_prepared_and_warns_otherwise(
-    tmp_path: Path, gossamer: Command, notices: Any, *, is_prepared: bool
+    tmp_path: Path, gossamer: Command, notices: Any, *, is_prepared: bool, shard: bool
 ) -> None:
     method = gm.LocalSGD(inner_steps=2)
 
@@ -340,7 +340,7 @@ def test_a_loader_skips_if_it_is_prepared_and_warns_otherwise(
         loader, seen = torch.utils.data.DataLoader(range(100)), []
         with coordinator(tmp_path, method, workers=1, rounds=4) as address:
             run = gm.join(address, model=nn.Linear(1, 1), folder=tmp_path / "run")
-            batches = iter(run.prepare(loader) if is_prepared else loader)
+            batches = iter(run.prepare(loader, shard=shard) if is_prepared else loader)
             for _ in run.steps(8):
                 seen.append(int(next(batches)))
                 run.step(1.0)
@@ -350,6 +350,7 @@ def test_a_loader_skips_if_it_is_prepared_and_warns_otherwise(
     assert gossamer("rollback", tmp_path / "run.sqlite", "--to", "3", "--skip-data").code == 0
     assert train() == ([8, 9] if is_prepared else [0, 1])
     assert ("data_not_skipped" in notices.codes) != is_prepared
+    assert "data_skipped" not in notices.codes
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning")

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.codec import decoded, encoded
+from gossamer.codec import blocks, decoded, encoded
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
@@ -51,8 +51,12 @@ def test_a_learner_needs_only_its_payload(name: str, slices: tuple[slice, ...]) 
     assert torch.equal(anchor, normal(NUMEL, 0).index_copy(0, indices, merged))
 
 
-@pytest.mark.parametrize("slices", [LONG, SHORT])
-def test_a_syncer_adds_its_error_to_the_next_step(name: str, slices: tuple[slice, ...]) -> None:
+@pytest.mark.parametrize(("slices", "threads"), [(LONG, 1), (SHORT, 1), (LONG, 3)])
+def test_a_syncer_adds_its_error_to_the_next_step(
+    name: str, slices: tuple[slice, ...], threads: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocks, "_THREADED_LENGTH", 1)  # so that each thread has a piece
+    torch.set_num_threads(threads)
     expected, indices = normal(NUMEL, 0), indices_of(slices)
     encoding = Encoding(codec_down=name, has_points=True, keeps_error_down=True)
     ctx: Any = SimpleNamespace(encoding=encoding, rules=Rules(), continues=False)
