@@ -173,14 +173,7 @@ class UpdateGuard:
         """Return whether a copy of slices needs `check_slices`; it reads no parameter."""
         base = getattr(self._state, self._state.update_base)
         self._checks_copies = True
-
-        @as_one_call
-        def norm() -> float:
-            # By blocks, not by tensors: each call takes the interpreter's lock from the loop.
-            blocks = values.split(BLOCK_VALUES) if has_blocks(values) else (values,)
-            pairs = zip(blocks, cut_slices(slices, map(len, blocks)), strict=True)
-            return math.hypot(*(distance(block, read_slices(base, at)) for block, at in pairs))
-
+        norm = partial(_distance_of_copy, values, base, slices)
         return bool(await self._verdict(self._suspects(norm, values.numel(), base)))
 
     async def checked_gradient(self, gradient: Tensor, learning_rate: float) -> Tensor:
@@ -280,6 +273,15 @@ def distance(vector: Tensor, base: Tensor | None = None, out: Tensor | None = No
     if math.isfinite(total):
         return math.sqrt(total)
     return _OVERFLOW if is_finite(vector) else math.nan
+
+
+@as_one_call
+def _distance_of_copy(values: Tensor, base: Tensor, slices: Sequence[slice]) -> float:
+    """Return the `distance` of gathered values from their slices of `base`."""
+    # By blocks, not by tensors: each call takes the interpreter's lock from the training loop.
+    blocks = torch.split(values, BLOCK_VALUES) if has_blocks(values) else (values,)
+    pairs = zip(blocks, cut_slices(slices, map(len, blocks)), strict=True)
+    return math.hypot(*(distance(block, read_slices(base, at)) for block, at in pairs))
 
 
 def _sampled_distance(vector: Tensor, base: Tensor) -> float:
