@@ -309,6 +309,7 @@ def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
         copy_all([(part, own) for own, part in paired(flat, slices, values)])
         return
     if len(slices) > _FEW_SLICES and values.numel() <= BLOCK_VALUES and type(values) is Tensor:
+        # One call, as each takes the interpreter's lock; it is too short to need heartbeats.
         parts = [part for _, part in pieces_in(slices, values)]
         torch._foreach_copy_(list(views_of(flat, slices)), parts)
         return
