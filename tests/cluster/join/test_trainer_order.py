@@ -314,7 +314,8 @@ def test_the_step_factor_reaches_the_optimizer_and_not_the_program(tmp_path, fit
 
 class Dispatcher:
     def __init__(self):
-        self.inner = DataLoader(DATA, 2, shuffle=True)
+        # Not shuffled: sites in threads share the global generator, and would race for its numbers.
+        self.inner = DataLoader(DATA, 2)
 
     def __iter__(self):
         return iter(self.inner)
