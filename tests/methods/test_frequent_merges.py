@@ -44,7 +44,7 @@ def test_a_small_model_merges_as_the_one_that_it_is_timed_as(ranks: int | None, 
 def test_a_measured_cost_replaces_the_estimate() -> None:
     class Measuring(DecoupledDiLoCo):
         async def run(self, ctx, state):
-            ctx.progress.overhead_s = count(0, 0.5).__next__  # a twentieth of ten steps
+            ctx.progress.overhead_s = count(0, 0.49).__next__  # nearly a twentieth of ten steps
             await super().run(ctx, state)
 
     method, timing = Measuring(inner_steps=30, **AUTO), Timing(step_time=1.0)
@@ -58,7 +58,7 @@ def test_a_cost_is_that_of_all_fragments_and_ignores_a_disturbance() -> None:
     for _ in range(5 * 3):
         cost.count_update()
         found.append(cost.seconds)
-    assert found == [9] * 5 + [2] * 10
+    assert found == pytest.approx([9] * 5 + [2 + 3 * 0.006] * 10)  # with three fragments' messages
 
 
 def test_a_slower_link_makes_them_rarer_and_loses_no_step() -> None:

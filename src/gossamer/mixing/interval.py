@@ -1,6 +1,6 @@
 """Frequent merges give a better model but take time from training: this rule sets their interval.
 
-Real learners measure the cost of a merge. Simulations and plans use the estimate `merge_cost_s`.
+Real learners time a merge's copies and arithmetic. Simulations and plans use `merge_cost_s`.
 A link needs no term here: a fragment is not pulled again before its last merge is done.
 """
 
@@ -39,8 +39,12 @@ def merge_interval(inner_steps: int, num_rounds: int, cost_steps: float) -> int:
 class MergeCost:
     """The `seconds` that a merge of all fragments takes from a loop: the median of recent merges.
 
+    Messages count with a constant. Their thread also does steady work, such as reports, so its time
+    would grow with the interval, and lengthen that in turn.
+
     Args:
-        overhead_s: returns a running total of such time; if it stands still, the estimate stays.
+        overhead_s: returns the running total of the time for copies and arithmetic. If it stands
+            still, the estimate stays.
     """
 
     def __init__(self, estimate_s: float, num_fragments: int, overhead_s: Callable[[], float]):
@@ -55,5 +59,5 @@ class MergeCost:
         if self._num_updates % self._num_fragments == 0:
             before_s, self._total_s = self._total_s, self._overhead_s()
             if self._total_s > before_s:
-                self._recent.append(self._total_s - before_s)
+                self._recent.append(self._total_s - before_s + merge_cost_s(0, self._num_fragments))
                 self.seconds = median_low(self._recent)  # disturbances only ever add time

@@ -309,7 +309,7 @@ class WorkerContext(Outlet, Mail):
             out = kwargs.get("out")
             if isinstance(out, Tensor) and out.is_meta:
                 return cast(R, out)  # as it is: PyTorch imports its compiler to look at shapes
-            result = work(*args, **kwargs)
+            result = self.progress.compute(partial(work, *args, **kwargs))
         else:
             done: Awaitable[R] = self._in_thread(partial(work, *args, **kwargs))
             recorder = self.recorder

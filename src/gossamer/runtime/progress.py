@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from gossamer.comm.tags import Tag
 from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES
 from gossamer.membership.goodput import DISCARDED
 from gossamer.membership.protocol import PEERS_SHOWN, Blame, RoundSums, UpdateNorms
 from gossamer.metrics import EFFECTIVE_STEPS
+
+R = TypeVar("R")
 
 
 class Activity:
@@ -163,8 +165,12 @@ class Progress(Activity):
         return total / count if count else None
 
     def overhead_s(self) -> float:
-        """Return the time that communication has taken from training; 0 if it is not measured."""
+        """Return the time that copies and arithmetic have taken from training; 0 if unmeasured."""
         return 0.0
+
+    def compute(self, work: Callable[[], R]) -> R:
+        """Return the result of a method's tensor arithmetic, which a real process times."""
+        return work()
 
     def useful_s(self) -> float:
         """Return the training time whose work reaches the model; see `membership.goodput`."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -165,6 +166,36 @@ def test_the_loops_time_for_copies_counts_as_a_merges_cost(
             add_one(model)
             run.step(0.0, num_samples=3)
     assert progress.overhead_s() >= 1e6  # at least for the last merge
+
+
+@pytest.mark.parametrize(("trains_on_cpu", "cost_s"), [(True, 2), (False, 0)])
+def test_arithmetic_beside_a_cpu_loop_counts_as_a_merges_cost_and_steady_work_does_not(
+    monkeypatch: pytest.MonkeyPatch, trains_on_cpu: bool, cost_s: float
+) -> None:
+    spent_s = [100.0]
+    monkeypatch.setattr(trainer, "time", SimpleNamespace(thread_time=lambda: sum(spent_s)))
+    progress = trainer.ProcessProgress(trains_on_cpu=trains_on_cpu)
+    progress.compute(lambda: spent_s.append(2))
+    spent_s.append(50)  # as for reports and checkpoints between two merges
+    assert progress.overhead_s() == cost_s
+
+
+@pytest.mark.parametrize("long_vector", [1, 1 << 20], ids=["in a thread", "at once"])
+def test_a_merges_arithmetic_is_timed_wherever_it_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, long_vector: int
+) -> None:
+    monkeypatch.setattr("gossamer.cluster.join.engine.turns.seconds_between", lambda *_: 0.0)
+    monkeypatch.setattr(base, "LONG_VECTOR", long_vector)
+    method, model = gm.DecoupledDiLoCo(inner_steps=4), two_vectors()
+    with (
+        coordinator_and_syncers(tmp_path, method, workers=1, rounds=1) as address,
+        gm.join(address, method=method, model=model) as run,
+    ):
+        progress = run._process.progress
+        while not run.over:
+            add_one(model)
+            run.step(0.0, num_samples=3)
+    assert progress.overhead_s() > 0
 
 
 @pytest.mark.extended

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
@@ -131,14 +130,13 @@ class Process(Participant):
         self._is_large = self._replica.layout.numel >= LONG_VECTOR
         self._device = self._replica.parameters.device
         model_device = self._replica.model_device or self._device
-        self._trains_on_cpu = model_device.type == "cpu"
         self._platform = platform_of(model_device)
         self._gpus = gpus_of(model_device, self._num_ranks())
         self._thread = device_thread(self._device, self.role)
         self._arithmetic = device_thread(self._device, f"{self.role}-arithmetic")
         if self._is_large:
             self._arithmetic.submit(use_share_of_cores)
-        self.progress = ProcessProgress()
+        self.progress = ProcessProgress(trains_on_cpu=model_device.type == "cpu")
         self.logged = LoggedValues()
         self._copier = Copier(self._device, self.progress.run)
         self._trainer: ThreadTrainer | None = None  # of the method's present run
@@ -834,14 +832,8 @@ class Process(Participant):
 
         The work has ended when this returns or raises, so it cannot write to reused memory.
         """
-
-        def counted() -> R:
-            began_s = time.thread_time()
-            result = self.progress.run("arithmetic on its parameters", work)
-            if self._trains_on_cpu:
-                self.progress.taken_from_loop_s += time.thread_time() - began_s
-            return result
-
+        progress = self.progress
+        counted = partial(progress.run, "arithmetic on its parameters", progress.compute, work)
         done = asyncio.get_running_loop().run_in_executor(self._arithmetic, counted)
         return await uninterrupted(done)
 
@@ -920,7 +912,7 @@ class Process(Participant):
             answers_between_steps=self._trainer.has_costly_copies,
             works_beside_steps=self._trainer.has_costly_copies and self._is_large,
             takes_means_early=True,
-            trains_on_cpu=self._trains_on_cpu,
+            trains_on_cpu=self.progress.trains_on_cpu,
             ranks=self._num_ranks(),
             overlaps_slow_links=not waits_for_slow_links(job.method),
         )

@@ -91,6 +91,7 @@ class ProcessProgress(Progress):
     report_now: asyncio.Event = field(default_factory=asyncio.Event)  # cleared by its reader
     ledger: Ledger = field(default_factory=lambda: Ledger(by_round=False))
     process: str = field(default_factory=lambda: uuid.uuid4().hex)
+    trains_on_cpu: bool = False  # then Gossamer's arithmetic takes cores from the training
     taken_from_loop_s: float = 0.0  # time that Gossamer's copies and arithmetic cost the training
     starting: bool = False  # it has a state, and has done no step on it
     trains_since_ns: int | None = None  # when the training that is under way began
@@ -137,9 +138,14 @@ class ProcessProgress(Progress):
                 self.aside_s += time.monotonic() - began_s
 
     def overhead_s(self) -> float:
-        # The caller is the network thread, which holds the interpreter's lock while it runs.
-        # Unlike the wall clock, its CPU time does not grow on a loaded machine.
-        return round(self.taken_from_loop_s + time.thread_time(), 6)
+        return round(self.taken_from_loop_s, 6)
+
+    def compute(self, work: Callable[[], R]) -> R:
+        began_s = time.thread_time()  # unlike the wall clock, it does not grow on a loaded machine
+        result = work()
+        if self.trains_on_cpu:
+            self.taken_from_loop_s += time.thread_time() - began_s
+        return result
 
     def useful_s(self) -> float:
         """Return the training seconds that count for goodput, less ongoing non-training work."""

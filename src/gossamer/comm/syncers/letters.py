@@ -159,7 +159,7 @@ class LetterContext(Context, Mail, Protocol):
         """
 
     def overhead_s(self) -> float:
-        """Return a running total of the time that communication takes from training, or 0."""
+        """Return the total time that copies and arithmetic have taken from training, or 0."""
 
     async def copy_parameters(self, slices: Sequence[slice], out: Tensor | None) -> Tensor:
         """Copy slices of the parameters while no step runs; check the copy with `is_suspect`."""
