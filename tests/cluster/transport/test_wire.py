@@ -172,7 +172,7 @@ def test_an_empty_tensor_cannot_have_an_absurd_shape() -> None:
 
 
 def test_another_version_is_told_which() -> None:
-    with pytest.raises(Refused, match="protocol version 2 of the sender is not the receiver's 7"):
+    with pytest.raises(Refused, match="the sender runs an older release of Gossamer than the rec"):
         wire.parse_header(changed(-2, ">H", 2))
 
 

@@ -234,8 +234,8 @@ def parse_header(frame: bytes) -> Header:
     if version != PROTOCOL_VERSION:
         raise Refused(
             Reason.PROTOCOL,
-            f"protocol version {version} of the sender is not the receiver's {PROTOCOL_VERSION}; "
-            f"install the same version of gossamer on all machines",
+            f"the sender runs {'an older' if version < PROTOCOL_VERSION else 'a newer'} release of "
+            f"Gossamer than the receiver; install the same release on all machines",
         )
     if len(frame) < _START.size + _FIXED.size + _CHECKSUM.size:
         raise Refused(Reason.MALFORMED, "the header ends early")
