@@ -284,6 +284,7 @@ def elastic_resumed(folder: Path, method: str) -> str:
 def cursors(folder: Path, method: str) -> str:
     """A kill and an empty disk, with data that only one site reads."""
     with Sites(folder, method, data="own") as sites:
+        sites.pace_learners()
         _lose_both(sites)
         sites.end()
         for site in range(2):
