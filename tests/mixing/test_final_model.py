@@ -8,12 +8,14 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+import gossamer as gm
 from gossamer.cluster.export import read_average
 from gossamer.cluster.storage.results import write_final
 from gossamer.comm.final_average import average_replicas
 from gossamer.methods import DecoupledDiLoCo
 from gossamer.mixing.final_model import final_model
 from gossamer.sim.faults.settings import Faults, SlowPhase
+from gossamer.tasks.toy import TinyMLP
 from gossamer.testing import run_workers
 from harnesses.final_models import CASES, Case, learner
 from harnesses.goodput_cases import LoadedLinks
@@ -111,3 +113,19 @@ def test_a_simulation_ends_with_the_syncers_model(monkeypatch: pytest.MonkeyPatc
     result = LoadedLinks(workers=2, rounds=3, tensors=2).run(faults=faults)
     assert not torch.allclose(result.parameters[0], states[0].point)
     assert torch.equal(torch.cat([t.flatten() for t in result.averaged.values()]), states[0].point)
+
+
+@pytest.mark.parametrize("unit", ["worker", "transfer"])
+def test_links_that_often_fail_do_not_keep_many_learners_from_their_model(unit: str) -> None:
+    sound, lossy = (
+        gm.simulate(
+            method=DecoupledDiLoCo(inner_steps=2, fragments=1),
+            task=TinyMLP(num_hidden=2, batch_size=2),
+            workers=8,
+            rounds=3,
+            network=gm.Network(failure_probability=probability, failure_unit=unit),
+        )
+        for probability in (0, 0.6)
+    )
+    assert lossy.summary["time_s"] > 2 * sound.summary["time_s"]  # the rounds' transfers do fail
+    assert len(lossy.workers) == 8 and lossy.summary["retries"] == 0

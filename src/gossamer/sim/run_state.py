@@ -241,6 +241,7 @@ class RunState:
             self.seed,
             colocated=colocated,
             hosts=hosts,
+            num_rounds=self.num_rounds,
         )
 
     def _new_endpoint(self, peer_id: int) -> SimEndpoint:

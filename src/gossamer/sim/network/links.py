@@ -15,6 +15,7 @@ There are no queues: a transfer fails when it has not moved for one keepalive.
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Callable, Iterable, Mapping
 
 from gossamer.errors import (
@@ -48,6 +49,8 @@ class SimNetwork:
         colocated: pairs on one host: what passes between them is on no link, and is not lost. A
             path that `settings` give such a pair is taken instead.
         hosts: for each peer without a link of its own, the one whose link and outages it shares.
+        num_rounds: transfers after so many rounds agree on the final model. They are never lost or
+            damaged by chance, as an all-reduce among many workers would then never succeed.
 
     Raises `ConfigError` where `settings` do not fit `num_workers`.
     """
@@ -62,12 +65,13 @@ class SimNetwork:
         *,
         colocated: Iterable[tuple[int, int]] = (),
         hosts: Mapping[int, int] | None = None,
+        num_rounds: float = math.inf,
     ) -> None:
         settings.validate_for(num_workers, hosts or ())
         self.settings = settings
         self._loop = loop
         self._faults = faults
-        self._seed = seed
+        self._seed, self._num_rounds = seed, num_rounds
         self._keepalive_ns = max(1, to_ns(settings.keepalive))
         self._is_lossy = settings.failure_probability > 0 or settings.corruption_probability > 0
         self._paths = SimPaths(settings, num_workers, colocated, hosts)
@@ -314,7 +318,7 @@ class SimNetwork:
         flows.append(flow)
 
     def _draw_error(self, flow: Flow) -> CommError | None:
-        if self._paths[flow.src, flow.dst].is_local:
+        if self._paths[flow.src, flow.dst].is_local or flow.tag.round_index >= self._num_rounds:
             return None
         settings = self.settings
         tag = flow.tag
