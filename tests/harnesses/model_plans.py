@@ -221,6 +221,18 @@ class Trial(NullListener):
         ratio = loss / self.best_loss(result.workers)
         found.hold("final loss to the best replica's", ratio, FINAL_RATIO_MAX)
 
+    def left_out_places(self, result: SimulationResult) -> set[int]:
+        """Return the last round's places of gossip sites that ended, but missed the final average.
+
+        A real run names such sites (`final_average_incomplete`), and does not count their examples.
+        """
+        method, steps = self.plan.method, self.programs.steps
+        if method.num_syncers or method.workers_agree:
+            return set()
+        left_out = self.programs.ended - {*result.workers}
+        own = ([step for step in steps if step.worker == worker] for worker in left_out)
+        return {n for each in own for step in each[-method.inner_steps :] for n in step.places}
+
     def resumes_s(self) -> list[float]:
         return [own["time_s"] for own in self.programs.run.history if own["kind"] == "resumed"]
 
@@ -277,7 +289,9 @@ def check_marks(plan: Plan) -> Findings:
             return Findings(Counter(["fails, as no site has a state left"]))
     missing = missing_marks(torch.stack([*result.averaged.values()]))
     says_so = "examples_skipped" in notices.codes
-    check(says_so or not missing, f"{len(missing)} marks are lost without a word: {missing[:6]}")
+    unsaid = [] if says_so else sorted({*missing} - trial.left_out_places(result))
+    check(not unsaid, f"{len(unsaid)} marks are lost without a word: {unsaid[:6]}")
+    found.counts["a last round misses the final average"] += bool(missing) and not says_so
     found.counts["says that examples are missing"] += says_so
     found.counts["says so, and none is"] += says_so and not missing
     found.counts["spoilt, and none is missing"] += trial.programs.is_spoilt and not missing

@@ -51,6 +51,7 @@ class Programs:
     Args:
         drawn: by worker, the places of its step under way, of which the task makes a batch.
         trained: by worker, its parameters after its newest step.
+        ended: the workers that have completed the last round.
         is_spoilt: a site has called its result so.
     """
 
@@ -59,6 +60,7 @@ class Programs:
     steps: list[Step] = field(default_factory=list)
     trained: dict[int, Tensor] = field(default_factory=dict)
     ledgers: dict[object, DataLedger] = field(default_factory=dict)  # one a coordinator's process
+    ended: set[int] = field(default_factory=set)
     is_spoilt: bool = False
     run: RunState = field(init=False)
 
@@ -239,5 +241,7 @@ class _Site(SimWorker):
         return workers
 
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
+        if state.rounds_completed >= ctx.num_rounds:
+            self.programs.ended.add(self.peer_id)
         await UserWorkerProcess._pass_boundary(self, self.in_data, ctx, state)
         await super()._boundary(ctx, state)
