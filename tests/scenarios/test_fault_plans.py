@@ -54,6 +54,10 @@ def test_they_do_so_when_newcomers_replace_the_planned_workers(seed: int) -> Non
     with_turnover(random_progress_case(seed)).verify()
 
 
+def test_a_newcomer_does_not_wait_for_an_update_that_left_before_it_came() -> None:
+    with_turnover(random_progress_case(463)).verify()
+
+
 def test_a_rollback_outlasts_a_coordinator_that_forgets_a_newcomer() -> None:
     RollbackCase(random_fault_case(59)).verify()
 

@@ -38,6 +38,8 @@ class Rules:
         drops_stale_steps: a learner drops steps on old weights even if its last answer was merged,
             and sooner in a short run.
         averages_after_pause: a merge is overdue if its pull was open during a syncer's long pause.
+        awaits_earlier_merges: where learners wait for merges, one that has copied another's state
+            also waits for those of the steps before the copy.
         trains_on_cpu: merges compete with the steps for cores, and so are rarer.
         paces_pulls: open pulls are bounded by encoded bytes and by the links' speed, and an
             answer to an earlier pull does not end a wait.
@@ -65,6 +67,7 @@ class Rules:
     ends_with_merge: bool = True
     drops_stale_steps: bool = True
     averages_after_pause: bool = True
+    awaits_earlier_merges: bool = False
     trains_on_cpu: bool = False
     paces_pulls: bool = True
     ranks: int = 1

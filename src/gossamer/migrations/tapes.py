@@ -45,6 +45,7 @@ _UNTIL_0_5_0: dict[str, Any] = {
 _UNTIL_0_6_0: dict[str, Any] = {
     "drops_stale_steps": False,
     "averages_after_pause": False,
+    "awaits_earlier_merges": True,
     "paces_pulls": False,
     "ranks": 1,
     "size_scale": 1.0,

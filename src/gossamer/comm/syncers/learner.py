@@ -171,6 +171,8 @@ class Learner(ABC):
             state.tokens.zero_()
             state.pulled.fill_(-1)
             state.asked.fill_(-1)
+            if rule.in_step and not ctx.rules.awaits_earlier_merges:
+                state.heard.fill_(state.step)  # those updates may have left before it connected
             state.settled_s = []
         state.settled_s = state.settled_s or [state.train_s] * len(fragments)
         self.unmerged = Unmerged(ctx, has_due_steps=rule.due_steps is not None)
