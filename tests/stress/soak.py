@@ -53,7 +53,7 @@ def make_job(options: argparse.Namespace) -> Job:
     return Job(
         method=build_method(options.method, {"inner_steps": options.inner_steps}),
         task=TinyMLP(num_hidden=options.hidden),
-        training=Training(workers=options.workers, rounds=options.rounds, learning_rate=0.01),
+        training=Training(workers=options.workers, rounds=options.rounds, learning_rate=1e-4),
         step_time_s=options.step_time,
         checkpoint_every=0,
         settings=SharedSettings(deadline_s=options.deadline),
