@@ -129,7 +129,7 @@ def test_a_finished_run_keeps_its_average_and_a_longer_one_goes_on_from_checkpoi
 
 
 def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notices
 ) -> None:
     died: list[int] = []
 
@@ -148,7 +148,7 @@ def test_a_worker_that_dies_in_the_average_is_left_out_and_saves_no_model(
 
     monkeypatch.setattr(final_model, "average_replicas", dying)
     *others, lost = run_all(tmp_path, STREAMING)
-    assert isinstance(lost.exception(), RunFailed)
+    assert isinstance(lost.exception(), RunFailed) and "final_average_incomplete" in notices.codes
     check_is_mean(tmp_path, [done.result() for done in others])
     (tmp_path / "run.sqlite").unlink()  # and with it what the others have said of this worker
     *others, back = run_all(tmp_path, STREAMING)
