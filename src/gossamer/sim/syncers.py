@@ -130,7 +130,8 @@ class Syncers:
             await start.fetch_layout()
             await start.fetch_weights(method, getattr(state, "point", ctx.replica.parameters))
         ctx.encoding = method.encoding(state)
-        with in_background(serve_learners(ctx, method, state, NewestRemainder(ctx))):
+        remainder = NewestRemainder(ctx.outside_method())
+        with in_background(serve_learners(ctx, method, state, remainder)):
             await method.run_syncer(ctx, state)
 
 
