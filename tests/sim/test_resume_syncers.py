@@ -142,7 +142,9 @@ PLANS = {
 def test_resumed_is_uninterrupted_under_faults(name: str, plan: str, tmp_path: Path) -> None:
     method, faults = METHODS[name], PLANS[plan]
     whole = run(method, tmp_path / "whole", every=1, faults=faults)
-    interrupted(method, tmp_path / "parts", 5, every=1, faults=faults)
+    # No checkpoint begins while a learner joins, and this one returns too late to get in.
+    after = 1 if (name, plan) == ("default", "learner away") else 5
+    interrupted(method, tmp_path / "parts", after, every=1, faults=faults)
     parts = tmp_path / "parts"
     assert_same(run(method, parts, every=1, faults=faults, resume=parts), whole)
 

@@ -31,6 +31,8 @@ from gossamer.sim.run_state import RunState
 from gossamer.sim.snapshots import Snapshots
 from gossamer.training.replica import Replica
 
+_Record = tuple[int, str, float]  # the arguments of `Boundaries.record`
+
 
 @dataclass(eq=False)
 class Boundary:
@@ -63,29 +65,41 @@ class Boundaries:
         self._losses: dict[int, list[float]] = {}  # by round
         self._records: dict[int, dict[str, list[float]]] = {}
         self._inner: dict[int, dict[int, Tensor]] = {}  # by round, worker: end of the inner phase
-        # Passed on the way back to a checkpoint: worker, boundary, the round's loss, time.
-        self._replayed: list[tuple[int, int, float | None, int]] = []
+        # Passed on the way back to a checkpoint: worker, boundary, the round's loss, time; and the
+        # records that came with it. At the checkpoint's own instant, it may lack both.
+        self._replayed: list[tuple[int, int, float | None, int, list[_Record]]] = []
+        self._replayed_records: list[tuple[int, _Record]] = []  # since the last passing, with times
         self._snapshots = Snapshots(run, can_be_saved, self._content, self._restore, saved)
-        self.resume = self._snapshots.resume
         self.abandon_checkpoints = self._snapshots.abandon
 
     def pass_boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         """Record that a worker is at the boundary before round `state.rounds_completed`."""
         run, index = self._run, state.rounds_completed
-        if index >= run.num_rounds:
-            run.anchored[ctx.worker] = run.method.anchored(
-                state, run.engine.layout, run.num_workers
-            )
+        self._note_anchor(ctx.worker, state)
         is_to_save = self._ending.reach(index)
         passing = ctx.worker, index, ctx.round_loss, run.loop.time_ns()
         if self._snapshots.is_resuming:
-            self._replayed.append(passing)
+            records = [record for at_ns, record in self._replayed_records if at_ns == passing[-1]]
+            self._replayed.append((*passing, records))
+            self._replayed_records.clear()
         is_complete = not self._snapshots.is_resuming and self._note_passing(*passing)
         written = self._snapshots.pass_boundary(ctx.worker, state, begins=is_to_save)
         if is_complete or written is not None:
             self._ending.complete(
                 index if written is None else written, written=written is not None
             )
+
+    def resume(self, peer_id: int, state: MethodState | None = None) -> None:
+        """Record that a syncer, or a worker with this `state`, has reached its saved instant."""
+        if state is not None:
+            self._note_anchor(peer_id, state)
+        self._snapshots.resume(peer_id)
+
+    def _note_anchor(self, worker: int, state: MethodState) -> None:
+        """After the last round, keep what the final model's measurement needs of a worker."""
+        run = self._run
+        if state.rounds_completed >= run.num_rounds:
+            run.anchored[worker] = run.method.anchored(state, run.engine.layout, run.num_workers)
 
     def _note_passing(self, worker: int, index: int, loss: float | None, time_ns: int) -> bool:
         """Record that a worker has passed a boundary; return whether that completes it."""
@@ -220,7 +234,9 @@ class Boundaries:
 
     def record(self, round_index: int, name: str, value: float) -> None:
         """Keep a worker's metric of a round for the report."""
-        if not self._snapshots.is_resuming:
+        if self._snapshots.is_resuming:
+            self._replayed_records.append((self._run.loop.time_ns(), (round_index, name, value)))
+        else:
             self._records.setdefault(round_index, {}).setdefault(name, []).append(value)
 
     # ----------------------------------------------------------------------------- checkpoints
@@ -262,7 +278,9 @@ class Boundaries:
             )
         # In an extended run, a learner that was waiting for its last merge has gone on instead.
         rounds = [event["round"] for event in self._run.history if event["kind"] == "round"]
-        for worker, index, loss, time_ns in self._replayed:
+        for worker, index, loss, time_ns, records in self._replayed:
             is_known = index in self._open and worker in self._open[index].passed_ns
             if index > max(rounds, default=0) and not is_known:
+                for record in records:
+                    self.record(*record)
                 self._note_passing(worker, index, loss, time_ns)

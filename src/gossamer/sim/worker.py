@@ -290,7 +290,7 @@ class SimWorker(Worker):
         ctx.round_index = self.progress.rounds_completed = state.rounds_completed
         self._transport.begin_round(ctx.round_index)
         self._skips_boundary = False
-        self._boundaries.resume(self.peer_id)
+        self._boundaries.resume(self.peer_id, state)
 
     async def _agree_on_model(self, ctx: WorkerContext, state: MethodState) -> tuple[int, ...]:
         run, worker = self._run, self.peer_id
@@ -348,7 +348,7 @@ class SimWorker(Worker):
     async def _boundary(self, ctx: WorkerContext, state: MethodState) -> None:
         if self._skips_boundary:  # it was passed before the run was saved
             self._skips_boundary = False
-            self._boundaries.resume(self.peer_id)
+            self._boundaries.resume(self.peer_id, state)
         else:
             await self._pass_boundary(ctx, state)
         if self._is_last(state):
