@@ -198,7 +198,7 @@ def test_who_returns_has_a_donor_s_state_and_counts_from_zero() -> None:
     )
     assert 1 in result.workers
     counted = total(result, "merged_tokens") + total(result, "discarded_tokens")
-    assert counted <= result.summary["samples"] * 4
+    assert round(counted) <= result.summary["samples"] * 4  # a total is a count times a mean
 
 
 faults = st.builds(
@@ -231,7 +231,7 @@ def test_under_any_faults_no_token_counts_twice_and_nothing_hangs(
                         failure_unit="transfer"),
     )  # fmt: skip
     counted = total(result, "merged_tokens") + total(result, "discarded_tokens")
-    assert counted <= result.summary["samples"] * 4
+    assert round(counted) <= result.summary["samples"] * 4  # a total is a count times a mean
     assert bool(torch.isfinite(result.parameters[list(result.workers)]).all())
     if not faults.crashes:
         # What is pending may be merged already, where the update is still on its way.
