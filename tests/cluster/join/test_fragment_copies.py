@@ -152,20 +152,24 @@ def test_a_learner_answers_with_whole_steps_and_their_counts(tmp_path: Path) -> 
     assert (discarded, pending["mean"]) == ({"count": 4, "mean": 0.0}, 2 * 3)
 
 
-def test_the_loops_time_for_copies_counts_as_a_merges_cost(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("gossamer.cluster.join.engine.turns.seconds_between", lambda *_: 1e6)
+def overhead_of_a_round(folder: Path) -> float:
     method, model = gm.DecoupledDiLoCo(inner_steps=4), two_vectors()
     with (
-        coordinator_and_syncers(tmp_path, method, workers=1, rounds=1) as address,
+        coordinator_and_syncers(folder, method, workers=1, rounds=1) as address,
         gm.join(address, method=method, model=model) as run,
     ):
         progress = run._process.progress
         while not run.over:
             add_one(model)
             run.step(0.0, num_samples=3)
-    assert progress.overhead_s() >= 1e6  # at least for the last merge
+    return progress.overhead_s()
+
+
+def test_the_loops_time_for_copies_counts_as_a_merges_cost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gossamer.cluster.join.engine.turns.seconds_between", lambda *_: 1e6)
+    assert overhead_of_a_round(tmp_path) >= 1e6  # at least for the last merge
 
 
 @pytest.mark.parametrize(("trains_on_cpu", "cost_s"), [(True, 2), (False, 0)])
@@ -186,16 +190,7 @@ def test_a_merges_arithmetic_is_timed_wherever_it_runs(
 ) -> None:
     monkeypatch.setattr("gossamer.cluster.join.engine.turns.seconds_between", lambda *_: 0.0)
     monkeypatch.setattr(base, "LONG_VECTOR", long_vector)
-    method, model = gm.DecoupledDiLoCo(inner_steps=4), two_vectors()
-    with (
-        coordinator_and_syncers(tmp_path, method, workers=1, rounds=1) as address,
-        gm.join(address, method=method, model=model) as run,
-    ):
-        progress = run._process.progress
-        while not run.over:
-            add_one(model)
-            run.step(0.0, num_samples=3)
-    assert progress.overhead_s() > 0
+    assert overhead_of_a_round(tmp_path) > 0
 
 
 @pytest.mark.extended
