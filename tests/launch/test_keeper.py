@@ -37,18 +37,24 @@ def keeper(folder: Path, *words: str) -> subprocess.Popen[str]:
     return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
 
 
+def output_at_exit(process: subprocess.Popen[str]) -> tuple[str, str]:
+    """Return stdout and stderr. `communicate` alone closes stdin, which kills the program."""
+    process.wait(PATIENCE_S)
+    return process.communicate()
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("kill -TERM $$", -15)])
 def test_it_ends_as_its_program_does(tmp_path: Path, script: str, code: int) -> None:
-    with keeper(tmp_path, "sh", "-c", f"pwd; {script}") as process:
-        told, _ = process.communicate(timeout=PATIENCE_S)
+    with keeper(tmp_path, "sh", "-c", f"sleep 0.2; pwd; {script}") as process:
+        told, _ = output_at_exit(process)
     assert (process.returncode, told) == (code, f"{tmp_path}\n")
 
 
 @pytest.mark.processes
 def test_a_program_that_is_not_there_is_refused(tmp_path: Path) -> None:
     with keeper(tmp_path, "torchrn") as process:
-        _, words = process.communicate(timeout=PATIENCE_S)
+        _, words = output_at_exit(process)
     assert process.returncode == 2
     assert words.startswith("error: cannot start 'torchrn' in") and "No such file" in words
 
