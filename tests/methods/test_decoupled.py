@@ -201,6 +201,23 @@ def test_who_returns_has_a_donor_s_state_and_counts_from_zero() -> None:
     assert round(counted) <= result.summary["samples"] * 4  # a total is a count times a mean
 
 
+def test_who_returns_does_not_wait_for_the_update_of_its_donor_s_last_step() -> None:
+    """It copies the state after step 8, while the syncer cannot reach it."""
+    result = run(
+        DecoupledDiLoCo(inner_steps=4, fragments=1, quorum=2, due_steps=1),
+        workers=2,
+        rounds=5,
+        timing=Timing(step_time=1.0),
+        network=Network(latency="1ms", deadline="600s", keepalive="100ms"),
+        faults=Faults(
+            crashes=[CrashAt(worker=1, start=0.5, return_after=5)],
+            broken_paths=[BrokenPath(source=2, destination=1, start=7.5, duration=1)],
+        ),
+    )
+    assert [event["round"] for event in result.history if event["kind"] == "joined"] == [2]
+    assert result.summary["time_s"] == pytest.approx(5 * 4, abs=0.1)
+
+
 faults = st.builds(
     Faults,
     crashes=st.lists(

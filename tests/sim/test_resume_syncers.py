@@ -150,6 +150,16 @@ def test_resumed_is_uninterrupted_under_faults(name: str, plan: str, tmp_path: P
 
 
 @pytest.mark.extended
+def test_a_run_that_resumes_in_its_last_round_counts_each_record_once(tmp_path: Path) -> None:
+    method, given = METHODS["default"], {"every": 1, "faults": PLANS["learner hangs"]}
+    interrupted(method, tmp_path, 5, **given)
+    places = read_sealed(max(tmp_path.iterdir()))["places"]
+    assert ROUNDS in {places[str(m)]["state"]["rounds_completed"] for m in range(M)}
+    whole = run(method, every=0, faults=given["faults"])
+    assert_same(run(method, tmp_path, resume=tmp_path, **given), whole)
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["loose", "async"])
 def test_saving_changes_nothing_and_every_checkpoint_can_be_gone_on_from(
     name: str, tmp_path: Path
