@@ -48,13 +48,11 @@ class Results:
     def best_rate(self, task: str, sites: int = 1) -> float:
         """Return the best multiple of a task's learning rate, alone or under DDP.
 
-        It is a power of two whose neighbours are both worse: alone in the mean over all seeds, as
-        all other runs depend on it, and under DDP with the first seed.
+        It is a power of two whose neighbours are both worse, in the mean over all seeds.
         """
 
         def loss(rate: float) -> float:
-            seeds = SEEDS if sites == 1 else SEEDS[:1]
-            scores = (self.score(Run(task, sites, rate=rate, seed=seed)) or {} for seed in seeds)
+            scores = (self.score(Run(task, sites, rate=rate, seed=seed)) or {} for seed in SEEDS)
             value = sum(score.get("loss", math.nan) for score in scores)
             return math.inf if math.isnan(value) else value
 

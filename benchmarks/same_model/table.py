@@ -45,11 +45,9 @@ class Cells:
     def paired(self, figure: Figure, *runs: Run) -> Cells:
         """Return the cells of one row, with only the seeds for which all its runs have a figure.
 
-        Runs that take minutes have one seed.
+        The long run and the 12-layer encoder have one seed, as they compute for minutes.
         """
-        is_slow = any(
-            run.task not in MAIN or run.case == "real" or run.epochs == LONG.epochs for run in runs
-        )
+        is_slow = any(run.task not in MAIN or run.epochs == LONG.epochs for run in runs)
         wanted = self.seeds[:1] if is_slow else self.seeds
         seeds = [s for s in wanted if None not in [figure(replace(run, seed=s)) for run in runs]]
         return replace(self, seeds=seeds or wanted)
