@@ -37,8 +37,19 @@ def family() -> list[int]:
     return [os.getpid(), *(child.pid for child in psutil.Process().children(recursive=True))]
 
 
+def await_signal(run: Any) -> None:
+    while not run._process._saves_and_ends:
+        time.sleep(0.01)
+
+
 def interrupt(run: Any, batches: Any) -> None:
-    while not run._watchdog._is_unsaved():  # known to other ranks after a heartbeat
+    """Send Ctrl-C once rank 0 reports unsaved rounds from `await_signal`.
+
+    An earlier heartbeat may be of rounds that have been saved since.
+    """
+    code, heard = await_signal.__code__, run._watchdog._beats.heard
+    lines = {f"{code.co_filename}:{number}" for *_, number in code.co_lines()}
+    while not (heard[0].position.line in lines and heard[0].is_unsaved):
         time.sleep(0.01)
     subprocess.run(f"kill -INT {' '.join(map(str, family()))}", shell=True, check=True)
 
@@ -107,9 +118,8 @@ def main(site: dict[str, Any], attempt: int) -> None:
                 if run.steps_completed == site["step"]:
                     if dist.get_rank() in site["ranks"]:
                         globals()[site["event"]](run, batches)
-                    awaits_signal = site["event"] in ("terminate", "interrupt") and run._process
-                    while awaits_signal and not run._process._saves_and_ends:
-                        time.sleep(0.01)
+                    if site["event"] in ("terminate", "interrupt") and run._process:
+                        await_signal(run)
                 run.step(loss, num_samples=2)
     except Interrupted:
         os._exit(130)
