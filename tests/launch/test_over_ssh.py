@@ -21,11 +21,14 @@ from safetensors.torch import load_file
 from gossamer import __version__, cli, exporting
 from gossamer.commands import launch_hosts
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.ssh import monitor, startup, working_folder
-from gossamer.launch.ssh.agent import Agent
+from gossamer.launch.ssh import monitor, startup, transfer, working_folder
+from gossamer.launch.ssh.host import code_copy, ports, processes
+from gossamer.launch.ssh.host.processes import State
+from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.monitor import Monitor
 from gossamer.launch.ssh.node import Node, nodes_of
-from gossamer.launch.ssh.record import HostsRecord, parse_hosts
+from gossamer.launch.ssh.options import record_of
+from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.working_folder import files_to_copy
 from gossamer.report.run_folder import claim_folder
 from harnesses.polling import wait_until
@@ -89,7 +92,7 @@ def test_a_host_keeps_its_site_at_a_resume(now: str, indices: list[int]) -> None
 def test_the_coordinators_address_goes_with_its_host(now: str, address: str | None) -> None:
     fields = {"hosts": parse_hosts("a,b"), "indices": [0, 1], "words": ("x",)}
     kept = HostsRecord(directory=Path(), coordinator="10.0.0.1", **fields)
-    assert launch_hosts._record_of({"hosts": now}, kept).coordinator == address
+    assert record_of({"hosts": now}, kept).coordinator == address
 
 
 @pytest.mark.parametrize(
@@ -159,19 +162,20 @@ class ScriptedNode(Node):
 
     is_connected = True
 
-    def __init__(self, index: int | None, state: int | str, *answers: object) -> None:
+    def __init__(self, index: int | None, now: State, *answers: object) -> None:
         super().__init__(HostsRecord(directory=Path(), hosts=[], indices=[0, 1]), "gpu", index)
-        self.state, self.answers = state, list(answers)
+        self.now = now
+        self.answers = list(answers)
 
-    def call(self, method: str, *_: object) -> Any:
-        if method == "ask":
+    def _request(self, function: Any, *_: object) -> Any:
+        if function is processes.ask:
             return self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
-        if method == "signal":
-            self.state = 130
-        return self.state if method == "state" else ([], 0)
+        if function is processes.send_signal:
+            self.now = "stopped"
+        return self.now if function is processes.state else ([], 0)
 
     def start(self) -> None:
-        self.state = "running"
+        self.now = "running"
 
 
 @pytest.fixture
@@ -182,53 +186,56 @@ def no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("no_pauses")
 @pytest.mark.parametrize(
-    ("phase", "members", "code"), [("running", [0], 0), ("ended", [], 0), ("gathering", [], 130)]
+    ("phase", "members", "end"),
+    [("running", [0], "finished"), ("ended", [], "finished"), ("gathering", [], "stopped")],
 )
 @pytest.mark.parametrize("silences", [0, 2])  # as when a laptop that has slept connects again
 def test_a_failed_host_stops_the_others_only_if_they_wait_for_it(
-    silences: int, phase: str, members: list[int], code: int, monkeypatch: pytest.MonkeyPatch
+    silences: int, phase: str, members: list[int], end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first = ScriptedNode(None, "running", *[None] * silences, {"phase": phase, "members": members})
+    first = ScriptedNode(None, "running", *[{}] * silences, {"phase": phase, "members": members})
     healthy = ScriptedNode(0, "running")
 
     def finish_after_warning(kind: str, *_: object, **__: object) -> None:
         if kind == "host_failed":
-            first.state = healthy.state = 0
+            first.now = healthy.now = "finished"
 
     monkeypatch.setattr(monitor, "notify", finish_after_warning)
-    with pytest.raises(RunFailed, match="gpu") if code else nullcontext():
-        Monitor([first, healthy, ScriptedNode(1, 3)]).run()
-    assert healthy.state == code
+    with pytest.raises(RunFailed, match="gpu") if end == "stopped" else nullcontext():
+        Monitor([first, healthy, ScriptedNode(1, "failed")]).run()
+    assert healthy.now == end
 
 
 @pytest.mark.usefixtures("no_pauses")
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_killed_host_is_started_again_until_the_run_ends(has_ended: bool) -> None:
-    first, site = ScriptedNode(None, 0 if has_ended else "running"), ScriptedNode(0, "killed")
+    first = ScriptedNode(None, "finished" if has_ended else "running")
+    site = ScriptedNode(0, "killed")
 
     def train_to_the_end() -> None:
-        first.state = site.state = 0
+        first.now = site.now = "finished"
 
     site.start = train_to_the_end  # type: ignore[method-assign]
     console = Monitor([first, site])
-    console.states[first] = first.state
+    console.states[first] = first.now
     console.run()
-    assert site.state == ("killed" if has_ended else 0)
+    assert site.now == ("killed" if has_ended else "finished")
 
 
 @pytest.mark.usefixtures("no_pauses")
 @pytest.mark.parametrize(
-    ("answer", "code"), [({"phase": "ended"}, 0), (None, 0), ({"phase": "running"}, 130)]
+    ("answer", "end"),
+    [({"phase": "ended"}, "finished"), ({}, "finished"), ({"phase": "running"}, "stopped")],
 )
 def test_a_coordinator_may_outlast_the_sites_only_of_a_finished_run(
-    answer: object, code: int, monkeypatch: pytest.MonkeyPatch
+    answer: object, end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = ScriptedNode(None, "running", answer)
     monkeypatch.setattr(monitor, "LINGER_S", 0)
-    monkeypatch.setattr(monitor, "notify", lambda *_, **__: setattr(first, "state", 0))
-    with pytest.raises(Interrupted) if code else nullcontext():
-        Monitor([first, ScriptedNode(0, 0)]).run()
-    assert first.state == code
+    monkeypatch.setattr(monitor, "notify", lambda *_, **__: setattr(first, "now", "finished"))
+    with pytest.raises(Interrupted) if end == "stopped" else nullcontext():
+        Monitor([first, ScriptedNode(0, "finished")]).run()
+    assert first.now == end
 
 
 def fail(*_: object, **__: object) -> None:
@@ -242,14 +249,14 @@ def test_a_host_that_is_lost_at_its_start_is_left_to_the_monitor(
     monkeypatch.setattr(startup, "_install", lambda *_: None)
     monkeypatch.setattr(Node, "start", lambda node: fail() if node is site else first.start())
     startup.start(tmp_path, [], [first, site], [])
-    assert (first.state, site.state) == ("running", "killed")
+    assert (first.now, site.now) == ("running", "killed")
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
 def test_a_failed_copy_leaves_a_folder_that_resumes(
     is_resumed: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now, before = (HostsRecord(directory=tmp_path, hosts=[(h, None)], indices=[0]) for h in "ab")
+    now, before = (HostsRecord(directory=tmp_path, hosts=parse_hosts(h), indices=[0]) for h in "ab")
     if is_resumed:
         before.write(tmp_path)
     monkeypatch.setattr(startup, "_install", fail)
@@ -261,49 +268,79 @@ def test_a_failed_copy_leaves_a_folder_that_resumes(
 
 
 @pytest.fixture
-def listening(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Agent, int]]:
-    """An agent and its reserved port. In place of `gossamer start` it runs until a file exists."""
-    waits = f"until test -e '{tmp_path}/go'; do sleep 0.01; done"
-    monkeypatch.setattr("gossamer.launch.ssh.agent._GOSSAMER", ("sh", "-c", waits))
-    monkeypatch.setattr(Agent, "root", tmp_path)
-    (agent := Agent()).folder = tmp_path / "site-0"
-    agent.prepare("", [])
-    with socket.create_server(("127.0.0.1", 0)) as unused:
-        port = unused.getsockname()[1]
-    assert agent.listen([port]) == port
-    yield agent, port
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A site's folder. In place of `gossamer start` it prints its GPUs, and waits for a file."""
+    waits = f"echo $CUDA_VISIBLE_DEVICES; until test -e '{tmp_path}/go'; do sleep 0.01; done"
+    monkeypatch.setattr(processes, "_GOSSAMER", ("sh", "-c", waits))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    folder = tmp_path / "gossamer-runs/a/b/site-0"
+    code_copy.prepare(folder, "", [])
+    yield folder
     (tmp_path / "go").touch()
-    wait_until(lambda: agent.state() != "running")
-    for held in filter(None, (agent._listener, agent._port_lock)):
-        held.close()
+    wait_until(lambda: processes.state(folder) != "running")
+
+
+@pytest.fixture
+def port(site: Path) -> Iterator[int]:
+    """A port that this process has reserved, as an agent does."""
+    with socket.create_server(("127.0.0.1", 0)) as unused:
+        number = unused.getsockname()[1]
+    assert ports.listen([number]) == number
+    yield number
+    for lock in ports.hand_over():
+        lock.close()
+
+
+PLAIN = processes.Command(words=[], site="site-0", variables={}, gpus=None)
+
+
+def test_a_hundred_hosts_can_try_the_way_to_the_coordinator(port: int) -> None:
+    assert all(ports.can_dial("127.0.0.1", port) for _ in range(200))  # each of them twice
 
 
 @LEAVES_FILES_OPEN
-def test_a_hundred_hosts_can_try_the_way_to_the_coordinator(listening: tuple[Agent, int]) -> None:
-    agent, port = listening
-    assert all(agent.dial("127.0.0.1", port) for _ in range(200))  # each of them twice
-
-
-@LEAVES_FILES_OPEN
-def test_a_site_gets_no_signal_for_its_agent(listening: tuple[Agent, int]) -> None:
-    agent, _ = listening
-    agent.start([], "site-0", {}, [])
-    (pid,) = (int(path.read_text()) for path in agent.folder.glob("*.pid"))
+def test_a_site_gets_no_signal_for_its_agent(site: Path) -> None:
+    processes.start(site, PLAIN)
+    (pid,) = (int(path.read_text()) for path in site.glob("*.pid"))
     assert os.getsid(pid) != os.getsid(0)
-    agent.signal(signal.SIGKILL)
-    wait_until(lambda: agent.state() == 130)
+    processes.send_signal(site, signal.SIGKILL)
+    wait_until(lambda: processes.state(site) == "stopped")
 
 
 @LEAVES_FILES_OPEN
 def test_the_agent_of_a_vanished_launcher_keeps_no_port(
-    listening: tuple[Agent, int], tmp_path: Path
+    site: Path, port: int, tmp_path: Path
 ) -> None:
-    agent, port = listening
-    agent.start([], "site-0", {}, [])
-    assert Agent().listen([port]) is None  # the coordinator is still loading
+    processes.start(site, PLAIN)
+    assert ports.listen([port]) is None  # the coordinator is still loading
     (tmp_path / "go").touch()
-    wait_until(lambda: agent.state() == 0)
-    assert Agent().listen([port]) == port
+    wait_until(lambda: processes.state(site) == "finished")
+    assert ports.listen([port]) == port
+
+
+@LEAVES_FILES_OPEN
+@pytest.mark.parametrize(
+    ("gpus", "visible", "seen"),
+    [(None, None, ["0,1", "2"]), (2, None, ["0,1", "2,3"]), (1, "5,3,1", ["5", "3"])],
+)
+def test_two_sites_on_one_host_do_not_share_their_gpus(
+    gpus: int | None,
+    visible: str | None,
+    seen: list[str],
+    site: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    if visible:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    hosts = parse_hosts("a slots=2,b slots=4,a slots=1")
+    record = HostsRecord(directory=Path(), hosts=hosts, indices=[0, 1, 2], gpus=gpus)
+    for node, expected in zip(nodes_of(record)[1::2], seen, strict=True):
+        folder = site.with_name(node.name)
+        code_copy.prepare(folder, "", [])
+        processes.start(folder, node.command())
+        wait_until((folder / "console.log").read_text)
+        assert processes.read_log(folder, 0)[0] == [expected]
 
 
 @pytest.fixture
@@ -329,12 +366,13 @@ def test_outputs_in_an_empty_folder_and_rewritten_files_come_back(
     site, work, code = nodes[1], tmp_path / "work", tmp_path / "gossamer-runs/a/b/site-0/code"
     put(work, {"train.py": "", "old.py": "", "losses.csv": ""})
     (work / "out").mkdir()
-    site.call("prepare", "", files := files_to_copy(work, []))
-    site.copy(work, "code", files=files)
+    files = files_to_copy(work, [])
+    site.call(code_copy.prepare, "", files)
+    transfer.send(site, work, "code", files=files)
     (code / "out/model.pt").touch()
-    site.call("prepare", "", ["train.py", "losses.csv"])  # a resume
+    site.call(code_copy.prepare, "", ["train.py", "losses.csv"])  # a resume
     os.utime(code / "losses.csv", (time.time() + 1,) * 2)
-    assert sorted(site.call("outputs")) == ["losses.csv", "out/model.pt"]
+    assert sorted(site.call(code_copy.outputs)) == ["losses.csv", "out/model.pt"]
 
 
 @pytest.mark.extended
@@ -383,11 +421,12 @@ def test_a_program_that_fails_after_its_training_keeps_its_files(
     assert "the trained model is in" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("code", "state"), [("0", 0), ("130", 130), ("137", "killed")])
+@pytest.mark.parametrize(
+    ("code", "state"), [("0", "finished"), ("3", "failed"), ("130", "stopped"), ("137", "killed")]
+)
 def test_a_killed_site_is_told_from_a_stopped_one(tmp_path: Path, code: str, state: object) -> None:
-    (agent := Agent()).folder = tmp_path
     put(tmp_path, {"exit": code})
-    assert agent.state() == state
+    assert processes.state(tmp_path) == state
 
 
 @pytest.mark.extended

@@ -5,31 +5,45 @@ import signal
 import threading
 import time
 from contextlib import suppress
-from itertools import chain
+from typing import Any, NamedTuple
 
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.reaper import REFUSED
-from gossamer.launch.ssh.agent import STOPPED
+from gossamer.launch.ssh.host import processes
+from gossamer.launch.ssh.host.processes import ENDED, FAILED, State
 from gossamer.launch.ssh.node import Node
 from gossamer.launch.tracebacks import TracebackFilter
 from gossamer.notices import notify
 
-POLL_S, RECONNECT_S = 0.25, 3.0
-FAILED = range(1, STOPPED)  # exit codes
+POLL_S = 0.25
+RECONNECT_S = 3.0
 LINGER_S = 20.0  # in which the sites end by themselves after the coordinator, or it after them
+
+
+class _Signal(NamedTuple):
+    """The arguments of `processes.send_signal`."""
+
+    number: int
+    spares_ended: bool = False
 
 
 class Monitor:
     """Follows the coordinator (the first node) and the sites, each in a thread."""
 
     def __init__(self, nodes: list[Node]) -> None:
-        self._first, *self._sites = nodes
-        self.states: dict[Node, int | str] = dict.fromkeys(nodes, "running")  # or "unreachable"
+        self._first = nodes[0]
+        self._sites = nodes[1:]
+        self.states: dict[Node, State] = dict.fromkeys(nodes, "running")
         self._errors = {node: f"{node.label}: has failed" for node in nodes}  # or its last line
         shown: set[str] = set()
         self._filters = {node: TracebackFilter(shown) for node in nodes}
-        self._is_interrupted = self._is_stopping = self._is_done = False
-        self._signal: tuple[int, bool] | None = None  # the arguments of `Agent.signal`, for all
+        indices = self._first.record.indices
+        self._vacant = set(range(max(indices))) - set(indices)  # the sites of hosts that have left
+        self._reported: set[Node] = set()  # sites whose failure the user was told
+        self._lingers_until_s = math.inf
+        self._signal: _Signal | None = None  # for all nodes
+        self._is_interrupted = False
+        self._is_stopping = False
+        self._is_done = False
 
     def run(self) -> None:
         """Return when the run has finished. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
@@ -39,88 +53,114 @@ class Monitor:
             threading.Thread(target=self._follow, args=[node], daemon=True).start()
         self._supervise()
         signal.signal(signal.SIGINT, handler)
-        if self.states[self._first] != 0:
-            has_given_up = self._is_stopping and not self._is_interrupted
-            self.raise_failure(list(self.states) if has_given_up else [self._first])
-            away = ", ".join({n.host for n in self.states if self.states[n] == "unreachable"})
-            raise Interrupted("the run was stopped" + (f", except on {away}" if away else ""))
+        if self.states[self._first] == "finished":
+            return
+        has_given_up = self._is_stopping and not self._is_interrupted
+        self.raise_failure(list(self.states) if has_given_up else [self._first])
+        away = {node.host for node, state in self.states.items() if state == "unreachable"}
+        exception = f", except on {', '.join(sorted(away))}" if away else ""
+        raise Interrupted(f"the run was stopped{exception}")
 
     def raise_failure(self, nodes: list[Node]) -> None:
         """Raise the error of the first of these nodes that has failed, if any."""
         for node in nodes:
-            if (code := self.states[node]) in FAILED:
-                raise (ConfigError if code == REFUSED else RunFailed)(self._errors[node])
+            if self.states[node] == "refused":
+                raise ConfigError(self._errors[node])
+            if self.states[node] == "failed":
+                raise RunFailed(self._errors[node])
 
     def _interrupt(self, *_: object) -> None:
         if self._is_interrupted:
-            self._signal = signal.SIGKILL, False
+            self._signal = _Signal(signal.SIGKILL)
             signal.signal(signal.SIGINT, signal.default_int_handler)
         self._is_interrupted = True
 
     def _is_ending(self) -> bool:
-        return self._is_stopping or isinstance(self.states[self._first], int)
+        return self._is_stopping or self.states[self._first] in ENDED
 
-    def _ask(self, *words: str) -> dict[str, object]:
+    def _ask(self, *words: str) -> dict[str, Any]:
+        """Return the coordinator's answer to a command; empty if there is none."""
         with suppress(RunFailed):
             if self.states[self._first] == "running":
-                return self._first.call("ask", *words) or {}
+                return self._first.call(processes.ask, *words)
         return {}
+
+    def _has_members(self) -> bool:
+        return bool(self._ask("status").get("members"))
+
+    # ------------------------------------------------------------------------------- the whole run
+
+    def _supervise(self) -> None:
+        while not self._is_done:
+            time.sleep(POLL_S)
+            states = dict(self.states)
+            self._drain_vacant_sites()
+            if not self._is_stopping:
+                waits_in_vain = self._report_failed_sites(states)
+                if waits_in_vain or self._is_interrupted:
+                    self._stop()
+            self._end_lingering_nodes(states)
+            self._is_done = self._is_ending() and "running" not in states.values()
+
+    def _drain_vacant_sites(self) -> None:
+        # Until the run trains: a new coordinator forgets a drain when it finds checkpoints.
+        if self._vacant and self._has_members():
+            self._vacant.clear()
+        for index in self._vacant:
+            self._ask("drain", str(index))
+
+    def _report_failed_sites(self, states: dict[Node, State]) -> bool:
+        """Warn of sites that the run goes on without; return whether it waits for one instead."""
+        for site in self._sites:
+            if states[site] not in FAILED or site in self._reported:
+                continue
+            # Without an answer, as just after the laptop has woken, the run may be well.
+            phase = self._ask("status").get("phase")
+            if states[self._first] == "finished" or phase in ("running", "ended"):
+                self._reported.add(site)
+                notify("host_failed", self._errors[site])
+            if phase == "gathering":
+                return True
+        return False
+
+    def _stop(self) -> None:
+        self._is_stopping = True
+        notify("stopping", "saving; Ctrl-C again stops at once", severity="info")
+        ends_after_round = self._has_members() and self._ask("stop")
+        if not ends_after_round and self._signal is None:
+            self._signal = _Signal(signal.SIGTERM)
+
+    def _end_lingering_nodes(self, states: dict[Node, State]) -> None:
+        """End the sites some time after the coordinator, or the coordinator after all sites."""
+        now_s = time.monotonic()
+        have_sites_ended = all(states[site] in ENDED for site in self._sites)
+        if have_sites_ended or states[self._first] in ENDED:
+            self._lingers_until_s = min(self._lingers_until_s, now_s + LINGER_S)
+        if now_s < self._lingers_until_s or self._signal is not None:
+            return
+        if self._is_saving():
+            self._lingers_until_s = time.monotonic() + LINGER_S
+            notify("stopping", f"{self._first.label}: is still saving", severity="info")
+        else:
+            self._is_stopping = True
+            self._signal = _Signal(signal.SIGTERM, spares_ended=True)
 
     def _is_saving(self) -> bool:
         """Return whether the run has finished, but its coordinator or syncer is still at work."""
-        may_be = self.states[self._first] == "running" and 0 in self.states.values()
-        return may_be and self._ask("status").get("phase", "ended") == "ended"
+        if self.states[self._first] != "running" or "finished" not in self.states.values():
+            return False
+        return self._ask("status").get("phase") in ("ended", None)
 
-    def _supervise(self) -> None:
-        due_s, indices, failed = math.inf, self._first.record.indices, set()
-        vacant = set(range(max(indices))) - set(indices)  # the sites of hosts that have left
-        while not self._is_done:
-            time.sleep(POLL_S)
-            states, must_stop = dict(self.states), self._is_interrupted
-            # Until the run trains: a new coordinator forgets a drain when it finds checkpoints.
-            vacant = set() if vacant and self._ask("status").get("members") else vacant
-            for index in vacant:
-                self._ask("drain", str(index))
-            for site in self._sites:
-                if states[site] in FAILED and site not in failed and not self._is_stopping:
-                    # Without an answer, as just after the laptop has woken, the run may be well.
-                    phase = self._ask("status").get("phase")
-                    if states[self._first] == 0 or phase in ("running", "ended"):
-                        failed.add(site)
-                        notify("host_failed", self._errors[site])
-                    must_stop |= phase == "gathering"  # the others would wait for this site
-            if must_stop and not self._is_stopping:
-                self._is_stopping = True
-                notify("stopping", "saving; Ctrl-C again stops at once", severity="info")
-                if not (self._ask("status").get("members") and self._ask("stop")):
-                    self._signal = self._signal or (signal.SIGTERM, False)
-            ended = {node for node in states if isinstance(states[node], int)}
-            if self._first in ended or ended.issuperset(self._sites):
-                due_s = min(due_s, time.monotonic() + LINGER_S)
-            if time.monotonic() >= due_s and self._signal is None:
-                if self._is_saving():
-                    due_s = time.monotonic() + LINGER_S
-                    notify("stopping", f"{self._first.label}: is still saving", severity="info")
-                else:
-                    self._is_stopping, self._signal = True, (signal.SIGTERM, True)
-            self._is_done = self._is_ending() and "running" not in states.values()
+    # ------------------------------------------------------------------------------------ one node
 
     def _follow(self, node: Node) -> None:
         sent = None
-        while not self._is_done and not isinstance(self.states[node], int):
+        while not self._is_done and self.states[node] not in ENDED:
             try:
-                if not node.is_connected:
-                    node.connect()
-                    notify("host_back", f"{node.label}: connected again", severity="info")
-                state = node.call("state")
-                self._show_output(node)
-                if state == "killed" and not self._is_ending():
-                    notify("host_back", f"{node.label}: was killed or has rebooted; starting again")
-                    node.start()
-                    self.states[node] = state = "running"
-                    time.sleep(RECONNECT_S)
-                if (wanted := self._signal) and wanted != sent:
-                    node.call("signal", *wanted)
+                state = self._look_at(node)
+                wanted = self._signal
+                if wanted and wanted != sent:
+                    node.call(processes.send_signal, wanted.number, wanted.spares_ended)
                     sent = wanted
                 self.states[node] = state
                 time.sleep(POLL_S)
@@ -130,9 +170,26 @@ class Monitor:
                 self.states[node] = "unreachable"
                 time.sleep(RECONNECT_S)
 
+    def _look_at(self, node: Node) -> State:
+        """Show a node's new output, start it again if it was killed, and return its state."""
+        if not node.is_connected:
+            node.connect()
+            notify("host_back", f"{node.label}: connected again", severity="info")
+        state = node.state()
+        self._show_output(node)
+        if state != "killed" or self._is_ending():
+            return state
+        notify("host_back", f"{node.label}: was killed or has rebooted; starting again")
+        node.start()
+        self.states[node] = "running"
+        time.sleep(RECONNECT_S)
+        return "running"
+
     def _show_output(self, node: Node) -> None:
-        lines, node.offset = node.call("read", node.offset)
-        for line in chain.from_iterable(map(self._filters[node].lines_for, lines)):
-            self._errors[node] = f"{node.label}: {line.removeprefix('error: ')}"
-            with suppress(BrokenPipeError):  # the end of `| tee log` must not end the restarts
-                print(f"{node.label} | {line}" if node in self._sites else line, flush=True)
+        lines, node.offset = node.call(processes.read_log, node.offset)
+        prefix = "" if node is self._first else f"{node.label} | "
+        for line in lines:
+            for shown in self._filters[node].lines_for(line):
+                self._errors[node] = f"{node.label}: {shown.removeprefix('error: ')}"
+                with suppress(BrokenPipeError):  # the end of `| tee log` must not end the restarts
+                    print(prefix + shown, flush=True)

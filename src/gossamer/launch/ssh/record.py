@@ -1,14 +1,13 @@
 """The hosts and the command of a run over SSH, as its folder on the launching machine has them."""
 
 import json
-import os
-import re
 from pathlib import Path
 from typing import Literal, Self
 
 from pydantic import BaseModel
 
 from gossamer.errors import ConfigError
+from gossamer.launch.ssh.host_list import Host
 from gossamer.utils.files import HOSTS_JSON, write_atomically
 
 
@@ -17,7 +16,7 @@ class HostsRecord(BaseModel):
 
     version: Literal[1] = 1
     directory: Path  # the working folder
-    hosts: list[tuple[str, int | None]]  # each with its slots
+    hosts: list[Host]
     indices: list[int] = []  # of the hosts' sites
     words: tuple[str, ...] = ()
     recipe: str | None = None
@@ -34,38 +33,50 @@ class HostsRecord(BaseModel):
     @classmethod
     def read(cls, folder: Path) -> Self:
         """Return the record in a run's folder. Raises `ConfigError`."""
+        path = folder / HOSTS_JSON
         try:
-            return cls(**json.loads((path := folder / HOSTS_JSON).read_bytes()))
+            return cls(**json.loads(path.read_bytes()))
         except FileNotFoundError:
             raise ConfigError(f"{folder} has no run that began with --hosts") from None
         except (ValueError, TypeError):
             raise ConfigError(f"{path} is damaged, or needs a later release of Gossamer") from None
 
-    def assign_sites(self, former: Self | None) -> None:
-        """Give each host the site whose checkpoints it has, or else the lowest free one."""
-        left = dict(zip(former.indices, former.hosts, strict=True)) if former else {}
-        kept: list[int] = []
-        for host, _ in self.hosts:
-            kept.append(next((i for i in left if left[i][0] == host and i not in kept), -1))
-        free = (index for index in range(len(kept)) if index not in kept)
-        self.indices = [next(free) if index < 0 else index for index in kept]
-
     def write(self, folder: Path) -> None:
         """Store the record in a run's folder."""
         write_atomically(folder / HOSTS_JSON, json.dumps(dict(self), indent=2, default=str))
 
+    @property
+    def first_host(self) -> str:
+        """The coordinator's host."""
+        return self.hosts[0].name
 
-def parse_hosts(given: str) -> list[tuple[str, int | None]]:
-    """Return the hosts and slots in a list with commas, or in a hostfile. Raises `ConfigError`."""
-    entries = given.split(",")
-    if os.path.isfile(given):  # noqa: PTH113  (`Path` raises for a long list)
-        lines = Path(given).read_text("utf-8-sig", "replace").splitlines()
-        entries = [entry for line in lines if (entry := line.partition("#")[0].strip())]
-    hosts = []
-    for entry in entries or [""]:
-        found = re.fullmatch(r"((?:ssh://)?[^\s/-][^\s/]*)(?:\s+slots=([1-9]\d*))?", entry.strip())
-        if not found or not found[1].isprintable():
-            wanted = "names such as gpu1,me@gpu2, or an existing file of lines like `gpu1 slots=8`"
-            raise ConfigError(f"--hosts: {entry!r} is not a host; give {wanted}")
-        hosts.append((found[1], int(found[2]) if found[2] else None))
-    return hosts
+    @property
+    def sites(self) -> dict[int, Host]:
+        """The hosts by their sites' indices, in the user's order."""
+        return dict(zip(self.indices, self.hosts, strict=True))
+
+    def assign_sites(self, former: Self | None) -> None:
+        """Give each host the site whose checkpoints it has, or else the lowest free one."""
+        unclaimed = former.sites if former else {}
+        kept: dict[int, int] = {}  # by the host's position
+        for position, host in enumerate(self.hosts):
+            own = [index for index, old in unclaimed.items() if old.name == host.name]
+            if own:
+                kept[position] = own[0]
+                del unclaimed[own[0]]
+        positions = range(len(self.hosts))
+        free = (index for index in positions if index not in kept.values())
+        self.indices = [kept[at] if at in kept else next(free) for at in positions]
+
+    def gpus_of(self, index: int) -> list[int] | None:
+        """Return the positions of a site's GPUs among those of its host; None: it sees all."""
+        own = self.sites[index]
+        count = self._gpu_count(own)
+        if count is None:
+            return None
+        earlier = self.hosts[: self.indices.index(index)]
+        first = sum(self._gpu_count(host) or 0 for host in earlier if host.name == own.name)
+        return list(range(first, first + count))
+
+    def _gpu_count(self, host: Host) -> int | None:
+        return host.slots if self.gpus is None else self.gpus

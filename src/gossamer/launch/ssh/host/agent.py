@@ -1,0 +1,49 @@
+"""The launcher's counterpart on a host, which answers requests until the connection closes."""
+
+import json
+import os
+import shutil
+import sys
+from importlib import import_module
+from typing import TypedDict
+
+from gossamer.launch.ssh.host.folders import HOST_NAME, root
+
+MARK = "@gossamer@"  # precedes each answer, as a login shell may print anything
+
+
+class About(TypedDict):
+    """A host's paths and name, and the two ends of the SSH connection to it, if there is one."""
+
+    root: str
+    rsync: str
+    name: str
+    client_address: str | None
+    server_address: str | None
+
+
+def main() -> None:
+    """Answer the requests on stdin. Each names a function, a folder or none, and arguments."""
+    for line in sys.stdin:
+        module, name, folder, arguments = json.loads(line)
+        function = getattr(import_module(module), name)
+        if folder is not None:
+            arguments.insert(0, root() / folder)
+        try:
+            answer = {"value": function(*arguments)}
+        except OSError as error:
+            answer = {"error": str(error)}
+        print(f"{MARK}{json.dumps(answer)}", flush=True)
+
+
+def describe() -> About:
+    """Return what the launcher needs to know of this host."""
+    names = ("client_address", "client_port", "server_address", "server_port")
+    connection = dict(zip(names, os.environ.get("SSH_CONNECTION", "").split(), strict=False))
+    return About(
+        root=str(root()),
+        rsync=shutil.which("rsync") or "rsync",
+        name=HOST_NAME,
+        client_address=connection.get("client_address"),
+        server_address=connection.get("server_address"),
+    )

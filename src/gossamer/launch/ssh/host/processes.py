@@ -1,0 +1,149 @@
+"""A node's `gossamer start` on its host: how it begins and ends, its state and its output.
+
+The state is in the node's folder, so any later agent finds it: `lock` is held while the command
+runs, and `exit` has its exit code. With neither, the node was killed or its host has rebooted.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Literal, TypedDict
+
+from gossamer.cluster.outcome import read_outcome
+from gossamer.launch.ssh.host import ports
+from gossamer.launch.ssh.host.folders import CODE, HOST_NAME, LOG, try_lock
+
+# "killed" also stands for a node that was never started. Only a launcher finds one "unreachable".
+State = Literal["running", "killed", "finished", "stopped", "refused", "failed", "unreachable"]
+FAILED: tuple[State, ...] = ("refused", "failed")
+ENDED: tuple[State, ...] = ("finished", "stopped", *FAILED)
+
+EXIT = "exit"
+LOCK = "lock"
+_PID = f"{HOST_NAME}.pid"
+_STOPPED_CODE = 130  # higher exit codes mean that a signal has killed the process
+_STATES_BY_CODE: dict[int, State] = {0: "finished", 2: "refused", _STOPPED_CODE: "stopped"}
+_GOSSAMER = (sys.executable, "-P", "-m", "gossamer")
+# Its arguments are the node's folder, the folder to work in, and a command.
+_KEEPER = f"""
+exec </dev/null 2>&1
+trap exit TERM  # a shutdown sends it, and must not look like the end of a drained site
+cd "$1" && shift && "$@"
+echo $? > "$0/{EXIT}"
+"""
+_TAIL_BYTES = 2000
+
+
+class Command(TypedDict):
+    """How a node starts.
+
+    Args:
+        words: those after `gossamer start FILE`.
+        site: the name of the node in whose code it runs.
+        gpus: the positions of its GPUs among those of the host; None: it sees all.
+    """
+
+    words: list[str]
+    site: str
+    variables: dict[str, str]
+    gpus: list[int] | None
+
+
+def start(folder: Path, command: Command) -> int:
+    """Run `gossamer start` detached; return the offset of its output in the log."""
+    variables = os.environ | command["variables"]
+    if command["gpus"] is not None:
+        variables |= _gpu_variables(command["gpus"], variables.get("CUDA_VISIBLE_DEVICES"))
+    code = folder.with_name(command["site"]) / CODE
+    words = ["sh", "-c", _KEEPER, str(folder), str(code), *_GOSSAMER, "start"]
+    words += [str(folder / f"{folder.name}.json"), f"--out={folder / 'run'}", *command["words"]]
+    with ExitStack() as stack:
+        # Only the keeper may hold them: the agent of a laptop that has vanished can stay for hours.
+        locks = [stack.enter_context(lock) for lock in ports.hand_over()]
+        own_lock = try_lock(folder / LOCK)
+        if own_lock is None:
+            raise OSError(f"{folder} is in use; end its `gossamer start`")
+        locks.append(stack.enter_context(own_lock))
+        log = stack.enter_context((folder / LOG).open("ab"))
+        offset = log.tell()
+        keeper = subprocess.Popen(
+            words,
+            stdout=log,
+            pass_fds=[lock.fileno() for lock in locks],
+            env=variables,
+            start_new_session=True,
+        )
+        (folder / _PID).write_text(str(keeper.pid))
+    return offset
+
+
+def _gpu_variables(positions: list[int], visible: str | None) -> dict[str, str]:
+    devices = [str(position) for position in positions]
+    if visible is not None:
+        devices = [
+            name for position, name in enumerate(visible.split(",")) if position in positions
+        ]
+    return {
+        "CUDA_VISIBLE_DEVICES": ",".join(devices),
+        "PET_NPROC_PER_NODE": str(max(1, len(positions))),  # torchrun's default
+    }
+
+
+def state(folder: Path) -> State:
+    """Return the state of a node."""
+    try:
+        lock = try_lock(folder / LOCK)
+    except FileNotFoundError:
+        return "killed"
+    if lock is None:
+        return "running"
+    lock.close()
+    return last_end(folder)
+
+
+def last_end(folder: Path) -> State:
+    """Return the state of a node that does not run."""
+    try:
+        code = int((folder / EXIT).read_text())
+    except (FileNotFoundError, ValueError):
+        return "killed"
+    if code > _STOPPED_CODE:
+        return "killed"
+    return _STATES_BY_CODE.get(code, "failed")
+
+
+def read_log(folder: Path, offset: int | None) -> tuple[list[str], int]:
+    """Return whole lines of the log from an offset, or its last ones, and the next offset."""
+    with (folder / LOG).open("a+b") as log:
+        if offset is None:
+            log.seek(max(0, log.tell() - _TAIL_BYTES))
+            if log.tell() > 0:
+                log.readline()  # the rest of a line
+            offset = log.tell()
+        log.seek(offset)
+        lines = [line for line in log if line.endswith(b"\n")]
+    texts = [line[:-1].decode(errors="replace") for line in lines]
+    return texts, offset + sum(map(len, lines))
+
+
+def send_signal(folder: Path, number: int, spares_ended: bool = False) -> None:
+    """Signal `gossamer start`, unless `spares_ended` and its program has seen the run's end."""
+    if state(folder) != "running":
+        return
+    if spares_ended and any(map(read_outcome, folder.glob("run/*/worker-*.outcome"))):
+        return
+    with suppress(OSError):  # it has just ended
+        os.killpg(int((folder / _PID).read_text()), number)
+        (folder / EXIT).write_text(str(_STOPPED_CODE))  # or a launcher would restart it
+
+
+def ask(folder: Path, command: str, *arguments: str) -> dict[str, Any]:
+    """Return the JSON output of a command for the coordinator, such as `stop`; empty: it failed."""
+    words = [*_GOSSAMER, command, str(folder / "run"), *arguments, "--json"]
+    done = subprocess.run(words, input=b"", capture_output=True, check=False)
+    if done.returncode != 0:
+        return {}
+    return dict(json.loads(done.stdout))

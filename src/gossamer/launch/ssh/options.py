@@ -1,0 +1,56 @@
+"""The options of `launch --hosts`: their checks, and the record that they make."""
+
+import os
+import shutil
+from pathlib import Path
+from typing import Any
+
+from gossamer.errors import ConfigError
+from gossamer.launch.ssh.host_list import parse_hosts
+from gossamer.launch.ssh.record import HostsRecord
+
+_STORED_AS_GIVEN = ("words", "attach", "activate", "env", "gpus", "coordinator", "metrics")
+
+
+def record_of(given: dict[str, Any], kept: HostsRecord | None) -> HostsRecord:
+    """Return the record of a new run, or the `kept` one, with options. Raises `ConfigError`."""
+    fields: dict[str, Any] = dict(kept) if kept else {"directory": Path.cwd()}
+    fields |= {key: given[key] for key in _STORED_AS_GIVEN if key in given}
+    if "hosts" in given:
+        fields["hosts"] = parse_hosts(given["hosts"])
+    if "recipe" in given:
+        fields["recipe"] = os.path.relpath(given["recipe"], fields["directory"])
+    record = HostsRecord(**fields)
+    record.assign_sites(kept)
+    if kept and kept.first_host != record.first_host:
+        record.coordinator = given.get("coordinator")
+    _check_options(given, record)
+    _check_this_machine(record)
+    return record
+
+
+def _check_options(given: dict[str, Any], record: HostsRecord) -> None:
+    if "on" in given or "cpus" in given:
+        raise ConfigError("--on and --cpus do not go with --hosts; leave them out")
+    if given.get("workers") not in (None, len(record.hosts)):
+        raise ConfigError("--workers: each host is one")
+    if bool(record.words) == bool(record.recipe):
+        raise ConfigError("give either a RECIPE, or `--` and a program")
+    if record.recipe and record.recipe.startswith("../"):
+        raise ConfigError("the recipe must be in the working folder")
+    if record.recipe and record.attach:
+        raise ConfigError("--attach is for a program; leave it out")
+    if any("deliver_model" in change for change in given.get("changes", ())):
+        raise ConfigError("--hosts needs deliver_model unchanged")
+
+
+def _check_this_machine(record: HostsRecord) -> None:
+    unset = [name.partition("=")[0] for name in record.env if name not in os.environ]
+    if unset:
+        names = ", ".join(unset)
+        raise ConfigError(f"--env {names}: export the variable here, and give only its name")
+    absent = [tool for tool in ("ssh", "rsync", "git") if not shutil.which(tool)]
+    if absent:
+        raise ConfigError(f"--hosts needs {' and '.join(absent)} on this machine; install that")
+    if not record.directory.is_dir():
+        raise ConfigError(f"the code in {record.directory} is gone; move it back")

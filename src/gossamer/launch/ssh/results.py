@@ -1,0 +1,69 @@
+"""What a run over SSH leaves on its hosts, fetched into its folder: records, files, the model."""
+
+import json
+import re
+import shutil
+import tempfile
+from pathlib import Path
+
+from gossamer.launch.site_file import STORE_FILE
+from gossamer.launch.ssh import transfer
+from gossamer.launch.ssh.host import code_copy
+from gossamer.launch.ssh.host.folders import CODE, LOG
+from gossamer.launch.ssh.node import Node
+from gossamer.launch.ssh.record import HostsRecord
+from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE
+
+MODEL = "model"
+FILES = "files"
+
+
+def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None:
+    """Copy a node's log and journals here; from the coordinator also its store and the model."""
+    transfer.fetch(node, ".", folder / node.name, files=[LOG])
+    wanted = ["/syncer-*/", "/*/metrics*"]
+    flags = []
+    if node.index is None:
+        wanted.append(f"/{STORE_FILE}*")
+        wanted.append(f"/{DELIVERED}/***" if with_model else f"/{DELIVERED}/")
+        flags = ["--delete", "--exclude=*.address"]
+    else:
+        wanted.append("/worker-*/")
+    flags += [f"--include={pattern}" for pattern in wanted]
+    transfer.fetch(node, "run", folder, *flags, "--exclude=*")
+    if with_model:
+        _lead_recipes_here(folder, node.record)
+
+
+def _lead_recipes_here(folder: Path, record: HostsRecord) -> None:
+    """Turn a delivered recipe's paths from a host's copy to the working folder."""
+    there = rf'"[^"]*/{re.escape(record.remote)}/site-\d+/{CODE}'
+    here = json.dumps(str(record.directory)).removesuffix('"')
+    for path in (folder / DELIVERED).rglob(DELIVERED_RECIPE):
+        text = re.sub(there, lambda _: here, path.read_text("utf-8"))
+        path.write_text(text, "utf-8")
+
+
+def fetch_outputs(folder: Path, sites: list[Node]) -> bool:
+    """Copy the programs' own files here; return whether there are any.
+
+    Of files with one name, the first site's counts.
+    """
+    fetched: set[str] = set()
+    for site in sites:
+        files = set(site.call(code_copy.outputs)) - fetched
+        if files:
+            transfer.fetch(site, CODE, folder / FILES, files=sorted(files))
+        fetched |= files
+    return bool(fetched)
+
+
+def export_model(folder: Path) -> str | None:
+    """Write the fetched model in place of that of the run's former end; return any note on it."""
+    from gossamer.exporting import export_run  # only now, as it imports PyTorch
+
+    with tempfile.TemporaryDirectory(dir=folder) as staging:
+        exported = export_run(folder, Path(staging, MODEL))
+        shutil.rmtree(folder / MODEL, ignore_errors=True)
+        Path(staging, MODEL).rename(folder / MODEL)
+    return exported.note
