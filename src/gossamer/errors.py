@@ -214,3 +214,13 @@ def nearest(given: str, allowed: Iterable[str]) -> str:
 def kind_of(error: GossamerError) -> str:
     """Return the name of an error's class, or of the first of its bases that is in this module."""
     return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == __name__)
+
+
+def without_data(error: BaseException) -> str:
+    """Return an error in words that other machines may read, although a site's data is private.
+
+    Another library's text may quote an example, and a `ConfigError` quotes what was given.
+    """
+    if isinstance(error, GossamerError) and not isinstance(error, ConfigError):
+        return str(error) or type(error).__name__
+    return f"{type(error).__name__} (its text is in that site's output)"

@@ -32,10 +32,12 @@ PATIENCE_S = 240.0
 def coordinator(
     folder: Path, method: Method, *, workers: int, rounds: int | None, linger_s: float = 2.0,
     credentials: Credentials | None = None, tokens: int | None = None, listener: Any = None,
-    deadline_s: float = 20.0, **more: Any,
+    deadline_s: float = 20.0, data_weights: Any = None, **more: Any,
 ) -> Iterator[str]:  # fmt: skip
     """A coordinator in a thread; gives its address."""
-    training = Training(workers=workers, rounds=rounds or 1, tokens=tokens)
+    training = Training(
+        workers=workers, rounds=rounds or 1, tokens=tokens, data_weights=data_weights
+    )
     configuration = user_configuration(method, training, SharedSettings(deadline_s=deadline_s))
     if rounds is None:
         del configuration["train"]["rounds"]
@@ -96,11 +98,12 @@ def with_syncers(
     tokens: int | None = None,
     measure_every: int = 10,
     listener: Any = None,
+    data_weights: Any = None,
 ) -> Iterator[tuple[str, Any]]:
     """A coordinator and the syncers in threads; gives the address and the syncers' processes."""
     job = UserSyncerJob(
         method,
-        Training(workers=workers, rounds=rounds or 1, tokens=tokens),
+        Training(workers=workers, rounds=rounds or 1, tokens=tokens, data_weights=data_weights),
         SharedSettings(deadline_s=20.0),
         takes_rounds=rounds is None,
     )
@@ -114,6 +117,7 @@ def with_syncers(
         "tokens": tokens,
         "measure_every": measure_every,
         "listener": listener,
+        "data_weights": data_weights,
         "newcomers": method.takes_newcomers,
         "linger_s": 0.5 if count else 0.1,
         "credentials": credentials("coordinator"),

@@ -736,7 +736,7 @@ class EarlyLosses(FromProcess):
 
 
 class StateContent(Message):
-    """A site's small `state=`; see `cluster.coordinator.state_copies`. Empty: there is none."""
+    """A site's small `state=`; see `cluster.storage.state_copies`. Empty: there is none."""
 
     content: Annotated[str, Field(max_length=2 * STATE_COPY_BYTES, pattern=_BASE64)] = ""
 

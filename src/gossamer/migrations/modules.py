@@ -24,6 +24,7 @@ MOVED = {
     "cluster.clock": "cluster.coordinator.clock",
     "cluster.connections": "cluster.net.channels",
     "cluster.control": "cluster.coordinator.client",
+    "cluster.coordinator.state_copies": "cluster.storage.state_copies",
     "cluster.handshake": "cluster.net.tls_diagnosis",
     "cluster.inbox": "cluster.transport.inbox",
     "cluster.join.closure": "cluster.join.engine.closure",

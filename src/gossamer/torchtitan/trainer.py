@@ -79,7 +79,7 @@ class SiteTrainer:
                 f"{run.method.name} makes its own steps, in place of torchtitan's optimizer; "
                 f"choose another method, or call `gm.join` in a loop of your own"
             )
-        self._part = TrainerRun(run)
+        self._part = TrainerRun(run, shard=False if self._has_own_data else None)
         if self._part.given_steps not in (None, training.steps):
             self._note(f"training.steps is the run's {run.num_steps}, in place of {training.steps}")
             training.steps = run.num_steps

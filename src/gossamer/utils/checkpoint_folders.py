@@ -108,10 +108,12 @@ def seal(
     return files
 
 
-def read_sealed(folder: Path, *, with_files: bool = True) -> dict[str, Any]:
+def read_sealed(
+    folder: Path, *, with_files: bool = True, without: str | None = None
+) -> dict[str, Any]:
     """Return what `seal` was given, after reading all files once to see that they are whole.
 
-    Without `with_files` only `state.json` is read.
+    Without `with_files` only `state.json` is read. The file named `without` may be missing.
     Raises `CheckpointError`, which names the file that is missing or damaged.
     """
     path = folder / STATE
@@ -125,7 +127,7 @@ def read_sealed(folder: Path, *, with_files: bool = True) -> dict[str, Any]:
         document: dict[str, Any] = json.loads(text + b"}")
         for name, expected in document.pop("files").items():
             path = folder / name
-            if with_files and _checksum_of(path) != expected:
+            if with_files and name != without and _checksum_of(path) != expected:
                 raise CheckpointError(f"{path} is damaged: its checksum is wrong")
     except OSError as error:
         raise CheckpointError(f"{path} cannot be read: {error}") from None

@@ -24,11 +24,11 @@ from torch import nn
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer as gm
-from gossamer.cluster.coordinator.state_copies import StateCopies
 from gossamer.cluster.join.ranks.site import ALONE
 from gossamer.cluster.join.state.generators import GlobalGenerators
 from gossamer.cluster.join.state.user_state import UserState
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
+from gossamer.cluster.storage.state_copies import StateCopies
 from gossamer.cluster.storage.state_dicts import decode_state, encode_state
 from gossamer.cluster.storage.tensor_file import write_tensors
 from gossamer.cluster.storage.user_state import USER_FILE, StateSource, small_copy, user_tensors
@@ -210,16 +210,19 @@ def test_the_coordinators_copy_has_the_small_objects_and_goes_back(
     run.seats = [SimpleNamespace(kept=[SimpleNamespace(rounds=[2])])]  # a milestone
     for number in range(1, 10):
         states = state_of(big=Holder(torch.ones(10**5)), small=Holder(number)).take()
-        StateCopies(tmp_path / "store", run, 0).keep(number, small_copy(states))
+        StateCopies.at_coordinator(tmp_path / "store", run, 0).keep(number, small_copy(states))
     assert len(list(tmp_path.rglob("*.safetensors"))) == 5
 
     def restored(round_index: int | None) -> Any:
-        copy, small = StateCopies(tmp_path / "store", run, 0).find(round_index), Holder()
+        copy, small = (
+            StateCopies.at_coordinator(tmp_path / "store", run, 0).find(round_index),
+            Holder(),
+        )
         state_of(big=Holder(), small=small).load(StateSource(copy=copy))
         return small.value
 
     assert [restored(None), restored(7)] == [9, 7]
-    copies = StateCopies(tmp_path / "store", run, 0)
+    copies = StateCopies.at_coordinator(tmp_path / "store", run, 0)
     assert copies.find(None, after=8) and not copies.find(None, after=9)
     assert "'big'" in notices.problems[0] and "128 KiB" in notices.problems[0]
     for skip_data, expected in ((False, 2), (True, 9)):

@@ -14,10 +14,10 @@ import torch
 from safetensors.torch import load_file
 
 from gossamer.cluster.coordinator.bucket import fetch_store
-from gossamer.cluster.coordinator.state_copies import copies_folder
 from gossamer.cluster.storage import remote
 from gossamer.cluster.storage.abandoned import ROLLBACKS, write_rollbacks
 from gossamer.cluster.storage.checkpoint import Snapshot, WorkerCheckpoints
+from gossamer.cluster.storage.state_copies import copies_folder
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.fetching import export_url
 from gossamer.membership.protocol import Rollback

@@ -2,7 +2,7 @@
 
 URL/coordinator/state.json        the stored state, soon after each change
 URL/coordinator/store.sqlite      the history too, as often as that is cheap
-URL/coordinator/states/           see `state_copies`
+URL/coordinator/states/           see `storage.state_copies`
 URL/owner.json                    see `storage.owner`
 URL/rollbacks.json                for exports
 
@@ -22,10 +22,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gossamer.cluster.coordinator.state_copies import copies_folder
 from gossamer.cluster.coordinator.store import Store
 from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store
 from gossamer.cluster.storage.owner import Claim, NotOwner
+from gossamer.cluster.storage.state_copies import copies_folder
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import CheckpointError, ConfigError, RunFailed
 from gossamer.membership.lineage import Labels

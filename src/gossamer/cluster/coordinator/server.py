@@ -56,7 +56,6 @@ from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.restarts import Restart
 from gossamer.cluster.coordinator.run_settings import settings_to_share
 from gossamer.cluster.coordinator.site_sizes import SiteSizes, are_shares_in_use
-from gossamer.cluster.coordinator.state_copies import StateCopies
 from gossamer.cluster.coordinator.step_offsets import StepOffsets
 from gossamer.cluster.coordinator.store import Store, address_file
 from gossamer.cluster.coordinator.trackers import TrackerFeed
@@ -81,6 +80,7 @@ from gossamer.cluster.settings import CoordinatorSettings, inner_steps_in
 from gossamer.cluster.storage.abandoned import beside_store, write_rollbacks
 from gossamer.cluster.storage.best_record import BestRecord
 from gossamer.cluster.storage.owner import Claim, NotOwner
+from gossamer.cluster.storage.state_copies import StateCopies
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.events import Leaving, Restored
 from gossamer.measure.overshoot import overshoot_warning
@@ -1105,7 +1105,7 @@ class Coordinator:
     async def _copy_state(self, request: StateCopy, context: Any) -> StateContent:
         self._certified(context, request.worker)
         self.membership.living(request)
-        copies = StateCopies(self._store.path, self.membership, request.worker)
+        copies = StateCopies.at_coordinator(self._store.path, self.membership, request.worker)
         if request.content:
             await asyncio.to_thread(copies.keep, request.round, b64decode(request.content))
             return StateContent()

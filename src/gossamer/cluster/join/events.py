@@ -44,7 +44,7 @@ class ListenerThread:
         if error is not None and type(error) not in self._logged:
             self._logged.add(type(error))
             trace = "".join(traceback.format_exception(error)).rstrip()
-            text = f"`events=` has raised {error!r}; the run continues\n{trace}"
+            text = f"`events=` has raised {type(error).__name__}; the run continues\n{trace}"
             self.notices.notify("listener_failed", text)
 
     def close(self) -> None:

@@ -47,6 +47,7 @@ class Loops(ABC):
     _given_epoch: int | None = None  # the epoch that `epochs` has yielded last
     _has_reported_end = False
     _implies_size = False  # `shard=False` was given, which implies weighting sites by data size
+    _declares_own_data = False  # a Trainer was given `shard=False`, or torchtitan --own-data
     _compares_ranks = True  # see `LoaderRun`
 
     def _began_before_0_7(self) -> bool:

@@ -112,6 +112,16 @@ class Registration(Run):
     def _has_data_weights(self) -> bool:
         return self._run_settings().data_weights is not None
 
+    @property
+    def _has_own_data(self) -> bool:
+        """True if the run or the program says that this site's data is its own.
+
+        Nothing that may quote an example then leaves the site.
+        """
+        data = self._declared_data
+        reads_unshared = data is not None and not data.is_shared
+        return self._has_data_weights or self._declares_own_data or reads_unshared
+
     def _own_data(self, saved: Sequence[object]) -> OwnData:
         """Return the size of this site's dataset, and warn if it cannot be weighted or fully read.
 

@@ -62,7 +62,7 @@ from gossamer.cluster.process.evaluation import DELIVERY_S
 from gossamer.cluster.process.position import Position, reads_by_cursor
 from gossamer.cluster.process.program_hooks import ProgramHooks
 from gossamer.cluster.process.user_worker import UserWorkerProcess
-from gossamer.errors import ConfigError, Interrupted
+from gossamer.errors import ConfigError, Interrupted, without_data
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import HeldOutLoss
 from gossamer.methods.base import Method
@@ -777,7 +777,8 @@ class SiteRun(Registration):
         if self._process is not None:
             self._process.stop()
         if self._main is not None:
-            self._main.cancel(repr(error) if isinstance(error, Exception) else None)
+            describe = without_data if self._has_own_data else repr
+            self._main.cancel(describe(error) if isinstance(error, Exception) else None)
 
     def _run_network_thread(self) -> dict[str, Any]:
         """Run the worker's event loop, and return the worker's summary.
@@ -824,6 +825,7 @@ class SiteRun(Registration):
                     notices=options.events.notices,
                     position=self._engine.position,
                     loader_length=self._state.loader_length(),
+                    has_own_data=self._has_own_data,
                     used_rates=lambda: self._engine.rates.used,
                     on_step_offset=self._set_step_offset,
                     zero_masks=self._engine.zero_masks,

@@ -39,6 +39,8 @@ class TrainerData:
 
     def __init__(self, run: Run, shard: bool | None) -> None:
         self._run, self._shard = run, shard
+        if shard is False:
+            run._declares_own_data = True
         self.epoch_steps: int | None = None
         self.epoch: int | None = None
         self.optimizer_steps, self.uncounted = 1, 0

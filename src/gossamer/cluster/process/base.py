@@ -52,7 +52,7 @@ from gossamer.comm.context import MethodState
 from gossamer.comm.rules import Rules
 from gossamer.comm.segments import num_segments
 from gossamer.comm.tasks import uninterrupted
-from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate
+from gossamer.errors import ConfigError, Interrupted, OutOfSync, RunFailed, TooLate, without_data
 from gossamer.events import Lost, ProcessTotals
 from gossamer.membership.protocol import Entry, ProgressReport, Status, View
 from gossamer.membership.records import Offer
@@ -389,7 +389,7 @@ class Process(Participant):
                 if self.role == "syncer":  # it saves first: the run may end once it has left
                     await asyncio.wait([main])
             with suppress(OutOfSync):
-                cause, reason = self.cause_of(error), str(error) or type(error).__name__
+                cause, reason = self.cause_of(error), self._reason_for_others(error)
                 await self._client.leave(cause, reason, effort=self.progress.effort())
             raise
         finally:
@@ -876,6 +876,17 @@ class Process(Participant):
         The weights are known once the run has begun.
         """
         return None if self._view is None else self._view.data_weights
+
+    @property
+    def has_own_data(self) -> bool:
+        """Return whether each site has data of its own, of which nothing may be quoted."""
+        return self.job.training.data_weights is not None or self.data_weights is not None
+
+    def _reason_for_others(self, error: BaseException) -> str:
+        """Return what the coordinator is told of the error that ends this process."""
+        if self.has_own_data:
+            return without_data(error)
+        return str(error) or type(error).__name__
 
     def _new_context(self) -> WorkerContext:
         job = self.job

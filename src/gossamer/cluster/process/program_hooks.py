@@ -24,6 +24,7 @@ class ProgramHooks(NamedTuple):
     notices: Channel | None = None
     position: Position | None = None  # if the program has given its length or its loader
     loader_length: int | None = None  # of a loader in `state=`
+    has_own_data: bool = False  # see `Registration._has_own_data`
     used_rates: Callable[[], tuple[UsedRate, ...]] = tuple
     on_step_offset: Callable[[int], None] = lambda _: None
     zero_masks: Callable[[], Masks | None] = dict

@@ -1,28 +1,80 @@
 """A restarted site's checkpoint may be old or lost, and its loader would then repeat data.
 
-So the worker sends the coordinator a copy of the small objects in `gm.join(state=...)`, such as a
-loader's state. A site that rejoins loads that copy if it is newer than its checkpoint.
+So after each round the worker copies the small objects in `gm.join(state=...)`, such as a loader's
+state, and a site that rejoins loads that copy if it is newer than its checkpoint. The copies go to
+the coordinator, where they outlast the site's disk. With own data they stay in the site's folder,
+as a loader's state may hold examples.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
 
 from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.job import StatefulEngine, StepEngine
+from gossamer.cluster.storage.state_copies import StateCopies
 from gossamer.cluster.storage.user_state import RankStates, is_small, small_copy
+from gossamer.membership.protocol import View
+
+
+class CopyStore(Protocol):
+    """The place where a site's copies are kept."""
+
+    async def keep(self, round_index: int, content: bytes) -> None:
+        """Store the copy of a round, if that is possible now."""
+
+    async def find(self, round_index: int, after: int) -> bytes:
+        """Return the copy for a site that joins at a round; empty unless it is after `after`."""
+
+
+class CopiesAtCoordinator:
+    """A site's copies at the coordinator."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    async def keep(self, round_index: int, content: bytes) -> None:
+        """Send the copy of a round, unless the coordinator is away."""
+        if self._client.connected:
+            await self._client.copy_state(round_index, content)
+
+    async def find(self, round_index: int, after: int) -> bytes:
+        """Ask for the copy for a site that joins at a round; empty unless it is after `after`."""
+        return await self._client.copy_state(round_index, after=after)
+
+
+class CopiesAtSite:
+    """A site's copies in its own folder; without a folder there are none."""
+
+    def __init__(self, folder: Path | None, view: View, generation: int) -> None:
+        self._copies = None if folder is None else StateCopies.at_site(folder, view, generation)
+        self._has_syncers = any(peer.role == "syncer" for peer in view.peers)
+
+    async def keep(self, round_index: int, content: bytes) -> None:
+        """Write the copy of a round."""
+        if self._copies is not None:
+            await asyncio.to_thread(self._copies.keep, round_index, content)
+
+    async def find(self, round_index: int, after: int) -> bytes:
+        """Read the copy for a site that joins at a round; empty unless it is after `after`."""
+        if self._copies is None:
+            return b""
+        until = None if self._has_syncers else round_index  # a learner's donor may be behind it
+        return await asyncio.to_thread(self._copies.find, until, after)
 
 
 class StateCopySender:
-    """Backs up the small objects of a user's `gm.join(state=...)` to the coordinator.
+    """Backs up the small objects of a user's `gm.join(state=...)`.
 
-    Only the latest copy is sent, in the background.
+    Only the latest copy is stored, in the background.
     """
 
-    def __init__(self, engine: StepEngine, client: Callable[[], Client]) -> None:
+    def __init__(self, engine: StepEngine, store: Callable[[], CopyStore]) -> None:
         self._engine = engine
-        self._client = client
+        self._store = store
         self._unsent: tuple[int, bytes] | None = None  # (round, copy)
         self._sending: asyncio.Task[None] | None = None
         self.is_small = True  # the objects were cheap to capture last time
@@ -39,12 +91,12 @@ class StateCopySender:
         return states
 
     def start_sending(self) -> asyncio.Task[None]:
-        """Start sending the latest copy of the user's state to the coordinator; return the task."""
+        """Start storing the latest copy of the user's state; return the task."""
         if self._sending is None or self._sending.done():
             self._sending = asyncio.create_task(self._send())
         return self._sending
 
     async def _send(self) -> None:
-        while self._unsent is not None and self._client().connected:
+        while self._unsent is not None:
             copy, self._unsent = self._unsent, None
-            await self._client().copy_state(*copy)
+            await self._store().keep(*copy)

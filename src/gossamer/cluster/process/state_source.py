@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -19,9 +19,11 @@ from gossamer.cluster.job import StatefulEngine, StepEngine, Work
 from gossamer.cluster.process.continuing import changes_since
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.retention import Keeper
+from gossamer.cluster.process.state_copies import CopyStore
 from gossamer.cluster.storage.checkpoint import WorkerCheckpoints
 from gossamer.cluster.storage.remote import Home, UrlCopy
 from gossamer.cluster.storage.tensor_file import TemporaryTensors
+from gossamer.cluster.storage.user_state import USER_FILE
 from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import Fetcher
 from gossamer.comm.state import settle
@@ -62,10 +64,12 @@ class StateFetcher:
         saved: SavedStates | None,
         engine: StepEngine,
         *,
+        copy_store: Callable[[], CopyStore],
         has_loader: bool,
     ) -> None:
         self._member = member
         self._has_loader = has_loader  # from `run.prepare`
+        self._copy_store = copy_store  # of its `state=`
         self._entry = entry
         self._saved = saved
         self._program = engine if isinstance(engine, StatefulEngine) else None
@@ -170,14 +174,14 @@ class StateFetcher:
             )
 
     async def _restore_user_state(self, round_index: int) -> None:
-        """Load the user's `state=` objects from a checkpoint or the coordinator's newer copy."""
+        """Load the user's `state=` objects from a checkpoint, or from a newer copy."""
         # A process that has trained is further in its data than its checkpoints are.
         if self._program is not None and not self._program.steps_here:
             member, folder = self._member, None
             if self._saved is not None:
                 folder = await member.in_thread(_READING, self._user_state_folder, None)
             saved_round = -1 if folder is None else int(folder.name.rpartition("-")[2])
-            copy = await member.client.copy_state(round_index, after=saved_round)
+            copy = await self._copy_store().find(round_index, after=saved_round)
             load = partial(self._program.load_user_state, folder, copy, has_donor=True)
             await member.in_thread(_READING, load)
 
@@ -197,15 +201,16 @@ def load_from_bucket(
 ) -> MethodState:
     """Download another worker's checkpoint from the bucket, and load it into `replica`.
 
-    Returns the method's state. The download's folder is removed afterwards. Raises `OutOfSync` if
-    the bucket has no complete checkpoint of that round.
+    Returns the method's state. That worker's `state=` is not downloaded, as it may hold its data.
+    The download's folder is removed afterwards. Raises `OutOfSync` if the bucket has no complete
+    checkpoint of that round.
     """
     copy, checkpoints = (
         UrlCopy(theirs, stem=WorkerCheckpoints.stem),
         WorkerCheckpoints(theirs.folder),
     )
     try:
-        copy.fetch(round_name(round_index))
+        copy.fetch(round_name(round_index), without=USER_FILE)
         if not checkpoints.verify(round_index):
             raise OutOfSync(f"{copy.url} has no whole checkpoint of round {round_index}")
         state = checkpoints.load(round_index, replica, blank)

@@ -61,7 +61,7 @@ class UserWorkerProcess(WorkerProcess):
 
     @cached_property
     def _state_copies(self) -> StateCopySender:
-        return StateCopySender(self._engine, lambda: self._client)
+        return StateCopySender(self._engine, self._copy_store)
 
     @property
     def is_given_up(self) -> bool:
@@ -260,7 +260,7 @@ class UserWorkerProcess(WorkerProcess):
         return snapshot.with_user_state(self._state_copies.take(snapshot.number))
 
     async def _pass_unsaved(self, state: MethodState) -> None:
-        """After a round without a checkpoint, also back up the user's `state=` to the coordinator.
+        """After a round without a checkpoint, also back up the user's `state=`.
 
         A site that restarts then repeats no data.
         """

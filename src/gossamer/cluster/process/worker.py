@@ -40,6 +40,7 @@ from gossamer.cluster.process.shutdown import (
     Leaving,
     Shutdown,
 )
+from gossamer.cluster.process.state_copies import CopiesAtCoordinator, CopiesAtSite, CopyStore
 from gossamer.cluster.process.state_source import SavedStates, StateFetcher, pack_for_joiner
 from gossamer.cluster.progress_lines import ProgressPoint, print_progress
 from gossamer.cluster.storage.checkpoint import ANCHORED, SHARED_MODEL, Snapshot, WorkerCheckpoints
@@ -261,6 +262,17 @@ class WorkerProcess(Process, Worker):
             return OwnData(examples=self._engine.examples_of(self.peer_id))
         return getattr(self._engine, "own_data", OwnData())
 
+    @property
+    def has_own_data(self) -> bool:
+        """Return whether this site's data is its own, by the run's settings or by its program."""
+        return self._program.has_own_data or super().has_own_data
+
+    def _copy_store(self) -> CopyStore:
+        """Return the place for copies of `state=`, which may hold examples of the site's data."""
+        if self.has_own_data:
+            return CopiesAtSite(self.root, self._newest_view(), self._entered.generation)
+        return CopiesAtCoordinator(self._client)
+
     def _take_peer_id(self, status: Status) -> None:
         """Set this worker's index (as requested, or else as reserved), and set up its folder."""
         if self._requested_index is not None:  # otherwise `_open` has reserved one
@@ -360,7 +372,14 @@ class WorkerProcess(Process, Worker):
             saved = SavedStates(self._home, self._checkpoints, self._keeper, self._copies)
         position = self._program.position
         has_loader = position is not None and position.data_plan.has_loader
-        self._source = StateFetcher(self._member, entry, saved, self._engine, has_loader=has_loader)
+        self._source = StateFetcher(
+            self._member,
+            entry,
+            saved,
+            self._engine,
+            copy_store=self._copy_store,
+            has_loader=has_loader,
+        )
         assert self._ctx is not None
         # The data weights are unknown until all sites have joined.
         self._ctx.data_weights = self._evaluator.data_weights = self.data_weights

@@ -5,7 +5,7 @@
 records a process's events, `fold` and `totals` make the run's record of them, and `tape` has the
 events for a replay, in the order of `turns`. `remote` copies a folder to a URL
 (with `url_store`). `selection` decides which files make up a run's model, and `folder_settings`
-reads a run's settings back.
+reads a run's settings back. `user_state` and `state_copies` hold a program's `state=`.
 
 It may import `cluster.net`, `cluster.settings`, `cluster.transport`, `runtime` and the layers
 below that.

@@ -37,6 +37,7 @@ from gossamer.utils.checkpoint_folders import (
     partial_of,
     read_sealed,
     remove,
+    seal,
 )
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.metrics_file import METRICS
@@ -411,11 +412,15 @@ class UrlCopy:
             )
         notify("download_failed", message)
 
-    def fetch(self, name: str) -> None:
-        """Fetch an older checkpoint, if the URL has it whole. Raises `CheckpointError`."""
+    def fetch(self, name: str, *, without: str | None = None) -> None:
+        """Fetch an older checkpoint, if the URL has it whole. Raises `CheckpointError`.
+
+        Args:
+            without: the name of a file that is left out.
+        """
 
         def work() -> None:
-            if name not in self._store.names() or not self._fetch_checkpoint(name):
+            if name not in self._store.names() or not self._fetch_checkpoint(name, without):
                 self._unusable.add(name)
                 self._forget(name)
 
@@ -441,14 +446,19 @@ class UrlCopy:
             if (local and age <= max(local)) or self._fetch_checkpoint(ages[age]):
                 return
 
-    def _fetch_checkpoint(self, name: str) -> bool:
+    def _fetch_checkpoint(self, name: str, without: str | None = None) -> bool:
         """Fetch a checkpoint, and return whether it is undamaged."""
         temporary = partial_of(self._folder / name)
         remove(temporary)
         try:
-            for file in self._store.names(name):
-                self._store.get(f"{name}/{file}", temporary / file)
-            read_sealed(temporary)
+            files = self._store.names(name)
+            for file in files:
+                if file != without:
+                    self._store.get(f"{name}/{file}", temporary / file)
+            document = read_sealed(temporary, without=without)
+            if without in files:
+                (temporary / STATE).unlink()
+                seal(temporary, document)
             appear(temporary, self._folder / name)
         except CheckpointError as error:
             notify(

@@ -27,7 +27,7 @@ class StateSource:
 
     Args:
         checkpoint: the folder of one of its own.
-        copy: the coordinator's, a result of `small_copy`, if it is newer than the checkpoint.
+        copy: a result of `small_copy`, if it is newer than the checkpoint.
         has_donor: the model is another worker's, and may have been trained beyond the checkpoint.
     """
 
@@ -40,10 +40,10 @@ class StateSource:
         saved = {} if self.checkpoint is None else read_user_state(self.checkpoint)
         if self.copy:
             try:
-                origin = f"the coordinator's copy (at most {STATE_COPY_BYTES >> 10} KiB)"
+                origin = f"the last round's copy (at most {STATE_COPY_BYTES >> 10} KiB)"
                 return saved | _by_rank(safetensors.torch.load(self.copy)), origin
             except (safetensors.SafetensorError, ValueError) as error:
-                notify("state_not_restored", f"the coordinator's copy is damaged: {error}")
+                notify("state_not_restored", f"the copy of `state=` is damaged: {error}")
         return saved, None if self.checkpoint is None else str(self.checkpoint)
 
 

@@ -358,7 +358,7 @@ class UserEngine:
     def load_user_state(
         self, checkpoint: Path | None, copy: bytes = b"", *, has_donor: bool = False
     ) -> None:
-        """Restore the `state=` objects from a checkpoint, or from the coordinator's `copy`."""
+        """Restore the `state=` objects from a checkpoint, or from a newer `copy`."""
         self._to_load = StateSource(checkpoint, copy, has_donor)
         self._ask(SiteCommand("load"))
 

@@ -51,8 +51,9 @@ def sample_or_warn(read: Callable[[], DataSample | None]) -> DataSample | None:
     try:
         return read()
     except Exception as error:  # noqa: BLE001  the dataset may be readable only within the loop
-        text = f"cannot compare the sites' data, as reading a sample raised {error!r:.300}"
-        notify_once("data_not_compared", text)
+        # The exception may quote an example, and a notice's traceback stays at its site.
+        text = f"cannot compare the sites' data, as reading a sample raised {type(error).__name__}"
+        notify_once("data_not_compared", f"{text}\nTraceback ends with {error!r:.300}")
         return None
 
 

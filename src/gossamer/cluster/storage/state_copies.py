@@ -1,37 +1,74 @@
-"""The coordinator's copies of the sites' small `state=`, for a site without a recent checkpoint.
+"""Copies of a site's small `state=`, for a restart at which its checkpoint is old or lost.
 
-Each is a file beside the store, in the layout of a checkpoint's `user.safetensors`. It stays for as
-long as the run can go back to its round.
+The coordinator keeps them beside its store. A site with its own data keeps them in its folder
+instead, as a loader's state may hold examples. Each is a file in the layout of a checkpoint's
+`user.safetensors`, and stays for as long as the run can go back to its round.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from gossamer.membership.lineage import is_abandoned
+from gossamer.membership.protocol import CheckpointPlan, Rollback, View
 from gossamer.membership.state_machine import Membership
 from gossamer.notices import notify_once
 from gossamer.utils.files import write_atomically
 
 _NAME = re.compile(r"(\d+)-(\d+)\.safetensors")  # generation and round
 _NEWEST_KEPT = 4  # reports of checkpoints lag
+_AT_SITE = ".states"  # hidden folders are not copied to the bucket
 
 
 def copies_folder(store: Path) -> Path:
-    """Return the folder of the copies beside a store."""
+    """Return the folder of the copies beside a coordinator's store."""
     return Path(f"{store}.states")
 
 
 class StateCopies:
-    """The copies of one worker, as of the membership's present state; usable in another thread."""
+    """The copies of one worker, as of the run's present state; usable in another thread.
 
-    def __init__(self, store: Path, membership: Membership, worker: int) -> None:
-        self._folder = copies_folder(store) / membership.run_id / str(worker)
-        self._generation = membership.generation
-        self._rollbacks = membership.rollbacks
-        self._saved = [series.rounds for seat in membership.seats for series in seat.kept]
-        self._plan = membership.checkpoints
+    Args:
+        saved: rounds that have checkpoints, and so keep their copies.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        *,
+        generation: int,
+        rollbacks: Sequence[Rollback],
+        plan: CheckpointPlan,
+        saved: Sequence[range] = (),
+    ) -> None:
+        self._folder = folder
+        self._generation = generation
+        self._rollbacks = rollbacks
+        self._saved = saved
+        self._plan = plan
+
+    @classmethod
+    def at_coordinator(cls, store: Path, membership: Membership, worker: int) -> StateCopies:
+        """Return the copies that the coordinator keeps for a worker."""
+        return cls(
+            copies_folder(store) / membership.run_id / str(worker),
+            generation=membership.generation,
+            rollbacks=membership.rollbacks,
+            plan=membership.checkpoints,
+            saved=[series.rounds for seat in membership.seats for series in seat.kept],
+        )
+
+    @classmethod
+    def at_site(cls, worker_folder: Path, view: View, generation: int) -> StateCopies:
+        """Return the copies that a worker keeps beside its checkpoints."""
+        return cls(
+            worker_folder / _AT_SITE / view.run_id,
+            generation=generation,
+            rollbacks=view.rollbacks,
+            plan=view.checkpoints,
+        )
 
     def keep(self, round_index: int, content: bytes) -> None:
         """Store a copy, and remove those that are outdated."""
