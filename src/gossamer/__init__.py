@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from gossamer.training.settings import Training
     from gossamer.training.task import Task
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 keep_old_paths()
 

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
@@ -96,13 +97,14 @@ from gossamer import cli
 for name in sys.argv[1:]:
     assert cli.run([name.partition("-")[0], f"{name}.toml", "--out", name]) == 0, name
 """
-PREPARE_FOR_A_CENTURY = """
+FOR_A_CENTURY = """
 import sys
 from gossamer import cli
 from gossamer.cluster.net import certs
 certs.VALID_FOR *= 100
-sys.exit(cli.run(["prepare", "--out", "sites", *sys.argv[1:]]))
+sys.exit(cli.run(sys.argv[1:]))
 """
+PREPARE = ("-c", FOR_A_CENTURY, "prepare", "--out", "sites")
 TOKENIZE = """
 import sys
 from gossamer.training.causal_settings import CausalLMSettings
@@ -181,13 +183,13 @@ def store_rolled_back_runs(release: Release, target: Path) -> None:
     shutil.copy(HERE / "released_site.py", release.work)
     address = free_address()
     settings = f"--method diloco:inner_steps=2 --workers 1 --rounds {ROUNDS}"
-    release.python("-c", PREPARE_FOR_A_CENTURY, *settings.split(), "--coordinator", address)
+    release.python(*PREPARE, *settings.split(), "--coordinator", address)
     start = ("-m", "gossamer", "start", "--out", "started")
     coordinator = release.start(*start, "sites/coordinator.json", "--listen", address)
     program = ("--", "python", "released_site.py")
     release.python(*start, "sites/site-0.json", "--listen", "127.0.0.1:0", *program)
     coordinator.communicate()
-    release.python("-c", PREPARE_FOR_A_CENTURY, "--rounds", MORE_ROUNDS)
+    release.python(*PREPARE, "--rounds", MORE_ROUNDS)
     shutil.copytree(release.work / "launch-gossip", release.work / "rollback")
     for run in ("started", "rollback"):
         release.python("-m", "gossamer", "rollback", run, "--to", ROUNDS - 1)
@@ -204,7 +206,7 @@ def store_stopped_run(release: Release, target: Path) -> None:
     """Store a stopped run of a program, with its site files, best round and bucket."""
     shutil.copy(HERE / "released_prepared.py", release.work)
     settings = "--workers 2 --bucket file://bucket --set measure.every=1"
-    release.python("-c", PREPARE_FOR_A_CENTURY, *settings.split(), "--coordinator", free_address())
+    release.python(*PREPARE, *settings.split(), "--coordinator", free_address())
     start = ("-m", "gossamer", "start", "--out", "stopped")
     coordinator = release.start(*start, "sites/coordinator.json")
     program = ("--", "python", "released_prepared.py", 0.4)
@@ -218,6 +220,31 @@ def store_stopped_run(release: Release, target: Path) -> None:
     (target / "steps.json").write_text(json.dumps(steps) + "\n")
     for name in ("sites", "stopped", "bucket"):
         shutil.copytree(release.work / name, target / name, ignore=UNWANTED)
+
+
+def store_run_on_hosts(release: Release, target: Path) -> None:
+    """Store a stopped run of `launch --hosts`: the launcher's folder, and the hosts' home."""
+    home, code = release.work / "home", release.work / "project"
+    home.mkdir()
+    code.mkdir()
+    shutil.copy(HERE / "released_prepared.py", code)
+    launch = ["launch", "--hosts", "localhost,localhost", "--out", "../hosts"]
+    program = ["--", "python", "released_prepared.py", "0.4"]
+    command = [sys.executable, "-c", FOR_A_CENTURY, *launch, *program]
+    environment = release.environment | {"HOME": str(home)}
+    with subprocess.Popen(command, cwd=code, env=environment) as launcher:
+        while not any(home.rglob("worker-*/round-000001")):
+            assert launcher.poll() is None
+            time.sleep(0.1)
+        launcher.send_signal(signal.SIGINT)
+    steps = [steps_in(log.read_text()) for log in sorted(home.rglob("site-*/console.log"))]
+    (target / "host_steps.json").write_text(json.dumps(steps) + "\n")
+    # A resume needs the certificates, and copies the code again.
+    unwanted = shutil.ignore_patterns("*.log", "*.lock", "lock", "*.pid", "*.html", "code")
+    for name in ("hosts", "home"):
+        shutil.copytree(release.work / name, target / name, ignore=unwanted)
+    record = target / "hosts/hosts.json"
+    record.write_text(record.read_text().replace(str(code), "."))
 
 
 def store_other_learners(release: Release, target: Path) -> None:
@@ -265,6 +292,8 @@ def store(release: Release, target: Path) -> None:
         store_stopped_run(release, target)
         if target.name == "b150a6f6":
             store_other_learners(release, target)
+        if any(release.work.glob("src/**/launch_hosts.py")):
+            store_run_on_hosts(release, target)
     elif any(release.work.glob("src/**/token_files.py")):
         store_tokens(release, target, "text.jsonl" if own is CODED_RUNS else "text.txt")
 

@@ -21,13 +21,21 @@ from gossamer.sim.checkpoint import saved_method
 STORED = Path(__file__).parent / "stored"
 
 
-def test_the_recipes_and_checkpoints_of_all_releases_have_former_rules(tmp_path: Path) -> None:
+def test_the_recipes_and_checkpoints_of_earlier_releases_have_former_rules(tmp_path: Path) -> None:
     runs = [*STORED.glob("*/train-decoupled"), *STORED.glob("*/train-default")]
+    runs = [run for run in runs if run.parent.name != "6e5ac9aa"]
     assert len(runs) == 8
     for run in runs:
         (tmp_path / "again.toml").write_text(dump_recipe(load_recipe(run / "config.toml")))
         assert load_recipe(tmp_path / "again.toml").method.former_rules
         assert former_defaults_in(saved_method(run / "checkpoints"))["former_rules"]
+
+
+def test_a_run_of_0_7_0_has_no_former_rules() -> None:
+    run = STORED / "6e5ac9aa/train-default"
+    assert "Format 3." in (run / "config.toml").read_text().splitlines()[0]
+    assert not load_recipe(run / "config.toml").method.former_rules
+    assert not former_defaults_in(saved_method(run / "checkpoints")).get("former_rules")
 
 
 @pytest.mark.parametrize("text", ["recommended:codec=int8", "decoupled_diloco:due_steps=1"])

@@ -20,6 +20,7 @@ from store_release import steps_in
 from gossamer import cli
 from gossamer.cluster.coordinator.server import Coordinator
 from gossamer.cluster.net.revocations import read_editions
+from gossamer.cluster.program_fingerprint import changes_since, of_command, recorded_program
 from gossamer.cluster.storage.abandoned import newest_record
 from gossamer.cluster.storage.checkpoint import SyncerCheckpoints, WorkerCheckpoints
 from gossamer.cluster.storage.folder_settings import settings_in
@@ -41,7 +42,7 @@ from harnesses.ports import reserve_address
 STORED = Path(__file__).parent / "stored"
 RELEASES = sorted(path.name for path in STORED.iterdir() if path.is_dir())
 each_release = pytest.mark.parametrize("release", RELEASES)
-since_0_5 = pytest.mark.parametrize("release", ["b150a6f6", "c930f9e8"])
+since_0_5 = pytest.mark.parametrize("release", ["b150a6f6", "c930f9e8", "6e5ac9aa"])
 
 
 def copy(release: str, name: str, folder: Path) -> Path:
@@ -67,7 +68,7 @@ def test_a_simulation_goes_on(
     release: str, name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     today = None
-    if ("decoupled" in name or "default" in name) and release != "c930f9e8":
+    if ("decoupled" in name or "default" in name) and release not in ("c930f9e8", "6e5ac9aa"):
         # Today's learner goes on from the state too, but only the release's ends with its bits.
         today = copy(release, name, tmp_path / "today")
         assert cli.run(["train", "--resume", str(today), "--set", "train.rounds=5"]) == 0
@@ -127,7 +128,7 @@ def test_all_runs_are_reported(release: str, tmp_path: Path) -> None:
     assert cli.run(["report", *runs]) == 0
 
 
-@pytest.mark.standard("c930f9e8")
+@pytest.mark.standard("6e5ac9aa")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("release", "name"), stored("*/launch-gossip*"))
 def test_a_launched_run_goes_on(release: str, name: str, tmp_path: Path) -> None:
@@ -239,7 +240,7 @@ def test_a_coordinator_goes_on_with_its_store(release: str, tmp_path: Path) -> N
     assert [seat.phase for seat in coordinator.membership.seats] == ["finished"] * 2
 
 
-@pytest.mark.standard("c930f9e8")
+@pytest.mark.standard("6e5ac9aa")
 @pytest.mark.usefixtures("warm_python")
 @each_release
 def test_a_loop_of_one_s_own_goes_on(release: str, tmp_path: Path) -> None:
@@ -299,7 +300,7 @@ def test_a_learner_and_syncers_with_shares_go_on(tmp_path: Path, has_store: bool
     assert WorkerCheckpoints(run / "worker-000").numbers()[-1] == 5
 
 
-@pytest.mark.standard("c930f9e8")
+@pytest.mark.standard("6e5ac9aa")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize("kept", ["stopped", "bucket"])
 @since_0_5
@@ -334,7 +335,7 @@ def test_the_default_method_goes_on_with_a_prepared_loader(
     assert now > merges
 
 
-@pytest.mark.standard("c930f9e8")
+@pytest.mark.standard("6e5ac9aa")
 @pytest.mark.usefixtures("warm_python")
 @pytest.mark.parametrize(("workers", "inner_steps"), [(2, 4), (1, 2), (3, 50)])
 @since_0_5
@@ -355,6 +356,46 @@ def test_a_launched_run_of_the_default_method_goes_on_and_replays_whole(
     cli.run(["replay", str(run), "--out", str(out)])  # its exit code depends on the last bits
     replayed, ended = (load_file(folder / "workers.safetensors") for folder in (out, run))
     torch.testing.assert_close(replayed, ended)
+
+
+@pytest.mark.standard
+@pytest.mark.processes
+@pytest.mark.skipif(not all(map(shutil.which, ("ssh", "rsync"))), reason="needs ssh and rsync")
+def test_a_run_on_hosts_goes_on(tmp_path: Path) -> None:
+    run, home = (copy("6e5ac9aa", name, tmp_path) for name in ("hosts", "home"))
+    code = tmp_path / "code"
+    code.mkdir()
+    program = (STORED.parent / "released_prepared.py").read_text()
+    (code / "released_prepared.py").write_text(program.replace("float(sys.argv[1])", "0.02"))
+    launch = [sys.executable, "-m", "gossamer", "launch", "--resume", run]
+    subprocess.run(launch, cwd=code, env=os.environ | {"HOME": str(home)}, check=True, timeout=600)
+    before = json.loads((STORED / "6e5ac9aa/host_steps.json").read_text())
+    after = [steps_in(log.read_text()) for log in sorted(home.rglob("site-*/console.log"))]
+    assert [steps[0][0] for steps in after] == [steps[-1][0] + 1 for steps in before]
+    trained = [index for steps in before + after for _, batch, _ in steps for index in batch]
+    assert sorted(trained) == list(range(720))
+    assert load_file(run / "model/model.safetensors").keys() == {"weight", "bias"}
+
+
+def test_a_program_is_compared_with_its_record() -> None:
+    recorded = recorded_program(STORED / "6e5ac9aa/stopped/site-0/worker-0.outcome")
+    assert recorded is not None and "released_prepared.py" in recorded.files
+
+    def changes(argument: str) -> str:
+        program = of_command(["python", "released_prepared.py", argument], STORED.parent)
+        return changes_since({0: recorded}, 0, program)
+
+    assert changes("0.4") == ""
+    assert changes("0.5") == "its arguments"
+
+
+@pytest.mark.parametrize(
+    "checkpoints",
+    ["stopped/worker-000/round-*", "stopped/syncer-000/merge-*", "train-default/checkpoints/*"],
+)
+def test_version_8_of_each_checkpoint_is_among_the_stored(checkpoints: str) -> None:
+    files = (STORED / "6e5ac9aa").glob(f"{checkpoints}/state.json")
+    assert {json.loads(file.read_text())["schema_version"] for file in files} == {8}
 
 
 @pytest.mark.parametrize(
@@ -381,7 +422,7 @@ def test_a_revocation_list_is_read() -> None:
 
 
 TAPED = [("b94ab781", "launch-gossip"), *stored("4d306f81/launch-*"), *stored("6e1ad2e7/launch-*")]
-TAPED += stored("b150a6f6/launch-*") + stored("c930f9e8/launch-*")
+TAPED += stored("b150a6f6/launch-*") + stored("c930f9e8/launch-*") + stored("6e5ac9aa/launch-*")
 
 
 @pytest.mark.standard
