@@ -26,6 +26,7 @@ import torch
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from gossamer.codec import kernels
 from gossamer.notices import StderrHandler, _current
 from gossamer.utils.gc_tuning import YOUNG_MAX
 from harnesses import tiers
@@ -174,6 +175,7 @@ def pytest_runtest_teardown() -> None:
     """Undo `run.threads` of a command that ran in this process: it would slow all later tests."""
     if torch.get_num_threads() != 1:
         torch.set_num_threads(1)
+    kernels._has_large_model = False  # or later tests would not run the PyTorch forms
 
 
 @pytest.fixture

@@ -117,8 +117,9 @@ def _import_all() -> None:
     from gossamer.training.settings import Training
     from gossamer.utils.gc_tuning import YOUNG_MAX
 
+    left_out = "gossamer.__main__", "gossamer.integrations", "gossamer.codec.loops"
     for module in pkgutil.walk_packages(gossamer.__path__, "gossamer."):
-        if module.name not in ("gossamer.__main__", "gossamer.integrations"):
+        if module.name not in left_out:
             importlib.import_module(module.name)
     spare_deepspeed_import()
     torch.set_num_threads(1)

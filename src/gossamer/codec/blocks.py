@@ -4,7 +4,8 @@ A payload is all scales, then all codes. An outlier costs precision in its own b
 
 On the CPU a long vector is worked on in pieces that stay in the cache, so that it does not pass
 through main memory for each operation. Comparisons, `where` and indexing are kept away from single
-values: PyTorch takes several times as long for them as for arithmetic.
+values: PyTorch takes several times as long for them as for arithmetic. Where
+`gossamer.codec.kernels` take a piece, they do the same in one pass.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from gossamer.codec.base import (
     from_bytes,
     largest_of,
 )
+from gossamer.codec.kernels import BLOCK_MAX, Kernels, Sections, kernels_for
 from gossamer.utils.cores import thread_shares
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
@@ -114,6 +116,11 @@ class BlockCodec:
     def values_per_byte(self) -> int:
         """The number of codes in a byte."""
 
+    @property
+    def has_kernels(self) -> bool:
+        """Return whether `gossamer.codec.kernels` has this codec."""
+        return False
+
     def num_bytes(self, numel: int) -> int:
         """Return a payload's size: the codes, rounded up to a byte, and a scale a block."""
         num_blocks = -(-numel // self.block)
@@ -130,10 +137,22 @@ class BlockCodec:
                 pass
         return payload
 
-    def new_payload(self, values: Tensor) -> Tensor:
-        """Return memory for the payload of `values`."""
-        size = self.num_bytes(values.numel())
-        return returned_memory(size) if values.is_cpu else values.new_empty(size, dtype=torch.uint8)
+    def new_payload(self, like: Tensor, numel: int | None = None) -> Tensor:
+        """Return memory for the payload of `like`, or of `numel` values on its device."""
+        size = self.num_bytes(like.numel() if numel is None else numel)
+        return returned_memory(size) if like.is_cpu else like.new_empty(size, dtype=torch.uint8)
+
+    def sections(self, payload: Tensor, numel: int) -> Sections:
+        """Return a payload as kernels take it. Raises as `decode` does."""
+        check_payload(payload, numel, self)
+        return self._for_kernels(*self._sections(payload.contiguous(), numel), numel)
+
+    def _for_kernels(self, scales: Tensor, codes: Tensor, numel: int) -> Sections:
+        return Sections(scales, codes, numel, self.block, self.values_per_byte)
+
+    def _kernels_for(self, values: Tensor, codes: Tensor) -> Kernels | None:
+        takes_codes = self.has_kernels and codes.is_cpu and codes.is_contiguous()
+        return kernels_for([values]) if takes_codes else None
 
     def encode_pieces(
         self,
@@ -157,6 +176,14 @@ class BlockCodec:
         places = self._pieces(like, stored.view(self.scale_dtype).view(-1, 1), packed, only)
         scratch_for = _scratches(like.device)
         for piece, (_, stored_scales, codes) in zip(pieces, places, strict=True):
+            out = piece if into is None else into[: piece.numel()]
+            kernels = self._kernels_for(piece, codes)
+            sections = self._for_kernels(stored_scales, codes, piece.numel())
+            if kernels is not None and kernels.encode([piece], sections):
+                if rounds:
+                    kernels.decode(sections, out)
+                yield out
+                continue
             rows = self._rows(piece)
             scratch = scratch_for(rows.shape)
             largest = torch.maximum(rows.amax(1, True).abs_(), rows.amin(1, True).abs_())
@@ -164,12 +191,11 @@ class BlockCodec:
                 check_encodable(piece, self, LARGEST)
             scales, levels = self._encode_rows(rows, largest, scratch, codes)
             stored_scales.copy_(scales)
-            out = piece if into is None else into[: piece.numel()]
             is_whole = rows.dtype is out.dtype and rows.numel() == out.numel()
             if rounds and levels is not None and is_whole:
                 out.view_as(rows).copy_(levels).mul_(scales)
             elif rounds:
-                self._read_codes(codes, scales, scratch, out)
+                self._read_codes(codes, stored_scales, scratch, out)
             yield out
 
     @abstractmethod
@@ -207,18 +233,22 @@ class BlockCodec:
             only: which of the pieces to decode.
         """
         stored, packed = self._sections(payload, like.numel())
-        all_scales = from_bytes(stored, self.scale_dtype).float().view(-1, 1)
-        if factor != 1:
-            all_scales.mul_(factor)
+        all_scales = from_bytes(stored, self.scale_dtype).view(-1, 1)
         scratch_for, room_for = _scratches(like.device), cache(like.new_empty)
         for piece, scales, codes in self._pieces(like, all_scales, packed, only):
             out = piece if writes else room_for(piece.numel())
-            self._read_codes(codes, scales, scratch_for((scales.numel(), self.block)), out)
+            self._read_codes(codes, scales, scratch_for((scales.numel(), self.block)), out, factor)
             yield out
 
-    def _read_codes(self, codes: Tensor, scales: Tensor, scratch: Scratch, out: Tensor) -> None:
-        """Write the values of packed codes with `scales` [blocks, 1] to `out`."""
+    def _read_codes(
+        self, codes: Tensor, stored: Tensor, scratch: Scratch, out: Tensor, factor: float = 1.0
+    ) -> None:
+        """Write the values of packed codes with the scales `stored` [blocks, 1] to `out`."""
         size = out.numel()
+        if (kernels := self._kernels_for(out, codes)) is not None:
+            kernels.decode(self._for_kernels(stored, codes, size), out, factor=factor)
+            return
+        scales = stored.float() if factor == 1 else stored.float() * factor
         is_direct = out.dtype is torch.float32 and out.is_contiguous()
         decoded = out if is_direct else out.new_empty(size, dtype=torch.float32)
         levels = self._levels_of(codes, scratch)
@@ -248,7 +278,7 @@ class BlockCodec:
                 room = returned_memory((stop - start) * like.element_size()).view(like.dtype)
             stored, packed = self._sections(payload, like.numel())
             size = self.scale_dtype.itemsize
-            scales = from_bytes(stored[first * size : last * size], self.scale_dtype).float()
+            scales = from_bytes(stored[first * size : last * size], self.scale_dtype)
             codes = packed[start // self.values_per_byte : -(-stop // self.values_per_byte)]
             scratch = scratch_for((last - first, self.block))
             self._read_codes(codes, scales.view(-1, 1), scratch, room[: stop - start])
@@ -395,6 +425,10 @@ class IntegerCodec(BinaryCodec):
     are the levels -1, -1/3, 1/3, 1 of the largest magnitude, one bit is its sign: the papers that
     find these to fail do not publish how they encode them.
     """
+
+    @property
+    def has_kernels(self) -> bool:
+        return self._has_zero and self.block <= BLOCK_MAX
 
     @property
     def _has_zero(self) -> bool:

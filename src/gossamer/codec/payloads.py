@@ -5,6 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from gossamer.codec.blocks import BlockCodec
+from gossamer.codec.kernels import Kernels, Runs, kernels_for
 from gossamer.codec.registry import codec_of
 from gossamer.codec.sharded import decode_sharded, encode_sharded
 from gossamer.codec.sparse import TopKCodec
@@ -35,6 +36,21 @@ def block_codec_of(name: str) -> BlockCodec | None:
     """Return the codec of this name if it encodes block by block, else None."""
     codec = None if name == PLAIN else codec_of(name)
     return codec if isinstance(codec, BlockCodec) else None
+
+
+def has_kernels(name: str) -> bool:
+    """Return whether `gossamer.codec.kernels` has the codec of this name."""
+    codec = block_codec_of(name)
+    return codec is not None and codec.has_kernels
+
+
+def kernels_with(name: str, *vectors: Runs) -> tuple[Kernels, BlockCodec] | None:
+    """Return the kernels and the codec of this name, if kernels take it and the vectors."""
+    codec = block_codec_of(name)
+    if codec is None or not codec.has_kernels:
+        return None
+    kernels = kernels_for(*vectors)
+    return None if kernels is None else (kernels, codec)
 
 
 @profiled("encode")

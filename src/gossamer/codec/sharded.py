@@ -38,7 +38,7 @@ def encode_sharded(values: ShardedTensor, name: str) -> Tensor:
         return codec.encode(gathered(values))
     if isinstance(codec, TopKCodec):
         return _encode_largest(values, codec)
-    blocks = values.placement.aligned(_block_of(name))
+    blocks = block_placement(values.placement, name)
     return call(group, _encode_blocks, placed(group, values, blocks), name)
 
 
@@ -51,9 +51,10 @@ def decode_sharded(payload: Tensor, name: str, out: ShardedTensor) -> None:
     if isinstance(codec, TopKCodec):
         _decode_largest(payload, codec, out)
         return
-    blocks = out.placement.aligned(_block_of(name))
+    blocks = block_placement(out.placement, name)
     target = out if blocks == out.placement else new_sharded(group, blocks, out.dtype)
-    group.call(_decode_blocks, placed(group, payload, _of_blocks(blocks, name)), name, target)
+    own = placed(group, payload, payload_placement(blocks, name))
+    group.call(_decode_blocks, own, name, target)
     if target is not out:
         out.copy_(target)
 
@@ -66,12 +67,13 @@ def _sections(placement: Placement, *lengths: Numbers) -> Placement:
 # --------------------------------------------------------------------------------------- blocks
 
 
-def _block_of(name: str) -> int:
+def block_placement(values: Placement, name: str) -> Placement:
+    """Return the placement nearest to that of `values` in which each rank has whole blocks."""
     codec = codec_of(name)
-    return codec.block if isinstance(codec, BlockCodec) else 1
+    return values.aligned(codec.block if isinstance(codec, BlockCodec) else 1)
 
 
-def _of_blocks(blocks: Placement, name: str) -> Placement:
+def payload_placement(blocks: Placement, name: str) -> Placement:
     """Return the placement of a payload, of which each rank has that of its own blocks."""
     codec, lengths = codec_of(name), blocks.lengths
     if isinstance(codec, FloatCodec):
@@ -83,7 +85,8 @@ def _of_blocks(blocks: Placement, name: str) -> Placement:
 
 @on_ranks
 def _encode_blocks(group: ShardGroup, values: LocalShard, name: str) -> LocalShard:
-    return LocalShard(_of_blocks(values.placement, name), codec_of(name).encode(values.local))
+    payload = codec_of(name).encode(values.local)
+    return LocalShard(payload_placement(values.placement, name), payload)
 
 
 @on_ranks

@@ -8,21 +8,20 @@ error is 19 % of the block's, as with the best threshold. A threshold that follo
 magnitude would do no better there, and would let the errors of outliers pile up.
 
 Magnitudes are summed as integers, so the bytes depend neither on threads nor on vector
-instructions. On the host NumPy does the work on integers, several times as fast as PyTorch.
+instructions.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cache
-from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from gossamer.codec.base import SMALLEST
 from gossamer.codec.blocks import BlockCodec, Scratch
+from gossamer.codec.kernels import BLOCK_MAX
 
 DIGITS = 5
 """The values in a byte: 3^5 = 243."""
@@ -30,8 +29,7 @@ DIGITS = 5
 _TOP_BIN = 100  # magnitudes are counted in equal bins; the largest is in the middle of this one
 _FIRST_SENT_BIN = 20
 _UPPER_THIRD = 43  # of the signed bytes begins here; their highest digit is 1
-
-_Array = Any  # of NumPy on the host, and of PyTorch on other devices
+_EXACT_SUM_MAX = 1 << 24  # of integers in fp32
 
 
 class TernaryCodec(BlockCodec):
@@ -47,79 +45,67 @@ class TernaryCodec(BlockCodec):
         return DIGITS
 
     @property
+    def has_kernels(self) -> bool:
+        return self.block <= BLOCK_MAX
+
+    @property
     def _largest_level(self) -> float:
         return 1.0
 
     def _encode_rows(
         self, rows: Tensor, largest: Tensor, scratch: Scratch, out: Tensor
     ) -> tuple[Tensor, Tensor]:
-        library: Any = np if rows.is_cpu else torch
-        widths = (_array(largest) * (1 / (_TOP_BIN + 0.5))).clip(SMALLEST)
-        scratch.bytes.copy_(torch.div(rows, _tensor(widths), out=scratch.floats).view(-1))
-        bins = _array(scratch.bytes).reshape(rows.shape)
+        widths = (largest * (1 / (_TOP_BIN + 0.5))).clamp_(min=SMALLEST)
+        bins = scratch.bytes.view_as(rows).copy_(torch.div(rows, widths, out=scratch.floats))
         levels = _signs_from(bins, _FIRST_SENT_BIN)
-        for digits, codes in self._groups(levels, _array(out)):
-            codes[...] = _packed(digits, library)
-        bins *= levels
-        sum_dtype = library.int16 if self.block * _TOP_BIN < 1 << 15 else library.int64
-        total, count = (
-            _cast(terms.sum(1, dtype=sum_dtype), library.float32)[:, None]
-            for terms in (bins, abs(levels))
-        )
-        mean_bins = (total + count * 0.5) / (count + (count == 0))
-        scales = _tensor(widths * mean_bins).to(self.scale_dtype)
-        return scales.float(), _tensor(levels)
+        for digits, codes in self._groups(levels, out):
+            codes.copy_(_packed(digits))
+        total = self._row_sums(bins.mul_(levels), scratch)
+        count = self._row_sums(levels.abs(), scratch)
+        mean_bins = (total + count * 0.5) / count.clamp(min=1)
+        scales = (widths * mean_bins).to(self.scale_dtype)
+        return scales.float(), levels
+
+    def _row_sums(self, numbers: Tensor, scratch: Scratch) -> Tensor:
+        """Return the sums [blocks, 1] of bins or levels as fp32, whatever the order of terms."""
+        if self.block * _TOP_BIN < _EXACT_SUM_MAX:  # faster than a sum of integers
+            return scratch.floats.copy_(numbers).sum(1, keepdim=True)
+        return numbers.sum(1, keepdim=True).float()
 
     def _levels_of(self, packed: Tensor, scratch: Scratch) -> Tensor:
-        for digits, codes in self._groups(_array(scratch.bytes), _array(packed)):
-            digits[...] = _signs_from(_digit_shifts(packed.device) * codes, _UPPER_THIRD)
+        for digits, codes in self._groups(scratch.bytes, packed):
+            digits.copy_(_signs_from(_digit_shifts(packed.device) * codes, _UPPER_THIRD))
         return scratch.bytes
 
-    def _groups(self, levels: _Array, packed: _Array) -> Iterator[tuple[_Array, _Array]]:
+    def _groups(self, levels: Tensor, packed: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield views of levels [5, blocks, w] and bytes [blocks, w]: whole blocks, then a rest."""
-        levels, packed = levels.reshape(-1), packed.view(levels.dtype)
+        levels, packed = levels.view(-1), packed.view(torch.int8)
         size, full_width = len(packed), self.block // DIGITS
         whole = size - size % full_width
         for start, stop, width in ((0, whole, full_width), (whole, size, size - whole)):
             if start < stop:
                 digits = levels[start * DIGITS : stop * DIGITS].reshape(-1, DIGITS, width)
-                yield digits.swapaxes(0, 1), packed[start:stop].reshape(-1, width)
+                yield digits.transpose(0, 1), packed[start:stop].reshape(-1, width)
 
     def _bound(self, rows: Tensor, largest: Tensor) -> Tensor:
         # A sent magnitude and its scale both lie between a fifth of the largest and the largest.
         return (0.81 * largest + _FIRST_SENT_BIN * SMALLEST).expand_as(rows)
 
 
-def _packed(digits: _Array, library: Any) -> _Array:
-    """Return the bytes [blocks, w] of levels [5, blocks, w], as int16."""
-    *lower, numbers = digits.reshape(DIGITS, -1)
+def _packed(digits: Tensor) -> Tensor:
+    """Return the bytes [blocks, w] of levels [5, blocks, w], as fp32."""
+    *lower, numbers = digits.unbind()
     for digit in reversed(lower):
-        numbers = numbers * 3
-        numbers += digit
-    fractions = (_cast(numbers, library.int16) * 256 + 121) // 243
-    return fractions.reshape(digits.shape[1:])
+        numbers = torch.add(digit, numbers, alpha=3)
+    return numbers.float().mul_(256 / 243).round_()
 
 
 @cache
-def _digit_shifts(device: torch.device) -> _Array:
+def _digit_shifts(device: torch.device) -> Tensor:
     """Return the factors [5, 1, 1] that make each digit of a byte its highest."""
-    return _array(torch.tensor([81, 27, 9, 3, 1], dtype=torch.int8, device=device).view(-1, 1, 1))
+    return torch.tensor([81, 27, 9, 3, 1], dtype=torch.int8, device=device).view(-1, 1, 1)
 
 
-def _signs_from(numbers: _Array, least: int) -> _Array:
+def _signs_from(numbers: Tensor, least: int) -> Tensor:
     """Return the signs of int8 numbers, with 0 for magnitudes below `least`."""
-    signs = (numbers >= least).view(numbers.dtype)
-    signs -= (numbers <= -least).view(numbers.dtype)
-    return signs
-
-
-def _array(tensor: Tensor) -> _Array:
-    return tensor.numpy() if tensor.is_cpu else tensor
-
-
-def _tensor(array: _Array) -> Tensor:
-    return array if isinstance(array, Tensor) else torch.from_numpy(array)
-
-
-def _cast(array: _Array, dtype: Any) -> _Array:
-    return array.to(dtype) if isinstance(array, Tensor) else array.astype(dtype)
+    return numbers.clamp(least - 1, least).add_(numbers.clamp(-least, 1 - least))

@@ -40,6 +40,14 @@ def checksum(values: Tensor) -> int:
     return _sum_of_words(values)
 
 
+def checksum_from_sums(values: Tensor, sums: Sequence[int | None]) -> int:
+    """Return `checksum(values)`, without a pass if the sum of each part's 64-bit words is known."""
+    known = [total for total in sums if total is not None]
+    if len(known) < len(sums) or values.numel() <= _FEW:
+        return checksum(values)
+    return sum(known) % 2**64
+
+
 class Digest:
     """The `checksum` of a vector, taken block by block while each is still in the cache.
 

@@ -315,6 +315,10 @@ class EncodedVector:
             raise PayloadCorrupt(str(error)) from None
         return values
 
+    def check_size(self, payload: Tensor) -> None:
+        """Raise `PayloadCorrupt` unless an encoded payload has the size of n values."""
+        self._sizes_in(payload)
+
     def _sizes_in(self, payload: Tensor) -> list[int]:
         """Return the bytes of each piece. Raises `PayloadCorrupt` unless they are the payload's."""
         sizes = [_num_bytes(piece, self.values) for piece in self.pieces]

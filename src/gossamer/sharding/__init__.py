@@ -7,12 +7,13 @@ site has one lease, one vote and one view, and no process holds the whole model.
 `placement` says which rank has which elements, `group` runs functions on all ranks, and `tensor`
 has the handle with its operations. `elementwise` makes one command of a whole function. `channels`
 carry the commands, `moves` the values, and `crc` sums up bytes that lie on several ranks.
-`side_channel` carries the ranks' notices to rank 0.
+`borrowing` gives a rank whole blocks, and `side_channel` carries the ranks' notices to rank 0.
 May import `errors` and `utils`.
 """
 
+from gossamer.sharding.borrowing import borrowed
 from gossamer.sharding.elementwise import elementwise
-from gossamer.sharding.group import ShardGroup, ShardJob, on_ranks
+from gossamer.sharding.group import ShardGroup, ShardJob, moves_values, on_ranks
 from gossamer.sharding.placement import LocalShard, Placement
 from gossamer.sharding.tensor import (
     ShardedTensor,
@@ -32,10 +33,12 @@ __all__ = [
     "ShardJob",
     "ShardedTensor",
     "adopted",
+    "borrowed",
     "call",
     "copy_all",
     "elementwise",
     "gathered",
+    "moves_values",
     "new_sharded",
     "on_ranks",
     "placed",

@@ -4,8 +4,9 @@ A command is a line of JSON to each rank (`channels`). Ranks obey in the order i
 commanded. They answer a `call`; after a `post` or an `ask` rank 0 does its own part and goes on. A
 rank on which such a command fails obeys no more, and answers each call with that failure.
 
-Ranks exchange values only in a `transfer`. It begins when all earlier commands have succeeded,
-and allocates little on the host: a function that fails on one rank leaves none waiting.
+Ranks exchange values only in a function that `moves_values`, such as that of a `transfer`. It
+begins when all earlier commands have succeeded, and allocates little on the host before its moves:
+a function that fails on one rank leaves none waiting.
 
 On a GPU each rank obeys on a stream of its own, and a command ends when that stream has done it. So
 it never waits for training, and other threads may use its results at once. Commands without
@@ -58,6 +59,7 @@ _EXPECTED = (
 _ADVICE = "Start the whole site again, as `torchrun --max-restarts` does, and it rejoins"
 _FUNCTIONS: dict[str, Callable[..., Any]] = {}
 _USING_DEVICE: set[Callable[..., Any]] = set()  # membership tests only
+_MOVING: set[Callable[..., Any]] = set()  # the same
 
 
 def on_ranks(function: F) -> F:
@@ -69,6 +71,12 @@ def on_ranks(function: F) -> F:
 def uses_device(function: F) -> F:
     """Declare that an `on_ranks` function works on `ShardGroup.device`, whatever its arguments."""
     _USING_DEVICE.add(function)
+    return function
+
+
+def moves_values(function: F) -> F:
+    """Declare that an `on_ranks` function calls `ShardGroup.move`, and so waits for other ranks."""
+    _MOVING.add(function)
     return function
 
 
@@ -180,6 +188,11 @@ class ShardGroup:
         own = placement.local_range(self.rank, start, stop)
         return LocalShard(placement.within(start, stop), local[own])
 
+    def move(self, source: LocalShard, target: LocalShard) -> None:
+        """Copy values to another placement; all ranks do so, in a function that `moves_values`."""
+        with self._ranks_alive():
+            move_values(self._backend, _VALUES, source, target)
+
     def close(self) -> None:
         """Leave the group, and drop all values; later calls raise `RunFailed`."""
         self._closing.set()
@@ -242,9 +255,7 @@ class ShardGroup:
 
     def transfer(self, pairs: Sequence[tuple[Handle | OnFirstRank, Handle | OnFirstRank]]) -> None:
         """Copy each source to its target, which has the same type and any placement."""
-        with self._lock:
-            self.finish()
-            self.post(_move, pairs)
+        self.post(_move, pairs)
 
     def _command(self, kind: str, function: Callable[..., Any], args: Sequence[Any]) -> Any:
         plain: list[Tensor] = []
@@ -257,6 +268,8 @@ class ShardGroup:
 
         arguments = json.dumps(args, default=encoded)
         with self._lock:
+            if function in _MOVING:
+                self.finish()
             key = next(self._keys)
             released = [self._released.popleft() for _ in range(len(self._released))]
             line = f'{kind}["{_name_of(function)}",{key},{released},{arguments}]'
@@ -491,10 +504,10 @@ def _nothing(group: ShardGroup) -> None:
 
 
 @on_ranks
+@moves_values
 def _move(group: ShardGroup, pairs: Sequence[tuple[LocalShard, LocalShard]]) -> None:
     for source, target in pairs:
-        with group._ranks_alive():
-            move_values(group._backend, _VALUES, source, target)
+        group.move(source, target)
 
 
 @on_ranks

@@ -166,15 +166,20 @@ class Placement:
         ranks = (self.ranks[:, None] * pieces + np.arange(pieces)) * wanted // (num_ranks * pieces)
         return Placement.of(np.diff(cuts).ravel(), ranks.ravel())
 
-    def moves(self, target: Placement, rank: int) -> Iterator[tuple[int, int, int]]:
-        """Yield length, rank here and rank in `target` of each piece that `rank` has in either."""
+    def pieces(self, target: Placement) -> tuple[Numbers, Numbers, Numbers]:
+        """Return length, rank here and rank in `target` of each piece that is one run in both."""
         edges = np.union1d(self.edges, target.edges)
         sources, targets = (
             each.ranks[np.searchsorted(each.edges, edges[:-1], side="right") - 1]
             for each in (self, target)
         )
+        return np.diff(edges), sources, targets
+
+    def moves(self, target: Placement, rank: int) -> Iterator[tuple[int, int, int]]:
+        """Yield those of the `pieces` that `rank` has in either placement."""
+        lengths, sources, targets = self.pieces(target)
         own = (sources == rank) | (targets == rank)
-        yield from zip(*(v[own].tolist() for v in (np.diff(edges), sources, targets)), strict=True)
+        yield from zip(*(v[own].tolist() for v in (lengths, sources, targets)), strict=True)
 
 
 class LocalShard(NamedTuple):

@@ -32,6 +32,7 @@ from gossamer.mixing.final_model import Anchored
 from gossamer.notices import NoticeRecord
 from gossamer.runtime.advice import MethodAdvice
 from gossamer.runtime.bottlenecks import BottleneckWatch
+from gossamer.runtime.compiling import prepare_kernels
 from gossamer.runtime.data_balance import CODE, BalanceWatch
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
 from gossamer.runtime.progress import Progress
@@ -180,6 +181,7 @@ class RunState:
         self.letters = SimLetters(self.network, num_peers, self.messages.is_alive)
         self.endpoints = [self._new_endpoint(peer_id) for peer_id in range(num_peers)]
         rows, self.replicas = engine.new_replicas(num_peers)
+        prepare_kernels(self.method, rows, self.replicas[0].layout.numel)
         planned = self.num_workers + self.method.num_syncers
         self.syncers = tuple(range(self.num_workers, planned))
         self.newcomers = tuple(range(planned, num_peers))

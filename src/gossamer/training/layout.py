@@ -289,15 +289,21 @@ def gather(flat: Tensor, slices: Sequence[slice], out: Tensor | None = None) -> 
     parts = list(views_of(flat, slices))
     if out is not None:
         return torch.cat(parts, out=out)
-    numel = sum(piece.stop - piece.start for piece in slices)
-    if BLOCK_VALUES < numel <= flat.numel() and type(flat) is Tensor:
-        return torch.cat(parts, out=new_like(flat[:numel]))
-    return torch.cat(parts) if parts else flat.new_empty(0)
+    return concatenated(parts) if parts else flat.new_empty(0)
 
 
-def read_slices(flat: Tensor, slices: Sequence[slice]) -> Tensor:
-    """Return the values that `gather` gives, only to be read: for a single slice, a view."""
-    return flat[slices[0]] if len(slices) == 1 else gather(flat, slices)
+def concatenated(parts: Sequence[Tensor]) -> Tensor:
+    """Return `torch.cat(parts)` of vectors of one type; a large one in `returned_memory`."""
+    first = parts[0]
+    num_bytes = sum(part.numel() for part in parts) * first.itemsize
+    if type(first) is not Tensor or not first.is_cpu or num_bytes < _HUGE_PAGE_BYTES:
+        return torch.cat(list(parts))
+    return torch.cat(list(parts), out=returned_memory(num_bytes).view(first.dtype))
+
+
+def in_one_piece(parts: Sequence[Tensor]) -> Tensor:
+    """Return the values that `concatenated` gives, only to be read: a single part as it is."""
+    return parts[0] if len(parts) == 1 else concatenated(parts)
 
 
 @as_one_call

@@ -63,6 +63,7 @@ from gossamer.methods.auto_outer import is_auto
 from gossamer.methods.gasloc_first import waits_for_slow_links
 from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.outer.rule import OuterValues
+from gossamer.runtime.compiling import prepare_kernels
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.identity.description import describe_task, start_digest
 from gossamer.runtime.participant import Participant
@@ -599,10 +600,16 @@ class Process(Participant):
             self.job = self.job.with_stored_task(task, self._engine)
         self._checkpoints.settings = self.job.configuration
 
+    async def _prepare_kernels(self, num_values: int) -> None:
+        """Compile the kernels for a model of this size now, so that no merge waits for that."""
+        given = self.job.method, self._replica.parameters, num_values
+        await self._in_thread("compiling its kernels", prepare_kernels, *given)
+
     async def _join(self) -> None:
         offer = await asyncio.get_running_loop().run_in_executor(self._thread, self._offer)
         keeper = self._keeper
         await asyncio.get_running_loop().run_in_executor(self._thread, self._settle_job, offer)
+        await self._prepare_kernels(self._replica.layout.numel)
         reply = await self._client.join(
             address=self._address,
             configuration=self.job.configuration,

@@ -129,4 +129,5 @@ class UserSyncerProcess(SyncerProcess):
             values = torch.zeros(layout.numel, dtype=layout.dtype, device="cpu")
             blank = replica_of(layout, values)
         self._replica = blank
+        await self._prepare_kernels(layout.numel)
         return await (self._fetched_state() if needs_values else self._new_state())

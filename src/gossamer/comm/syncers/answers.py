@@ -1,30 +1,42 @@
-"""Many fragments are in transit at once, and a learner has no memory for a copy of each.
+"""A learner's arithmetic on a fragment: its answer to a pull, and the update that follows.
 
-With `Encoding.keeps_error` the learner keeps only the encoded payload that it has sent. The weights
-that the syncer has received are the *anchor* (the global weights as the learner last received them)
-minus the decoded payload, and the anchor is unchanged until the update arrives. In host memory
-`encode_answer` and `advance_anchor` work block by block, within the CPU's cache, and need no other
-memory.
+Many fragments are in transit at once, and a learner has no memory for a copy of each. With
+`Encoding.keeps_error` it keeps only the encoded payload that it has sent. The weights that the
+syncer has received are the *anchor* (the global weights as the learner last received them) minus
+the decoded payload, and the anchor is unchanged until the update arrives.
+
+An update takes two passes. The first changes nothing, and gives the checksum that shows damage.
+Each pass is a kernel (`gossamer.codec.kernels`), or else plain PyTorch on copies. In a site it is
+one command, in which each rank does the same on its own blocks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from gossamer.codec import encoded
-from gossamer.codec.payloads import block_codec_of
+from gossamer.codec.kernels import Runs, numel_of
+from gossamer.codec.payloads import block_codec_of, kernels_with
+from gossamer.codec.sharded import block_placement, payload_placement
+from gossamer.comm.checks import checksum_from_sums
 from gossamer.comm.coding import Coding
-from gossamer.training.layout import (
-    cut_slices,
-    gather,
-    has_blocks,
-    read_slices,
-    scatter,
-    subtract_from_,
+from gossamer.sharding import (
+    LocalShard,
+    Placement,
+    ShardedTensor,
+    ShardGroup,
+    borrowed,
+    call,
+    copy_all,
+    moves_values,
+    new_sharded,
+    on_ranks,
+    placed,
 )
+from gossamer.training.layout import concatenated, in_one_piece, new_like, views_of
 from gossamer.utils.tensors import as_one_call
 
 
@@ -32,20 +44,40 @@ from gossamer.utils.tensors import as_one_call
 def encode_answer(anchor: Tensor, slices: Sequence[slice], weights: Tensor, name: str) -> Tensor:
     """Encode a fragment's pseudo-gradient, `anchor[slices] - weights`, with the codec `name`.
 
-    `anchor` holds the global weights. `weights` may be overwritten.
+    `anchor` holds the global weights. Raises `EncodingError` if the codec cannot hold a value.
     """
-    codec = block_codec_of(name)
-    if codec is None or not has_blocks(weights):
-        return encoded(weights if weights.is_meta else gather(anchor, slices).sub_(weights), name)
-    payload = codec.new_payload(weights)
-    differences = (
-        torch.sub(read_slices(anchor, position), block, out=block)
-        for position, block in _positioned(slices, codec.pieces_of(weights))
-    )
-    with torch.inference_mode():  # the loop may have copied in that mode
-        for _ in codec.encode_pieces(differences, weights, payload):
-            pass
-    return payload
+    if weights.is_meta:
+        return encoded(weights, name)
+    base = views_of(anchor, slices)
+    group = _group_for(name, anchor, weights)
+    if group is None:
+        return _encode(base, [weights], name)
+    return call(group, _encode_on_ranks, base, weights, name)
+
+
+@as_one_call
+def merged_weights(
+    anchor: Tensor, slices: Sequence[slice], update: Tensor, name: str
+) -> tuple[Tensor, int]:
+    """Return a fragment's new global weights, `anchor[slices]` less a step, and their checksum.
+
+    Raises `PayloadCorrupt` unless the payload `update` has a finite value for each weight.
+    """
+    like = anchor[: sum(piece.stop - piece.start for piece in slices)]
+    if anchor.is_meta:
+        return Coding(name).of(like).read(update), 0
+    Coding(name).of(like).check_size(update)
+    base = views_of(anchor, slices)
+    if isinstance(anchor, ShardedTensor):
+        merged: Tensor = new_sharded(anchor.group, _placement_of(base), anchor.dtype)
+    else:
+        merged = new_like(like)
+    group = _group_for(name, anchor)
+    if group is None:
+        sums = [_subtract(base, update, name, [merged])]
+    else:
+        sums = group.call(_subtract_on_ranks, base, _on_blocks(update, name, merged), name, merged)
+    return merged, checksum_from_sums(merged, sums)
 
 
 @as_one_call
@@ -60,23 +92,113 @@ def advance_anchor(
         merged: may be overwritten.
         answer, name: the payload of `encode_answer`, and its codec.
     """
-    codec = block_codec_of(name)
-    if codec is None or not has_blocks(anchor[: merged.numel()]):
-        sent = gather(anchor, slices)
-        sent.sub_(Coding(name).of(sent).decode(answer))
-        scatter(anchor, slices, merged)
-        return subtract_from_(anchor, slices, sent)  # in a site, on the ranks that hold the anchor
-    differences = codec.decode_pieces(answer, merged, writes=False)
-    for position, block in _positioned(slices, codec.pieces_of(merged)):
-        difference = next(differences)
-        sent = torch.sub(read_slices(anchor, position), difference, out=difference)
-        scatter(anchor, position, block)
-        block.sub_(sent)
+    base = views_of(anchor, slices)
+    if isinstance(anchor, ShardedTensor):  # exact weights may have arrived at any rank
+        merged = placed(anchor.group, merged, _placement_of(base))
+    group = _group_for(name, anchor)
+    if group is None:
+        _advance(base, answer, name, [merged])
+    else:
+        group.call(_advance_on_ranks, base, _on_blocks(answer, name, merged), name, merged)
     return merged
 
 
-def _positioned(
-    slices: Sequence[slice], blocks: Sequence[Tensor]
-) -> Iterator[tuple[Sequence[slice], Tensor]]:
-    """Yield (slices in the flat parameter vector, block) for each block of a fragment."""
-    return zip(cut_slices(slices, map(len, blocks)), blocks, strict=True)
+# ----------------------------------------------------------------------------------- in one process
+
+
+def _encode(base: Runs, weights: Runs, name: str) -> Tensor:
+    if found := kernels_with(name, base, weights):
+        kernels, codec = found
+        numel = numel_of(base)
+        payload = codec.new_payload(base[0], numel)
+        if kernels.encode(base, codec.sections(payload, numel), less=weights):
+            return payload
+    # This form also names a value that the codec cannot hold.
+    return encoded(concatenated(base).sub_(in_one_piece(weights)), name)
+
+
+def _subtract(base: Runs, update: Tensor, name: str, out: Runs) -> int | None:
+    """Write `base` less an update's values to `out`; a kernel returns the sum of its words."""
+    if found := kernels_with(name, base, out):
+        kernels, codec = found
+        numel = numel_of(base)
+        if codec.largest_decoded(update, numel) <= torch.finfo(torch.float32).max:
+            return kernels.subtract_decoded(base, codec.sections(update, numel), out)
+    merged = concatenated(base)
+    _store(merged.sub_(Coding(name).of(merged).read(update)), out)
+    return None
+
+
+def _advance(base: Runs, answer: Tensor, name: str, merged: Runs) -> None:
+    if found := kernels_with(name, base, merged):
+        kernels, codec = found
+        kernels.advance(base, codec.sections(answer, numel_of(base)), merged)
+        return
+    sent = concatenated(base)
+    sent.sub_(Coding(name).of(sent).decode(answer))
+    values = in_one_piece(merged)
+    _store(values, base)
+    _store(torch.sub(values, sent, out=sent), merged)
+
+
+def _store(values: Tensor, runs: Runs) -> None:
+    parts = torch.split(values, [run.numel() for run in runs])
+    copy_all(list(zip(parts, runs, strict=True)))
+
+
+# ---------------------------------------------------------------------------------------- in a site
+
+
+def _group_for(name: str, *vectors: Tensor) -> ShardGroup | None:
+    """Return the ranks that can each work on their own blocks of these vectors; else None."""
+    sharded = [vector for vector in vectors if isinstance(vector, ShardedTensor)]
+    if len(sharded) < len(vectors) or block_codec_of(name) is None:
+        return None
+    return sharded[0].group
+
+
+def _placement_of(runs: Runs) -> Placement:
+    return Placement.joined(run.placement for run in runs if isinstance(run, ShardedTensor))
+
+
+def _on_blocks(payload: Tensor, name: str, values: Tensor) -> Tensor:
+    """Return a payload of which each rank has the part for its own blocks of `values`."""
+    assert isinstance(values, ShardedTensor)
+    blocks = block_placement(values.placement, name)
+    return placed(values.group, payload, payload_placement(blocks, name))
+
+
+@on_ranks
+@moves_values
+def _encode_on_ranks(
+    group: ShardGroup, anchor: list[LocalShard], weights: LocalShard, name: str
+) -> LocalShard:
+    blocks = block_placement(weights.placement, name)
+    with borrowed(group, anchor, blocks) as base, borrowed(group, [weights], blocks) as values:
+        return LocalShard(payload_placement(blocks, name), _encode(base, values, name))
+
+
+@on_ranks
+@moves_values
+def _subtract_on_ranks(
+    group: ShardGroup, anchor: list[LocalShard], update: LocalShard, name: str, merged: LocalShard
+) -> int | None:
+    blocks = block_placement(merged.placement, name)
+    with (
+        borrowed(group, anchor, blocks) as base,
+        borrowed(group, [merged], blocks, writes=True) as out,
+    ):
+        return _subtract(base, update.local.to(merged.local.device), name, out)
+
+
+@on_ranks
+@moves_values
+def _advance_on_ranks(
+    group: ShardGroup, anchor: list[LocalShard], answer: LocalShard, name: str, merged: LocalShard
+) -> None:
+    blocks = block_placement(merged.placement, name)
+    with (
+        borrowed(group, anchor, blocks, writes=True) as base,
+        borrowed(group, [merged], blocks, writes=True) as values,
+    ):
+        _advance(base, answer.local.to(merged.local.device), name, values)

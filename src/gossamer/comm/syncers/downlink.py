@@ -10,6 +10,7 @@ from, as after a join, a lost update or a rollback, sends a `WeightsRequest`.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, Protocol
 
 import torch
@@ -19,6 +20,7 @@ from gossamer.codec.blocks import BlockCodec
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import Digest, checksum
 from gossamer.comm.coding import Coding
+from gossamer.comm.syncers.answers import merged_weights
 from gossamer.comm.syncers.fragment_record import FragmentRecord
 from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.messages import (
@@ -27,23 +29,24 @@ from gossamer.comm.syncers.messages import (
     StepUpdate,
     Update,
     WeightsRequest,
+    codec_of_message,
     decode,
     encode,
     read,
     read_all,
+    reject,
     send,
 )
 from gossamer.comm.syncers.precision import precise_codec
 from gossamer.comm.syncers.shards import Merging
+from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.fragments import Fragment
-from gossamer.sharding import ShardedTensor
 from gossamer.training.layout import (
     cut_slices,
     gather,
     has_blocks,
     new_like,
     scatter,
-    subtract_from_,
     views_of,
 )
 from gossamer.utils.cores import on_threads
@@ -277,21 +280,24 @@ class StepReceiver:
         if update is None or update.version <= version:
             return update
         if isinstance(update, StepUpdate) and update.base_version == version:
-            if isinstance(like, ShardedTensor):  # or fp32 values would have to move between ranks
-                like = await ctx.compute(gather, state.anchor, part.slices)
-            step = await decode(ctx, update, like)
-            del like
-            if step and await ctx.compute(self._take_step, part, step.payload) == step.checksum:
+            merged = await self._merged(part, update)
+            if merged is not None:
                 record.unusable_step = None
-                return step
+                return replace(update, payload=merged)
         record.unusable_step, record.needs_weights = update.step, True
         return None
 
-    def _take_step(self, part: Fragment, step: Tensor) -> int:
-        """Overwrite a decoded step with the weights that it leads to, and return their checksum."""
-        if step.is_meta:
-            return 0
-        return _checksum(subtract_from_(self._state.anchor, part.slices, step))
+    async def _merged(self, part: Fragment, update: StepUpdate) -> Tensor | None:
+        """Return the weights that a step leads to; None if it is damaged, or they differ."""
+        ctx = self._ctx
+        given = self._state.anchor, part.slices, update.payload
+        codec = codec_of_message(ctx, update, part.numel)
+        try:
+            merged, result = await ctx.compute(merged_weights, *given, codec)
+        except PayloadCorrupt as error:
+            reject(ctx, update.sender, str(error))
+            return None
+        return merged if result % _CHECKSUMS == update.checksum else None
 
     def ask(self, syncers: Sequence[int], *, at_once: bool) -> None:
         """Request the uncompressed weights of fragments whose updates could not be applied.

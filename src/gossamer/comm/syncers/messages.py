@@ -118,6 +118,22 @@ def _codec_of(ctx: LetterContext, sender: int) -> str:
     return ctx.encoding.codec_down if sender in ctx.syncers else ctx.encoding.codec
 
 
+def _usual_codec(ctx: LetterContext, message: Message) -> str:
+    return PLAIN if message.is_exact else _codec_of(ctx, message.sender)
+
+
+def _keeps_error(ctx: LetterContext, sender: int) -> bool:
+    return ctx.encoding.keeps_error_down if sender in ctx.syncers else ctx.encoding.keeps_error
+
+
+def codec_of_message(ctx: LetterContext, message: Message, numel: int) -> str:
+    """Return the codec of a message with `numel` values: its sender's usual or precise one."""
+    usual = _usual_codec(ctx, message)
+    if not _keeps_error(ctx, message.sender):
+        return usual
+    return codec_of_payload(message.payload, usual, numel)
+
+
 async def decode(
     ctx: LetterContext,
     message: M | None,
@@ -135,10 +151,9 @@ async def decode(
     """
     if message is None:
         return None
-    codec = PLAIN if message.is_exact else _codec_of(ctx, message.sender)
-    if ctx.encoding.keeps_error_down if message.sender in ctx.syncers else ctx.encoding.keeps_error:
-        usual, codec = codec, codec_of_payload(message.payload, codec, like.numel())
-        message = replace(message, is_precise=codec != usual)
+    codec = codec_of_message(ctx, message, like.numel())
+    if _keeps_error(ctx, message.sender):
+        message = replace(message, is_precise=codec != _usual_codec(ctx, message))
 
     def decoded(payload: Tensor) -> Tensor:
         vector = (coding or Coding(codec)).of(like)

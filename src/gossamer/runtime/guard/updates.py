@@ -21,20 +21,28 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from gossamer.codec.kernels import kernels_for
 from gossamer.comm.context import Context, MethodState
 from gossamer.methods.base import Method
 from gossamer.runtime.guard.judge import Judge
 from gossamer.runtime.interfaces import PartsTrainer, Recorder
 from gossamer.runtime.progress import Progress
-from gossamer.sharding import elementwise
+from gossamer.sharding import (
+    LocalShard,
+    ShardedTensor,
+    ShardGroup,
+    borrowed,
+    elementwise,
+    moves_values,
+    on_ranks,
+)
 from gossamer.training.layout import (
-    BLOCK_VALUES,
     blocks_of,
-    cut_slices,
     has_blocks,
+    in_one_piece,
     new_like,
-    read_slices,
     temporary,
+    views_of,
 )
 from gossamer.utils.tensors import as_one_call, is_finite
 
@@ -269,7 +277,11 @@ def distance(vector: Tensor, base: Tensor | None = None, out: Tensor | None = No
     Args:
         out: receives `base - vector`.
     """
-    total = _squared_distance(vector, base, out)
+    return _root_of(_squared_distance(vector, base, out), vector)
+
+
+def _root_of(total: float, vector: Tensor) -> float:
+    """Return the `distance` of a vector from the sum of its squares, which may have overflowed."""
     if math.isfinite(total):
         return math.sqrt(total)
     return _OVERFLOW if is_finite(vector) else math.nan
@@ -278,10 +290,24 @@ def distance(vector: Tensor, base: Tensor | None = None, out: Tensor | None = No
 @as_one_call
 def _distance_of_copy(values: Tensor, base: Tensor, slices: Sequence[slice]) -> float:
     """Return the `distance` of gathered values from their slices of `base`."""
-    # By blocks, not by tensors: each call takes the interpreter's lock from the training loop.
-    blocks = torch.split(values, BLOCK_VALUES) if has_blocks(values) else (values,)
-    pairs = zip(blocks, cut_slices(slices, map(len, blocks)), strict=True)
-    return math.hypot(*(distance(block, read_slices(base, at)) for block, at in pairs))
+    parts = views_of(base, slices)
+    if isinstance(values, ShardedTensor) and isinstance(base, ShardedTensor):
+        return math.hypot(*values.group.call(_distance_on_ranks, values, parts))
+    return _distance_from_parts(values, parts)
+
+
+@on_ranks
+@moves_values
+def _distance_on_ranks(group: ShardGroup, values: LocalShard, base: list[LocalShard]) -> float:
+    with borrowed(group, base, values.placement) as parts:
+        return _distance_from_parts(values.local, parts)
+
+
+def _distance_from_parts(values: Tensor, parts: Sequence[Tensor]) -> float:
+    kernels = kernels_for([values], parts)
+    if kernels is None:
+        return distance(values, in_one_piece(parts))
+    return _root_of(kernels.squared_distance([values], parts), values)
 
 
 def _sampled_distance(vector: Tensor, base: Tensor) -> float:

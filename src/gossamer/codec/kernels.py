@@ -1,0 +1,181 @@
+"""Compiled kernels: the arithmetic of three levels, `int4` and `int8` in one pass over memory.
+
+Each kernel has a plain PyTorch form with the same bits, beside its caller. That form serves GPUs,
+other number types, small models and installations without Numba, so processes with and without
+kernels train together. Numba takes a second to load, and more to compile for the first time, so
+only a process with a large model imports it.
+
+This module checks all sizes before it passes addresses to `gossamer.codec.loops`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Sequence
+from functools import cache
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from gossamer.errors import check
+from gossamer.utils.heartbeat import beat
+
+LARGE_VALUES = 1 << 23
+"""The size of a model from which kernels save more time than Numba takes to load."""
+
+BLOCK_MAX = 1 << 16
+"""The longest block of a codec that kernels take; it has to fit the cache."""
+
+_CALL_VALUES = 1 << 24  # between two heartbeats
+_DISTANCE_BLOCK = 512
+
+Runs = Sequence[Tensor]
+"""A vector that lies in several places, as its flat parts in order."""
+
+_loading = threading.Lock()
+_has_large_model = False
+
+
+class Sections(NamedTuple):
+    """The bytes of a payload's scales and codes, and its format."""
+
+    scales: Tensor
+    codes: Tensor
+    numel: int
+    block: int
+    values_per_byte: int
+
+
+def load_kernels(num_values: int) -> str | None:
+    """Compile the kernels if a model of this size is large; return why that has failed, or None."""
+    global _has_large_model  # noqa: PLW0603
+    if num_values < LARGE_VALUES:
+        return None
+    with _loading:
+        result = _compiled()
+    _has_large_model = True
+    return result if isinstance(result, str) else None
+
+
+def kernels_for(*vectors: Runs) -> Kernels | None:
+    """Return the kernels if this process has them, and they take these vectors; else None."""
+    if not all(_is_host_fp32(run) for runs in vectors for run in runs):
+        return None
+    load_kernels(numel_of(vectors[0]))
+    result = _compiled() if _has_large_model else None
+    return result if isinstance(result, Kernels) else None
+
+
+def numel_of(runs: Runs) -> int:
+    """Return the length of a vector."""
+    return sum(run.numel() for run in runs)
+
+
+@cache
+def _compiled() -> Kernels | str:
+    """Return the kernels, or why there are none."""
+    try:
+        import numba
+
+        from gossamer.codec import loops
+    except (ImportError, OSError) as error:  # llvmlite raises the latter for its library
+        return " ".join(str(error).split())
+    if vars(numba.config)["DISABLE_JIT"]:
+        return "NUMBA_DISABLE_JIT is set"
+    try:
+        return Kernels(loops, is_cached=True)
+    except (OSError, RuntimeError):  # no folder for the cache can be written to
+        return Kernels(loops, is_cached=False)
+
+
+class Kernels:
+    """The compiled loops, for vectors that `kernels_for` has accepted."""
+
+    def __init__(self, loops: Any, *, is_cached: bool) -> None:
+        self._module = loops
+        self._loops = loops.compiled(is_cached=is_cached)
+
+    def encode(self, values: Runs, into: Sections, *, less: Runs = ()) -> bool:
+        """Write the payload of `values - less`; return false if the codec cannot hold a value."""
+        numel = into.numel
+        subtrahend = _table(less, numel if less else 0)
+        given = self._payload(into), _table(values, numel), subtrahend
+        return all(self._run("encode", numel, into.block, given))
+
+    def decode(self, payload: Sections, out: Tensor, *, factor: float = 1.0) -> None:
+        """Write a payload's values to `out`, with its scales multiplied by `factor`."""
+        check(out.numel() == payload.numel, "a kernel's vectors differ in length")
+        given = self._payload(payload), np.float32(factor), out.data_ptr()
+        self._run("decode", payload.numel, payload.block, given)
+
+    def subtract_decoded(self, base: Runs, payload: Sections, out: Runs) -> int:
+        """Write `base` less a payload's values to `out`, and return the sum of its 64-bit words."""
+        numel = payload.numel
+        given = self._payload(payload), _table(base, numel), _table(out, numel)
+        return sum(self._run("subtract_decoded", numel, payload.block, given))
+
+    def advance(self, base: Runs, payload: Sections, values: Runs) -> None:
+        """Copy `values` to `base`, and subtract from them the old `base` less the payload's."""
+        numel = payload.numel
+        given = self._payload(payload), _table(base, numel), _table(values, numel)
+        self._run("advance", numel, payload.block, given)
+
+    def squared_distance(self, one: Runs, other: Runs) -> float:
+        """Return the sum of two vectors' squared differences; its last bits depend on the CPU."""
+        numel = numel_of(one)
+        given = numel, _DISTANCE_BLOCK, _table(one, numel), _table(other, numel)
+        return float(sum(self._run("squared_distance", numel, _DISTANCE_BLOCK, given)))
+
+    def _payload(self, sections: Sections) -> Any:
+        scales, codes, numel, block, values_per_byte = sections
+        _check_bytes(scales, -(-numel // block) * torch.bfloat16.itemsize)
+        _check_bytes(codes, -(-numel // values_per_byte))
+        addresses = scales.data_ptr(), codes.data_ptr()
+        return self._module.Payload(*addresses, numel, block, values_per_byte)
+
+    def _run(self, name: str, numel: int, block: int, given: Sequence[Any]) -> list[Any]:
+        """Run a loop on all blocks of a vector, and return the result of each call."""
+        return self._run_ranges(name, _ranges(numel, block, _CALL_VALUES), block, given)
+
+    def _run_ranges(
+        self, name: str, ranges: Iterable[range], block: int, given: Sequence[Any]
+    ) -> list[Any]:
+        memory = torch.empty(self._module.NUM_ROOMS, block, dtype=torch.float32, device="cpu")
+        rooms = tuple(range(memory.data_ptr(), memory.data_ptr() + memory.nbytes, 4 * block))
+        results = []
+        for blocks in ranges:
+            results.append(self._loops[name](blocks.start, blocks.stop, rooms, *given))
+            beat()
+        return results
+
+
+def _is_host_fp32(run: Tensor) -> bool:
+    is_plain = type(run) is Tensor and run.is_cpu
+    return is_plain and run.dtype is torch.float32 and run.is_contiguous()
+
+
+def _check_bytes(section: Tensor, num_bytes: int) -> None:
+    is_plain = type(section) is Tensor and section.is_cpu and section.is_contiguous()
+    check(is_plain and section.nbytes == num_bytes, "a kernel's payload does not fit its vector")
+
+
+def _table(runs: Runs, numel: int) -> NDArray[np.int64]:
+    """Return the run table of a vector that must have `numel` values."""
+    rows = []
+    start = 0
+    for run in runs:
+        if length := run.numel():
+            rows.append((start, start + length, run.data_ptr()))
+            start += length
+    check(start == numel, "a kernel's vectors differ in length")
+    return np.array(rows, np.int64).reshape(-1, 3)
+
+
+def _ranges(numel: int, block: int, values_max: int) -> list[range]:
+    """Divide a vector's blocks into ranges of about `values_max` values at most."""
+    blocks = range(-(-numel // block))
+    step = -(-values_max // block)
+    return [blocks[first : first + step] for first in blocks[::step]]

@@ -1,0 +1,60 @@
+"""A large run compiles its codecs' kernels before it trains, or says that it has to do without."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from torch import Tensor
+
+from gossamer.codec.kernels import LARGE_VALUES, load_kernels
+from gossamer.codec.payloads import has_kernels
+from gossamer.comm.context import MethodState
+from gossamer.methods.base import Method
+from gossamer.notices import notify, notify_once
+from gossamer.sharding import ShardedTensor, ShardGroup, on_ranks
+from gossamer.utils.shell import install_command
+
+_SILENT_S = 5.0  # loading kernels that were compiled before takes less
+
+
+def prepare_kernels(method: Method, parameters: Tensor, num_values: int) -> None:
+    """Load the kernels on all ranks, if the method would use them on a model of this size.
+
+    Args:
+        parameters: lie where the method's vectors do.
+    """
+    encoding = method.encoding(MethodState())
+    codecs = encoding.codec, encoding.codec_down, encoding.codec_across
+    if num_values < LARGE_VALUES or not parameters.is_cpu or not any(map(has_kernels, codecs)):
+        return
+    with _explaining_wait():
+        if isinstance(parameters, ShardedTensor):
+            failures = parameters.group.call(_load_on_ranks, num_values)
+        else:
+            failures = [load_kernels(num_values)]
+    if failure := next(filter(None, failures), None):
+        notify_once(
+            "no_kernels",
+            f"Numba cannot be used ({failure}), so encoding and merging this large model take "
+            f"several times as long, with the same results; install it with: "
+            f"{install_command('cluster')}",
+        )
+
+
+@contextmanager
+def _explaining_wait() -> Iterator[None]:
+    text = "compiling the kernels that encode and merge a large model; later runs usually skip this"
+    timer = threading.Timer(_SILENT_S, partial(notify, "compiles_kernels", text, severity="info"))
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
+
+
+@on_ranks
+def _load_on_ranks(group: ShardGroup, num_values: int) -> str | None:
+    return load_kernels(num_values) if group.device.type == "cpu" else None

@@ -1,0 +1,115 @@
+"""Only large models load Numba, wherever it is installed, and sites without it train along."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+import gossamer as gm
+from gossamer.codec import kernels
+from gossamer.runtime.compiling import prepare_kernels
+from harnesses.notices import Notices
+
+LARGE = kernels.LARGE_VALUES
+
+SITE = """
+import json, os, sys, time, zlib
+from pathlib import Path
+import torch
+import gossamer as gm
+from gossamer.codec import kernels
+
+folder, side = Path(sys.argv[1]), int(sys.argv[2])
+try:
+    (folder / "first").mkdir()
+except FileExistsError:
+    sys.modules["numba"] = None  # the second site lacks it
+torch.manual_seed(0)
+model = torch.nn.Linear(side, side)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with gm.join(model=model, optimizer=optimizer) as run:
+    is_loaded = sys.modules.get("numba") is not None
+    while not run.over:
+        model.weight.data[run.worker :: 2] += 0.001
+        time.sleep(0.1)
+        optimizer.step()
+        run.step(num_samples=1)
+weights = model.weight.data
+means = [float(weights[worker::2].mean()) for worker in range(2)]
+result = {"is_loaded": is_loaded, "means": means, "crc": zlib.crc32(weights.numpy())}
+(folder / f"{run.worker}.json").write_text(json.dumps(result))
+"""
+
+WITHOUT_CACHE = """
+import torch
+from gossamer.codec import codec_of, kernels
+import numba.core.caching
+
+def refuse(self):
+    raise PermissionError("read-only")
+
+numba.core.caching._CacheLocator.ensure_cache_path = refuse
+values = torch.randn(1000)
+expected = codec_of("ternary").encode(values)
+assert kernels.load_kernels(kernels.LARGE_VALUES) is None
+assert kernels.kernels_for([values]) is not None
+print(torch.equal(codec_of("ternary").encode(values), expected))
+"""
+
+
+@pytest.fixture
+def without_numba(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "numba", None)
+    monkeypatch.setattr(kernels, "_compiled", kernels._compiled.__wrapped__)
+
+
+@pytest.mark.usefixtures("without_numba")
+def test_only_a_large_run_that_needs_numba_says_that_it_lacks_it(notices: Notices) -> None:
+    default = gm.build_method("recommended", {})
+    on_host = torch.zeros(1)
+    prepare_kernels(default, on_host, LARGE - 1)
+    prepare_kernels(default, on_host.to("meta"), LARGE)
+    prepare_kernels(gm.DiLoCo(codec="bf16"), on_host, LARGE)
+    assert notices.codes == []
+    prepare_kernels(gm.DiLoCo(codec="int4"), on_host, LARGE)
+    prepare_kernels(default, on_host, LARGE)
+    assert notices.codes == ["no_kernels"]
+    assert kernels.kernels_for([on_host]) is None
+
+
+def launch(folder: Path, side: int) -> tuple[list[dict], str]:
+    """Return the results of two sites, of which one cannot import Numba, and the run's output."""
+    (folder / "program.py").write_text(SITE)
+    command = ["gossamer", "launch", "--workers", "2", "--rounds", "2", "--out", folder / "run"]
+    command += ["--method", "recommended:inner_steps=6", "--restarts", "0"]
+    command += ["--", sys.executable, folder / "program.py", folder, str(side)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0, output
+    return [json.loads((folder / f"{worker}.json").read_text()) for worker in range(2)], output
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
+@pytest.mark.parametrize("side", [600, 2900])
+def test_sites_with_and_without_numba_end_with_one_model(side: int, tmp_path: Path) -> None:
+    results, output = launch(tmp_path, side)
+    is_large = side**2 >= LARGE
+    assert sorted(result["is_loaded"] for result in results) == [False, is_large]
+    assert ("Numba cannot be used" in output) == is_large
+    assert results[0]["crc"] == results[1]["crc"]
+    assert min(results[0]["means"]) > 0.003  # about half of each site's twelve steps
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+def test_kernels_are_compiled_where_no_cache_can_be_written(warm_python: Path) -> None:
+    printed = subprocess.check_output([warm_python, "-c", WITHOUT_CACHE], text=True)
+    assert printed.split() == ["True"]
