@@ -285,17 +285,22 @@ def port(site: Path) -> Iterator[int]:
     """A port that this process has reserved, as an agent does."""
     with socket.create_server(("127.0.0.1", 0)) as unused:
         number = unused.getsockname()[1]
-    assert ports.listen([number]) == number
+    assert ports.reserve([number]) == number
     yield number
     for lock in ports.hand_over():
         lock.close()
 
 
-PLAIN = processes.Command(words=[], site="site-0", variables={}, gpus=None)
+PLAIN = processes.Command(words=[], site="site-0", variables={}, gpus=None, is_tunnelled=False)
 
 
 def test_a_hundred_hosts_can_try_the_way_to_the_coordinator(port: int) -> None:
-    assert all(ports.can_dial("127.0.0.1", port) for _ in range(200))  # each of them twice
+    ports.end_trials(None)
+    assert ports.begin_trial([port], "ours") == port
+    assert {ports.port_behind("127.0.0.1", port, "ours") for _ in range(200)} == {port}
+    assert ports.port_behind("127.0.0.1", port, "of another launch") is None
+    ports.end_trials(port)
+    assert not ports.can_dial("127.0.0.1", port)
 
 
 @LEAVES_FILES_OPEN
@@ -312,10 +317,10 @@ def test_the_agent_of_a_vanished_launcher_keeps_no_port(
     site: Path, port: int, tmp_path: Path
 ) -> None:
     processes.start(site, PLAIN)
-    assert ports.listen([port]) is None  # the coordinator is still loading
+    assert ports.reserve([port]) is None  # the coordinator is still loading
     (tmp_path / "go").touch()
     wait_until(lambda: processes.state(site) == "finished")
-    assert ports.listen([port]) == port
+    assert ports.reserve([port]) == port
 
 
 @LEAVES_FILES_OPEN

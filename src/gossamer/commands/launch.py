@@ -87,8 +87,20 @@ CpusOption = Annotated[
         help="Number of CPUs of each worker, for a PROGRAM on Ray. For a recipe set run.threads.",
     ),
 ]
+_OF_HOSTS = ("coordinator", "listen", "tunnel", "activate", "env")
 _HOSTS = typer.Option(metavar="A,B|FILE", help="Train over SSH on these hosts, or a hostfile's.")
 _COORDINATOR = typer.Option(metavar="HOST[:PORT]", help="The first host's address for the others.")
+_LISTEN = typer.Option(
+    metavar="PORT",
+    min=1,
+    max=65535,
+    help="The first host's own port, if a provider maps that of --coordinator to it.",
+)
+_TUNNEL = typer.Option(
+    "--tunnel",
+    help="Let the hosts reach the first through its SSH port, by a key that is added to its "
+    "authorized_keys for this run.",
+)
 _ACTIVATE = typer.Option(metavar="COMMAND", help="Shell command that sets up a host's environment.")
 _ENV = typer.Option(metavar="NAME", help="Pass this environment variable to the hosts. Repeatable.")
 
@@ -99,6 +111,8 @@ def launch(
     *,
     hosts: Annotated[str | None, _HOSTS] = None,
     coordinator: Annotated[str | None, _COORDINATOR] = None,
+    listen: Annotated[int | None, _LISTEN] = None,
+    tunnel: Annotated[bool, _TUNNEL] = False,
     activate: Annotated[str | None, _ACTIVATE] = None,
     env: Annotated[list[str] | None, _ENV] = None,
     method: ProgramMethodOption = None,
@@ -158,8 +172,7 @@ def launch(
 
         launch_on_hosts(context.params | {"words": program, "recipe": recipe}, changes)
         return
-    if coordinator or activate or env:
-        raise ConfigError("--coordinator, --activate and --env need --hosts; add that option")
+    _refuse_options_of_hosts(context.params)
     if program or (resume is not None and (resume / PROGRAM_JSON).is_file()):
         _refuse_recipe(recipe, None if program else resume)
         asked = {key: context.params[key] for key in ("method", "workers", "rounds", "on", "gpus")}
@@ -172,6 +185,12 @@ def launch(
     where: On = on or "local"
     plan = _plan(recipe, changes, out, resume, where)
     _launch_recipe(plan, where, gpus, json=json, metrics=metrics, verbose=verbose)
+
+
+def _refuse_options_of_hosts(options: dict[str, Any]) -> None:
+    given = [f"--{name}" for name in _OF_HOSTS if options[name]]
+    if given:
+        raise ConfigError(f"{', '.join(given)}: such options need --hosts; add that option")
 
 
 def _refuse_recipe(recipe: Path | None, resumed: Path | None) -> None:

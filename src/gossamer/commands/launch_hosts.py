@@ -11,7 +11,7 @@ from typing import Any
 from gossamer.commands.options import print_json
 from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, GossamerError
-from gossamer.launch.ssh import results, startup
+from gossamer.launch.ssh import results, startup, tunnels
 from gossamer.launch.ssh.host.processes import FAILED
 from gossamer.launch.ssh.monitor import Monitor
 from gossamer.launch.ssh.node import Node, failures_of, nodes_of
@@ -117,6 +117,7 @@ def _follow(folder: Path, nodes: list[Node]) -> None:
         error.add_note(f"continue with: {gossamer_command('launch', '--resume', folder)}")
         raise
     finally:
+        _remove_key(nodes[0])
         _fetch_logs(folder, nodes)
     note = results.export_model(folder)
     nodes[0].record.is_fetched = True
@@ -125,6 +126,11 @@ def _follow(folder: Path, nodes: list[Node]) -> None:
     _print_results(folder, note, has_files=has_files)
     if not finished:  # the program may have failed on all hosts after its training
         monitor.raise_failure(nodes)
+
+
+def _remove_key(first: Node) -> None:
+    for failure in failures_of(tunnels.revoke, [first]):
+        notify("key_not_removed", f"the tunnel's key may still be in authorized_keys: {failure}")
 
 
 def _fetch_logs(folder: Path, nodes: list[Node]) -> None:

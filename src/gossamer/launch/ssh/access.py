@@ -34,7 +34,7 @@ def reach(folder: Path, *, with_model: bool) -> Path:
     if folder in _ways and _ways[folder].first.is_connected:
         return _ways[folder].site_file
     file = read_site_file(folder / COORDINATOR_FILE)
-    remote_port = split_address(file.coordinator)[1]
+    remote_port = record.port or split_address(file.coordinator)[1]
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
     first = nodes_of(record)[0]

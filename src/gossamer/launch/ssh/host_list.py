@@ -1,4 +1,4 @@
-"""The option --hosts: names with commas, or a hostfile."""
+"""The option --hosts: names with commas, or a hostfile of DeepSpeed or Open MPI."""
 
 import os
 import re
@@ -7,7 +7,14 @@ from typing import NamedTuple
 
 from gossamer.errors import ConfigError
 
-_ENTRY = re.compile(r"(?P<name>(?:ssh://)?[^\s/-][^\s/]*)(?:\s+slots=(?P<slots>[1-9]\d*))?")
+_NAME = re.compile(r"(?:ssh://)?[^\s/-][^\s/]*")
+_COUNT = re.compile(r"(?P<key>slots|max[-_]slots)=(?P<number>[1-9]\d*)")
+_WITH_PORT = re.compile(r"(?P<login>(?:.*@)?(?:[^:\[\]]+|\[.*\])):(?P<port>[^:]*)")
+_RANGES = re.compile(r"\[(\d+(?:-\d+)?(?:,\d+(?:-\d+)?)*)\]")  # as in gpu[1-4,7]
+_COMMA_OUTSIDE_BRACKETS = re.compile(r",(?![^\[]*\])")
+_FILE_NAME = re.compile(r"[^:]*/.*|.*\.txt|hosts|.*hostfile")
+_SSH_PORTS = range(22, 65536)  # a lower number after a colon is Horovod's count of GPUs
+_RANGE_LENGTH_MAX = 1000
 
 
 class Host(NamedTuple):
@@ -21,21 +28,69 @@ def parse_hosts(given: str) -> list[Host]:
     """Return the hosts in a list with commas, or in a hostfile. Raises `ConfigError`."""
     if os.path.isfile(given):  # noqa: PTH113  (`Path` raises for a long list)
         entries = _entries_in(Path(given))
+    elif "," not in given and _FILE_NAME.fullmatch(given):
+        raise ConfigError(f"--hosts: there is no hostfile {given}; give an existing file, or names")
     else:
-        entries = given.split(",")
-    return [_host_of(entry) for entry in entries or [""]]
+        entries = _COMMA_OUTSIDE_BRACKETS.split(given.strip().removesuffix(","))
+    return [host for entry in entries for host in _hosts_of(entry)]
+
+
+def destination_of(name: str) -> list[str]:
+    """Return the last words of an ssh command to a host, which may be USER@HOST:PORT."""
+    found = _WITH_PORT.fullmatch(name)
+    if found is None or name.startswith("ssh://"):
+        return ["--", name]
+    return ["-p", found["port"], "--", re.sub(r"[\[\]]", "", found["login"])]
 
 
 def _entries_in(hostfile: Path) -> list[str]:
     lines = hostfile.read_text("utf-8-sig", "replace").splitlines()
-    entries = [line.partition("#")[0].strip() for line in lines]
+    entries = [line.partition("#")[0].strip().removesuffix(",") for line in lines]
+    if not any(entries):
+        raise ConfigError(f"--hosts: {hostfile} names no host; write lines like `gpu1 slots=8`")
     return [entry for entry in entries if entry]
 
 
-def _host_of(entry: str) -> Host:
-    found = _ENTRY.fullmatch(entry.strip())
-    if not found or not found["name"].isprintable():
-        wanted = "names such as gpu1,me@gpu2, or an existing file of lines like `gpu1 slots=8`"
+def _hosts_of(entry: str) -> list[Host]:
+    pattern, *words = entry.split() or [""]
+    counts = [_COUNT.fullmatch(word) for word in words]
+    if not (_NAME.fullmatch(pattern) and pattern.isprintable() and all(counts)):
+        wanted = "names such as gpu[1-4],me@gpu5:2222, or a file of lines like `gpu1 slots=8`"
         raise ConfigError(f"--hosts: {entry!r} is not a host; give {wanted}")
-    slots = int(found["slots"]) if found["slots"] else None
-    return Host(found["name"], slots)
+    _check_port(pattern)
+    numbers = {count["key"].replace("-", "_"): int(count["number"]) for count in counts if count}
+    slots = numbers.get("slots", numbers.get("max_slots"))
+    return [Host(name, slots) for name in _expanded(pattern)]
+
+
+def _check_port(name: str) -> None:
+    found = _WITH_PORT.fullmatch(name)
+    if found is None or name.startswith("ssh://"):
+        return
+    port = found["port"]
+    if not (port.isascii() and port.isdigit()) or int(port) >= _SSH_PORTS.stop:
+        raise ConfigError(f"--hosts: {name} has no SSH port after its colon; give one up to 65535")
+    if int(port) < _SSH_PORTS.start:
+        raise ConfigError(
+            f"--hosts: {name} looks like Horovod's number of GPUs, but a colon gives the SSH port; "
+            f"write {found['login']} and --gpus {port}, or `slots={port}` in a hostfile. If that "
+            f"is the port, write ssh://{name}"
+        )
+
+
+def _expanded(pattern: str) -> list[str]:
+    """Return the names that a pattern such as gpu[08-10] stands for."""
+    found = _RANGES.search(pattern)
+    if found is None:
+        return [pattern]
+    names = []
+    for part in found[1].split(","):
+        first, _, last = part.partition("-")
+        numbers = range(int(first), int(last or first) + 1)
+        if not numbers or numbers[_RANGE_LENGTH_MAX:]:
+            wanted = f"1 to {_RANGE_LENGTH_MAX} numbers, the lowest first"
+            raise ConfigError(f"--hosts: {pattern} has the range {part}; give {wanted}")
+        for number in numbers:
+            digits = str(number).zfill(len(first))
+            names += _expanded(pattern[: found.start()] + digits + pattern[found.end() :])
+    return names

@@ -2,17 +2,25 @@
 
 import os
 import shlex
+import subprocess
 import sys
-from contextlib import suppress
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from subprocess import PIPE, STDOUT, Popen
 
 from gossamer import __version__
 from gossamer.errors import RunFailed
 from gossamer.launch.ssh.host.agent import MARK
+from gossamer.launch.ssh.host.tunnel import is_refusal
+from gossamer.launch.ssh.host_list import destination_of
 
 LOCALHOST = "localhost"
+REFUSED_RETRY_S = 300.0  # five refused logins in ten minutes are a usual limit for a ban
 _SSH_OPTIONS = (
     "-T",
+    "-oForwardAgent=no",
     "-oBatchMode=yes",
     "-oConnectTimeout=15",
     "-oServerAliveInterval=10",
@@ -34,19 +42,31 @@ exit 98
 }}
 """
 _ACTIVATE = "name its environment, as in --activate '. ~/venv/bin/activate'"
+_SSH_FAILED = 255
 _FAILURES = {  # by exit code
     96: "rsync is missing; install it there",
     97: "--activate has failed{said}; it must work in the home folder, without ~/.bashrc",
     98: f"no Python with Gossamer is found; install Gossamer {__version__} there, or {_ACTIVATE}",
-    255: "no SSH connection{said}; `ssh {host}` must log in without a question",
+    _SSH_FAILED: "no SSH connection{said}; `ssh {host}` must log in without a question",
 }
+
+
+class LoginRefused(RunFailed):
+    """Raised if a host's sshd answers, but a login fails for its user's key or the host's."""
+
+
+def ssh_settings(host: str) -> dict[str, str]:
+    """Return the settings with which ssh connects to a host, by their names in lower case."""
+    output = subprocess.check_output(["ssh", "-TG", *destination_of(host)], text=True)
+    pairs = (line.partition(" ") for line in output.splitlines())
+    return {name: value for name, _, value in pairs}
 
 
 def shell_on(host: str, *options: str) -> list[str]:
     """Return the words that run a further word as a shell's line on a host."""
     if host == LOCALHOST:
         return ["sh", "-c"]
-    return ["ssh", *_SSH_OPTIONS, *options, "--", host]
+    return ["ssh", *_SSH_OPTIONS, *options, *destination_of(host)]
 
 
 class Login:
@@ -90,19 +110,59 @@ class Login:
         with suppress(OSError, ValueError):  # the connection has closed, and its output says why
             process.stdin.write(os.fsencode(request))
             process.stdin.flush()
-        last_words = ""
+        output = []
         with suppress(ValueError):  # another thread has closed it
             for line in process.stdout:
                 before, mark, answer = line.decode(errors="replace").strip().partition(MARK)
                 if mark and line.endswith(b"\n"):
                     return answer
-                last_words = before or last_words
-        raise self._failure(process.wait(), last_words)
+                if before:
+                    output.append(before)
+        raise self._failure(process.wait(), output)
 
-    def _failure(self, code: int, last_words: str) -> RunFailed:
+    def _failure(self, code: int, output: list[str]) -> RunFailed:
+        last_words = output[-1] if output else ""
         said = f" ({last_words})" if last_words else ""
         text = _FAILURES.get(code, "the connection has ended{said}")
-        return RunFailed(f"{self._host}: {text.format(said=said, host=shlex.quote(self._host))}")
+        if "Could not resolve hostname" in last_words:
+            text = "no SSH connection{said}; --hosts takes known hosts, or an existing hostfile"
+        command = shlex.join(word for word in destination_of(self._host) if word != "--")
+        kind = LoginRefused if code == _SSH_FAILED and is_refusal(" ".join(output)) else RunFailed
+        return kind(f"{self._host}: {text.format(said=said, host=command)}")
+
+
+class LoginPacer:
+    """Keeps repeated logins to a host from causing a ban, once one of them has been refused."""
+
+    def __init__(self, host: str) -> None:
+        self._host = host
+        self._lock = threading.Lock()
+        self._refusal: str | None = None
+        self._next_s = 0.0
+        self._may_have_master = False
+
+    @contextmanager
+    def attempt(self) -> Iterator[None]:
+        """Run a block that logs in. Raises `LoginRefused` without trying if that is too soon."""
+        with self._lock:
+            is_too_soon = time.monotonic() < self._next_s
+            if is_too_soon and not self._has_master():
+                raise LoginRefused(self._refusal)
+            try:
+                yield
+            except LoginRefused as error:
+                self._refusal = str(error)
+                self._next_s = time.monotonic() + REFUSED_RETRY_S
+                self._may_have_master = "controlpath" in ssh_settings(self._host)
+                raise
+            self._next_s = 0.0
+
+    def _has_master(self) -> bool:
+        """Return whether a `ControlMaster` connection is open, which needs no login."""
+        if not self._may_have_master:
+            return False
+        words = ["ssh", "-Ocheck", *destination_of(self._host)]
+        return subprocess.run(words, capture_output=True, check=False).returncode == 0
 
 
 def _pythons(host: str, activate: str | None) -> list[str]:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.ssh.host import processes
 from gossamer.launch.ssh.host.processes import ENDED, FAILED, State
+from gossamer.launch.ssh.login import REFUSED_RETRY_S, LoginPacer, LoginRefused
 from gossamer.launch.ssh.node import Node
 from gossamer.launch.tracebacks import TracebackFilter
 from gossamer.notices import notify
@@ -36,6 +37,7 @@ class Monitor:
         self._errors = {node: f"{node.label}: has failed" for node in nodes}  # or its last line
         shown: set[str] = set()
         self._filters = {node: TracebackFilter(shown) for node in nodes}
+        self._pacers = {node.host: LoginPacer(node.host) for node in nodes}
         indices = self._first.record.indices
         self._vacant = set(range(max(indices))) - set(indices)  # the sites of hosts that have left
         self._reported: set[Node] = set()  # sites whose failure the user was told
@@ -155,6 +157,7 @@ class Monitor:
 
     def _follow(self, node: Node) -> None:
         sent = None
+        trouble = None  # the kind of error that the user was told
         while not self._is_done and self.states[node] not in ENDED:
             try:
                 state = self._look_at(node)
@@ -163,17 +166,20 @@ class Monitor:
                     node.call(processes.send_signal, wanted.number, wanted.spares_ended)
                     sent = wanted
                 self.states[node] = state
+                trouble = None
                 time.sleep(POLL_S)
             except RunFailed as error:
-                if self.states[node] != "unreachable" and not self._is_done:
-                    notify("host_unreachable", f"{error}. The launcher keeps trying")
+                if type(error) is not trouble and not self._is_done:
+                    _warn_unreachable(error)
+                trouble = type(error)
                 self.states[node] = "unreachable"
                 time.sleep(RECONNECT_S)
 
     def _look_at(self, node: Node) -> State:
         """Show a node's new output, start it again if it was killed, and return its state."""
         if not node.is_connected:
-            node.connect()
+            with self._pacers[node.host].attempt():
+                node.connect()
             notify("host_back", f"{node.label}: connected again", severity="info")
         state = node.state()
         self._show_output(node)
@@ -193,3 +199,11 @@ class Monitor:
                 self._errors[node] = f"{node.label}: {shown.removeprefix('error: ')}"
                 with suppress(BrokenPipeError):  # the end of `| tee log` must not end the restarts
                     print(prefix + shown, flush=True)
+
+
+def _warn_unreachable(error: RunFailed) -> None:
+    text = f"{error}. The launcher keeps trying"
+    if isinstance(error, LoginRefused):
+        minutes = REFUSED_RETRY_S / 60
+        text += f", every {minutes:.0f} minutes, or at once through a new ControlMaster connection"
+    notify("host_unreachable", text)

@@ -10,7 +10,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh.host import agent, processes
+from gossamer.launch.ssh.host import agent, authorized_keys, processes
 from gossamer.launch.ssh.login import Login
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
@@ -58,6 +58,11 @@ class Node:
         return f"{self.record.remote}/{self.name}"
 
     @property
+    def is_tunnelled(self) -> bool:
+        """Whether it reaches the coordinator through a tunnel."""
+        return self.record.tunnel and self.host != self.record.first_host
+
+    @property
     def is_connected(self) -> bool:
         """Whether the connection is open."""
         return self._login is not None and self._login.is_open
@@ -100,6 +105,13 @@ class Node:
     def start(self) -> None:
         """Run `gossamer start` on the host."""
         self.offset = self.call(processes.start, self.command())
+        if self.index is None:
+            self.admit_tunnels()
+
+    def admit_tunnels(self) -> None:
+        """Let the run's key, if it has one, reach this running coordinator."""
+        if self.record.public_key and self.record.port:
+            self.call(authorized_keys.admit, self.record.public_key, self.record.port)
 
     def command(self) -> processes.Command:
         """Return how its `gossamer start` runs."""
@@ -115,13 +127,19 @@ class Node:
         if self.index is None:
             words += self._coordinator_words()
             site = f"site-{record.indices[0]}"
-            return processes.Command(words=words, site=site, variables=variables, gpus=None)
-        words += self._site_words()
-        gpus = record.gpus_of(self.index)
-        return processes.Command(words=words, site=self.name, variables=variables, gpus=gpus)
+            gpus = None
+        else:
+            words += self._site_words()
+            site = self.name
+            gpus = record.gpus_of(self.index)
+        return processes.Command(
+            words=words, site=site, variables=variables, gpus=gpus, is_tunnelled=self.is_tunnelled
+        )
 
     def _coordinator_words(self) -> list[str]:
         words = []
+        if self.record.listens_at:
+            words.append(f"--listen={self.record.listens_at}")
         if self.record.metrics:
             words.append(f"--metrics={self.record.metrics}")
         return words

@@ -9,7 +9,17 @@ from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.record import HostsRecord
 
-_STORED_AS_GIVEN = ("words", "attach", "activate", "env", "gpus", "coordinator", "metrics")
+_STORED_AS_GIVEN = (
+    "words",
+    "attach",
+    "activate",
+    "env",
+    "gpus",
+    "coordinator",
+    "listen",
+    "tunnel",
+    "metrics",
+)
 
 
 def record_of(given: dict[str, Any], kept: HostsRecord | None) -> HostsRecord:
@@ -23,6 +33,9 @@ def record_of(given: dict[str, Any], kept: HostsRecord | None) -> HostsRecord:
     record = HostsRecord(**fields)
     record.assign_sites(kept)
     if kept and kept.first_host != record.first_host:
+        record.coordinator = given.get("coordinator")
+        record.listen = given.get("listen")
+    if kept and record.tunnel and not kept.tunnel:  # the address now stands for the sshd
         record.coordinator = given.get("coordinator")
     _check_options(given, record)
     _check_this_machine(record)

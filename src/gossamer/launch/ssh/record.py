@@ -2,7 +2,7 @@
 
 import json
 from pathlib import Path
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 from pydantic import BaseModel
 
@@ -14,7 +14,7 @@ from gossamer.utils.files import HOSTS_JSON, write_atomically
 class HostsRecord(BaseModel):
     """The content of hosts.json. The training settings are in coordinator.json beside it."""
 
-    version: Literal[1] = 1
+    version: Literal[2] = 2
     directory: Path  # the working folder
     hosts: list[Host]
     indices: list[int] = []  # of the hosts' sites
@@ -25,7 +25,13 @@ class HostsRecord(BaseModel):
     env: list[str] = []  # only the names
     gpus: int | None = None
     coordinator: str | None = None  # as the user gave it
+    listen: int | None = None  # as the user gave it
+    tunnel: bool = False
     metrics: str | None = None
+    port: int | None = None  # at which the coordinator listens; None: that in its address
+    listens_at: str | None = None  # its --listen, if a provider maps another port to that
+    route: dict[str, Any] | None = None  # a `host.tunnel.Route`, if a site needs a tunnel
+    public_key: str | None = None  # by which the tunnels log in
     loopback: str | None = None  # the coordinator for its own host, if that is behind NAT
     remote: str = ""  # the run's folder, below the agents' root
     is_fetched: bool = False  # the run has finished, and its model is here
@@ -35,10 +41,10 @@ class HostsRecord(BaseModel):
         """Return the record in a run's folder. Raises `ConfigError`."""
         path = folder / HOSTS_JSON
         try:
-            return cls(**json.loads(path.read_bytes()))
+            return cls(**_migrated(json.loads(path.read_bytes())))
         except FileNotFoundError:
             raise ConfigError(f"{folder} has no run that began with --hosts") from None
-        except (ValueError, TypeError):
+        except (ValueError, TypeError, KeyError):
             raise ConfigError(f"{path} is damaged, or needs a later release of Gossamer") from None
 
     def write(self, folder: Path) -> None:
@@ -54,6 +60,14 @@ class HostsRecord(BaseModel):
     def sites(self) -> dict[int, Host]:
         """The hosts by their sites' indices, in the user's order."""
         return dict(zip(self.indices, self.hosts, strict=True))
+
+    def forget_way(self) -> None:
+        """Forget how the sites have reached the coordinator, as each start finds that anew."""
+        self.port = None
+        self.listens_at = None
+        self.loopback = None
+        self.route = None
+        self.public_key = None
 
     def assign_sites(self, former: Self | None) -> None:
         """Give each host the site whose checkpoints it has, or else the lowest free one."""
@@ -80,3 +94,10 @@ class HostsRecord(BaseModel):
 
     def _gpu_count(self, host: Host) -> int | None:
         return host.slots if self.gpus is None else self.gpus
+
+
+def _migrated(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of any version of the file as those of the present one."""
+    if fields["version"] == 1:
+        return fields | {"version": 2}
+    return fields

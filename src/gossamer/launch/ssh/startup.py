@@ -7,8 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh import transfer
-from gossamer.launch.ssh.address import coordinator_address
+from gossamer.launch.ssh import address, transfer, tunnels
 from gossamer.launch.ssh.host import code_copy, processes
 from gossamer.launch.ssh.host.folders import CODE
 from gossamer.launch.ssh.node import Node, failures_of, on_all
@@ -20,16 +19,25 @@ def check(nodes: list[Node], former: list[Node]) -> str:
     on_all(Node.connect, nodes)
     _check_checkpoints_remain(nodes, former)
     on_all(_end_leftover, former)
-    return coordinator_address(nodes)
+    on_all(tunnels.revoke, former[:1])
+    first = nodes[0]
+    others = [node for node in nodes if node.host != first.host]
+    first.record.forget_way()
+    if first.record.tunnel:
+        return tunnels.tunnelled_address(first, others)
+    return address.open_address(first, others)
 
 
 def start(folder: Path, files: list[str], nodes: list[Node], former: list[Node]) -> None:
     """Copy the site files in `folder` and the code to the hosts, and start the run."""
+    tunnels.make_key(folder, nodes[0].record)
     with_checkpoints = former or nodes
     with_checkpoints[0].record.write(folder)  # with which `--resume` follows an interrupted copy
     on_all(partial(_install, folder, files, former), nodes)
     nodes[0].record.write(folder)
-    failures_of(Node.start, nodes)  # the others run by now, so the monitor reports and retries
+    # The monitor reports and retries what fails here. The tunnels need the coordinator's key.
+    failures_of(Node.start, nodes[:1])
+    failures_of(Node.start, nodes[1:])
 
 
 def _check_checkpoints_remain(nodes: list[Node], former: list[Node]) -> None:
@@ -62,6 +70,7 @@ def _install(folder: Path, files: list[str], former: list[Node], node: Node) -> 
             node.call(code_copy.prepare, site_file, files)
             _move(folder, old, node)
     node.call(code_copy.prepare, site_file, files)
+    tunnels.install(folder, node)
     if node.index is not None and files:
         # Not hard links: a program that rewrites a file would change another run's.
         newest = node.call(code_copy.copies_of_other_runs)[-2:]

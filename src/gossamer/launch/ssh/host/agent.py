@@ -20,6 +20,7 @@ class About(TypedDict):
     name: str
     client_address: str | None
     server_address: str | None
+    server_port: str | None
 
 
 def main() -> None:
@@ -46,4 +47,5 @@ def describe() -> About:
         name=HOST_NAME,
         client_address=connection.get("client_address"),
         server_address=connection.get("server_address"),
+        server_port=connection.get("server_port"),
     )

@@ -1,54 +1,95 @@
-"""The coordinator's port on a host: its reservation, and trials of the way to it."""
+"""The run's port on a host: its reservation, and trials of the way to it.
+
+During a trial the port greets each caller with the launcher's token and its own number. So a
+caller knows that it has reached this host, and to which port a provider has mapped the dialled one.
+"""
 
 import socket
+import threading
+from contextlib import suppress
 from typing import IO
 
 from gossamer.launch.ssh.host.folders import HOST_NAME, make_root, try_lock
 
 DEFAULT_PORTS = list(range(7700, 7800))
 _DIAL_S = 5.0
+_GREETING_BYTES_MAX = 200
 
 _listeners: list[socket.socket] = []
-_locks: list[IO[bytes]] = []  # they keep other launches away while the coordinator loads
+_locks: dict[int, IO[bytes]] = {}  # they keep other launches away until the port is in use
 
 
-def listen(ports: list[int]) -> int | None:
-    """Reserve the first free port, and listen there. Return it; None if none is free."""
+def reserve(ports: list[int]) -> int | None:
+    """Reserve the first free port, and return it; None if none is free."""
     for port in ports:
         lock = try_lock(make_root() / f".{HOST_NAME}-{port}.lock")
         if lock is None:
             continue
         try:
-            _listeners.append(_listener_at(port))
+            _listener_at(port).close()
         except OSError:
             lock.close()
             continue
-        _locks.append(lock)
+        _locks[port] = lock
         return port
     return None
 
 
-def _listener_at(port: int) -> socket.socket:
-    backlog = socket.SOMAXCONN  # as each host's `dial` stays in the queue
-    if socket.has_dualstack_ipv6():
-        family = socket.AF_INET6
-        return socket.create_server(("", port), family=family, dualstack_ipv6=True, backlog=backlog)
-    return socket.create_server(("", port), backlog=backlog)
-
-
 def hand_over() -> list[IO[bytes]]:
-    """Stop listening, and return the reservations, which last until the caller closes them."""
-    while _listeners:
-        _listeners.pop().close()
-    locks = list(_locks)
+    """Return the reservations, which last until the caller closes them."""
+    locks = list(_locks.values())
     _locks.clear()
     return locks
+
+
+def begin_trial(ports: list[int], token: str) -> int | None:
+    """Reserve the first free port, and greet callers there. Return it; None if none is free."""
+    port = reserve(ports)
+    if port is not None:
+        listener = _listener_at(port)
+        _listeners.append(listener)
+        greeting = f"{token} {port}\n".encode()
+        threading.Thread(target=_greet, args=[listener, greeting], daemon=True).start()
+    return port
+
+
+def end_trials(kept: int | None) -> None:
+    """Stop listening, and give up all reservations but one."""
+    while _listeners:
+        with _listeners.pop() as listener, suppress(OSError):
+            listener.shutdown(socket.SHUT_RDWR)  # wakes the thread that accepts
+    for port in set(_locks) - {kept}:
+        _locks.pop(port).close()
+
+
+def port_behind(host: str, port: int, token: str) -> int | None:
+    """Return the port on trial that an address leads to; None if it leads to none."""
+    try:
+        with socket.create_connection((host, port), _DIAL_S) as way, way.makefile("rb") as stream:
+            words = stream.readline(_GREETING_BYTES_MAX).split()
+    except (OSError, UnicodeError):
+        return None
+    return int(words[1]) if words[:1] == [token.encode()] else None
 
 
 def can_dial(host: str, port: int) -> bool:
     """Return whether this host can connect to an address."""
     try:
-        socket.create_connection((host, port), timeout=_DIAL_S).close()
+        socket.create_connection((host, port), _DIAL_S).close()
     except (OSError, UnicodeError):
         return False
     return True
+
+
+def _listener_at(port: int) -> socket.socket:
+    if socket.has_dualstack_ipv6():
+        return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+    return socket.create_server(("", port))
+
+
+def _greet(listener: socket.socket, greeting: bytes) -> None:
+    with suppress(OSError):  # the trial has ended
+        while True:
+            caller, _ = listener.accept()
+            with caller, suppress(OSError):
+                caller.sendall(greeting)

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Literal, TypedDict
 
 from gossamer.cluster.outcome import read_outcome
-from gossamer.launch.ssh.host import ports
-from gossamer.launch.ssh.host.folders import CODE, HOST_NAME, LOG, try_lock
+from gossamer.launch.ssh.host import ports, tunnel
+from gossamer.launch.ssh.host.folders import CODE, HOST_NAME, LOCK, LOG, try_lock
 
 # "killed" also stands for a node that was never started. Only a launcher finds one "unreachable".
 State = Literal["running", "killed", "finished", "stopped", "refused", "failed", "unreachable"]
@@ -22,7 +22,6 @@ FAILED: tuple[State, ...] = ("refused", "failed")
 ENDED: tuple[State, ...] = ("finished", "stopped", *FAILED)
 
 EXIT = "exit"
-LOCK = "lock"
 _PID = f"{HOST_NAME}.pid"
 _STOPPED_CODE = 130  # higher exit codes mean that a signal has killed the process
 _STATES_BY_CODE: dict[int, State] = {0: "finished", 2: "refused", _STOPPED_CODE: "stopped"}
@@ -44,12 +43,14 @@ class Command(TypedDict):
         words: those after `gossamer start FILE`.
         site: the name of the node in whose code it runs.
         gpus: the positions of its GPUs among those of the host; None: it sees all.
+        is_tunnelled: it reaches the coordinator by the tunnel that is stored in its folder.
     """
 
     words: list[str]
     site: str
     variables: dict[str, str]
     gpus: list[int] | None
+    is_tunnelled: bool
 
 
 def start(folder: Path, command: Command) -> int:
@@ -59,7 +60,13 @@ def start(folder: Path, command: Command) -> int:
         variables |= _gpu_variables(command["gpus"], variables.get("CUDA_VISIBLE_DEVICES"))
     code = folder.with_name(command["site"]) / CODE
     words = ["sh", "-c", _KEEPER, str(folder), str(code), *_GOSSAMER, "start"]
-    words += [str(folder / f"{folder.name}.json"), f"--out={folder / 'run'}", *command["words"]]
+    words += [str(folder / f"{folder.name}.json"), f"--out={folder / 'run'}"]
+    if command["is_tunnelled"]:
+        tunnel_port = ports.reserve(ports.DEFAULT_PORTS)
+        if tunnel_port is None:
+            raise OSError(f"no port from {ports.DEFAULT_PORTS[0]} on is free for the tunnel")
+        words.append(f"--coordinator=127.0.0.1:{tunnel_port}")
+    words += command["words"]
     with ExitStack() as stack:
         # Only the keeper may hold them: the agent of a laptop that has vanished can stay for hours.
         locks = [stack.enter_context(lock) for lock in ports.hand_over()]
@@ -77,7 +84,18 @@ def start(folder: Path, command: Command) -> int:
             start_new_session=True,
         )
         (folder / _PID).write_text(str(keeper.pid))
+    if command["is_tunnelled"]:
+        run_beside(folder, tunnel.__name__, str(tunnel_port))
     return offset
+
+
+def run_beside(folder: Path, module: str, *arguments: str) -> None:
+    """Run a module that serves a node, in a session of its own, so that it outlasts a signal."""
+    words = [sys.executable, "-P", "-m", module, str(folder), *arguments]
+    with (folder / LOG).open("ab") as log:
+        subprocess.Popen(
+            words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+        )
 
 
 def _gpu_variables(positions: list[int], visible: str | None) -> dict[str, str]:

@@ -1,0 +1,114 @@
+"""A site's tunnel: an `ssh` with the run's key, which forwards one port to the coordinator's.
+
+As a program, this module keeps a site's tunnel open until that site ends. It needs no launcher.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from pathlib import Path
+from typing import TypedDict
+
+from gossamer.launch.ssh.host.folders import LOCK, wait_for_lock, write_private
+
+RETRY_S = 2.0
+REFUSED_RETRY_S = 160.0  # five refused logins in ten minutes are a usual limit for a ban
+_REFUSALS = ("Permission denied", "authentication failures", "Host key verification failed")
+_TRIAL_S = 30.0
+_ROUTE = "tunnel.json"
+_KEY = "tunnel-key"
+_KNOWN_HOSTS = "tunnel-known-hosts"
+_ALIAS = "first-host"
+# The names of files are relative, as ssh gives spaces, `%` and `$` in paths a meaning.
+_SSH_OPTIONS = (
+    f"-F{os.devnull}",
+    "-oBatchMode=yes",
+    "-oLogLevel=ERROR",
+    "-oConnectTimeout=10",
+    "-oServerAliveInterval=5",
+    "-oExitOnForwardFailure=yes",
+    f"-oIdentityFile={_KEY}",
+    "-oIdentitiesOnly=yes",
+    "-oIdentityAgent=none",
+    "-oStrictHostKeyChecking=yes",
+    f"-oHostKeyAlias={_ALIAS}",
+    f"-oUserKnownHostsFile={_KNOWN_HOSTS}",
+    f"-oGlobalKnownHostsFile={os.devnull}",
+)
+
+
+class Route(TypedDict):
+    """The login at the first host's sshd, that sshd's public keys, and the coordinator's port."""
+
+    user: str
+    host: str
+    ssh_port: int
+    host_keys: list[str]
+    port: int
+
+
+def is_refusal(said: str) -> bool:
+    """Return whether the output of ssh tells of a login that would be refused again."""
+    return any(words in said for words in _REFUSALS)
+
+
+def store(folder: Path, route: Route, key: str) -> None:
+    """Write what the tunnel needs into a site's folder; `key` is the run's private one."""
+    write_private(folder / _KEY, key)
+    write_private(folder / _KNOWN_HOSTS, "".join(f"{_ALIAS} {k}\n" for k in route["host_keys"]))
+    write_private(folder / _ROUTE, json.dumps(route))
+
+
+def failure_of(route: Route, key: str) -> str | None:
+    """Try the way to the coordinator's port once; return why it fails, or None."""
+    with tempfile.TemporaryDirectory() as folder:
+        store(Path(folder), route, key)
+        words = _ssh(route, f"-W127.0.0.1:{route['port']}")
+        try:
+            done = subprocess.run(
+                words, cwd=folder, input=b"", capture_output=True, timeout=_TRIAL_S, check=False
+            )
+        except subprocess.TimeoutExpired:
+            return "no answer"
+        except FileNotFoundError:
+            return "this host has no `ssh`"
+    return _last_line(done.stderr) if done.returncode else None
+
+
+def _ssh(route: Route, *options: str) -> list[str]:
+    login = [f"-l{route['user']}", f"-p{route['ssh_port']}", "--", route["host"]]
+    return ["ssh", *_SSH_OPTIONS, *options, *login]
+
+
+def _last_line(output: bytes) -> str:
+    return output.decode(errors="replace").strip().rpartition("\n")[2] or "ssh has ended"
+
+
+def _keep_open(folder: Path, local_port: int) -> None:
+    route = json.loads((folder / _ROUTE).read_bytes())
+    words = _ssh(route, "-N", f"-L127.0.0.1:{local_port}:127.0.0.1:{route['port']}")
+    told = None
+    while True:
+        done = subprocess.run(words, cwd=folder, capture_output=True, check=False)
+        said = _last_line(done.stderr)
+        pause_s = REFUSED_RETRY_S if is_refusal(said) else RETRY_S
+        if said != told:
+            line = f"the tunnel to the first host is down ({said}); trying every {pause_s:.0f} s"
+            print(f"warning: {line}", flush=True)
+            told = said
+        time.sleep(pause_s)
+
+
+def _main(folder: Path, local_port: int) -> None:
+    threading.Thread(target=_keep_open, args=[folder, local_port], daemon=True).start()
+    wait_for_lock(folder / LOCK).close()
+    os.killpg(os.getpid(), signal.SIGKILL)  # this process leads a group of itself and its ssh
+
+
+if __name__ == "__main__":
+    _main(Path(sys.argv[1]), int(sys.argv[2]))
