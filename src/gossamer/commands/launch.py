@@ -87,7 +87,7 @@ CpusOption = Annotated[
         help="Number of CPUs of each worker, for a PROGRAM on Ray. For a recipe set run.threads.",
     ),
 ]
-_OF_HOSTS = ("coordinator", "listen", "tunnel", "activate", "env")
+_OF_HOSTS = ("coordinator", "listen", "tunnel", "activate", "setup", "data", "env")
 _HOSTS = typer.Option(metavar="A,B|FILE", help="Train over SSH on these hosts, or a hostfile's.")
 _COORDINATOR = typer.Option(metavar="HOST[:PORT]", help="The first host's address for the others.")
 _LISTEN = typer.Option(
@@ -101,7 +101,14 @@ _TUNNEL = typer.Option(
     help="Let the hosts reach the first through its SSH port, by a key that is added to its "
     "authorized_keys for this run.",
 )
-_ACTIVATE = typer.Option(metavar="COMMAND", help="Shell command that sets up a host's environment.")
+_ACTIVATE = typer.Option(metavar="COMMAND", help="Shell command that chooses a host's own Python.")
+_SETUP = typer.Option(
+    metavar="COMMAND",
+    help="Make an environment on each host, with this Gossamer and what this command installs.",
+)
+_DATA = typer.Option(
+    metavar="PATH", help="Send this file or folder to each host once, for all runs. Repeatable."
+)
 _ENV = typer.Option(metavar="NAME", help="Pass this environment variable to the hosts. Repeatable.")
 
 
@@ -114,6 +121,8 @@ def launch(
     listen: Annotated[int | None, _LISTEN] = None,
     tunnel: Annotated[bool, _TUNNEL] = False,
     activate: Annotated[str | None, _ACTIVATE] = None,
+    setup: Annotated[str | None, _SETUP] = None,
+    data: Annotated[list[str] | None, _DATA] = None,
     env: Annotated[list[str] | None, _ENV] = None,
     method: ProgramMethodOption = None,
     workers: Annotated[
@@ -156,6 +165,8 @@ def launch(
         gossamer launch --workers 2 -- python train.py
 
         gossamer launch --hosts gpu1,me@gpu2 --attach -- python train.py
+
+        gossamer launch --hosts a,b --tunnel --setup 'pip install .' -- python train.py
     """
     require_cluster_extra("ray" if on == "ray" else "cluster")
     from gossamer.cluster.coordinator.metrics_server import check_metrics_address

@@ -11,13 +11,12 @@ from typing import Any
 from gossamer.commands.options import print_json
 from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, GossamerError
-from gossamer.launch.ssh import results, startup, tunnels
-from gossamer.launch.ssh.host.processes import FAILED
+from gossamer.launch.ssh import results, startup, supplies, tunnels
+from gossamer.launch.ssh.host.processes import ENDED, FAILED
 from gossamer.launch.ssh.monitor import Monitor
-from gossamer.launch.ssh.node import Node, failures_of, nodes_of
+from gossamer.launch.ssh.node import Node, failures_of, nodes_of, persistently
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.launch.ssh.working_folder import files_to_copy
 from gossamer.notices import details_to, notify
 from gossamer.utils.shell import gossamer_command, print_note
 
@@ -77,11 +76,13 @@ class _Launch:
         has_more_to_show = state in ("running", "finished") and not self._record.is_fetched
         if has_more_to_show and not is_changed:
             return self._resumed, self._former
+        if state in ENDED:
+            first.record.is_under_way = False
         return self._start(), self._nodes
 
     def _start(self) -> Path:
         record = self._record
-        files = files_to_copy(record.directory, [*record.words, record.recipe or ""])
+        source = self._donor() or supplies.current_of(record)
         address = startup.check(self._nodes, self._former)
         from gossamer.launch.preparation import prepare_run  # only now, as it imports PyTorch
 
@@ -91,8 +92,25 @@ class _Launch:
         prepared = prepare_run(folder, settings, self._changes, coordinator=address)
         record.remote = record.remote or f"{project}/{prepared.written[0].run}"
         record.is_fetched = False
-        startup.start(folder, files, self._nodes, self._former)
+        startup.start(folder, source, self._nodes, self._former)
         return folder
+
+    def _donor(self) -> Node | None:
+        """Return a site with the code that the run keeps; None if it takes this machine's."""
+        if self._resumed is None or self._kept is None or not self._kept.is_under_way:
+            return None
+        donor = startup.donor_among(self._former)
+        if donor is None:
+            return None
+        stop = gossamer_command("stop", self._resumed)
+        if self._record.data != self._kept.data:
+            raise ConfigError(
+                f"--data: a run that nobody has stopped keeps its data; first: {stop}"
+            )
+        print_note(
+            f"nobody has stopped the run, so it keeps its code and data; for new ones: {stop}"
+        )
+        return donor
 
     def _new_folder(self, project: str) -> Path:
         from gossamer.report.run_folder import claim_folder, claim_next
@@ -109,7 +127,7 @@ def _follow(folder: Path, nodes: list[Node]) -> None:
     monitor = Monitor(nodes)
     try:
         monitor.run()
-        results.fetch_records(folder, nodes[0], with_model=True)
+        persistently(partial(results.fetch_records, folder, with_model=True), nodes[0])
         finished = [site for site in nodes[1:] if monitor.states[site] == "finished"]
         failed = [site for site in nodes[1:] if monitor.states[site] in FAILED]
         has_files = results.fetch_outputs(folder, finished or failed)
@@ -117,11 +135,12 @@ def _follow(folder: Path, nodes: list[Node]) -> None:
         error.add_note(f"continue with: {gossamer_command('launch', '--resume', folder)}")
         raise
     finally:
+        if monitor.states[nodes[0]] in ENDED:
+            HostsRecord.update(folder, {"is_under_way": False})
         _remove_key(nodes[0])
         _fetch_logs(folder, nodes)
     note = results.export_model(folder)
-    nodes[0].record.is_fetched = True
-    nodes[0].record.write(folder)
+    HostsRecord.update(folder, {"is_fetched": True})
     write_page(folder)
     _print_results(folder, note, has_files=has_files)
     if not finished:  # the program may have failed on all hosts after its training

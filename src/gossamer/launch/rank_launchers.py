@@ -1,4 +1,4 @@
-"""The tools that start a site's ranks, such as torchrun: their ports and their reports."""
+"""The tools that start a site's ranks, such as torchrun: their number, ports and reports."""
 
 from __future__ import annotations
 
@@ -9,6 +9,11 @@ from pathlib import Path
 
 _TORCHRUN_REPORT = re.compile(r"^ +rank +: (\d+).*\n +exitcode +: (-?\d+)", re.MULTILINE)
 _DEEPSPEED_REPORT = re.compile(r"\] exits with return code = (-?\d+)$")
+_TORCHRUN = re.compile(r"\btorchrun\b|-m torch\.distributed\.(run|launch)\b")
+_RANKS_OPTION = re.compile(
+    r"(?:torchrun|distributed\.|accelerate|deepspeed).*?"
+    r" --(?:nproc.per.node|num.processes|num_gpus)[ =](\S+)"
+)
 _EXCEPTION = re.compile(
     r"^(\[rank\d+\]: |)Traceback \(most recent call last\):\n(?:.*\n)*?\1(?!Traceback )(\w.*)",
     re.MULTILINE,
@@ -49,3 +54,15 @@ def failed_rank(output: str) -> tuple[str, int, str] | None:
     # PyTorch puts the rank in front of each line of an uncaught exception.
     errors = re.findall(rf"^\[rank{found[1]}\]: (\S.*)", before, re.MULTILINE)
     return f"rank {found[1]}", int(found[2]), errors[-1] if errors else ""
+
+
+def ranks_started_by(words: Sequence[str], *, torchrun_default: int = 1) -> int | None:
+    """Return how many ranks a command starts; None: one for each GPU, or it cannot be told."""
+    line = " ".join(words)
+    given = _RANKS_OPTION.search(line)
+    if given:
+        return int(given[1]) if given[1].isdecimal() else None
+    if _TORCHRUN.search(line):
+        return torchrun_default
+    is_plain_python = Path(words[0]).name.startswith("python") and "accelerate" not in line
+    return 1 if is_plain_python else None

@@ -1,5 +1,6 @@
 """A login to a host by the system's ssh, with an agent at its other end."""
 
+import json
 import os
 import shlex
 import subprocess
@@ -8,10 +9,12 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path
 from subprocess import PIPE, STDOUT, Popen
 
-from gossamer import __version__
 from gossamer.errors import RunFailed
+from gossamer.launch.ssh.host import loader
 from gossamer.launch.ssh.host.agent import MARK
 from gossamer.launch.ssh.host.tunnel import is_refusal
 from gossamer.launch.ssh.host_list import destination_of
@@ -33,22 +36,30 @@ _SCRIPT = """{{
 cd
 eval {activate} </dev/null || exit 97
 command -v rsync || exit 96
-for python in {pythons}; do
-  release=$("$python" -Pc 'import gossamer; print(gossamer.__version__)' 2>/dev/null) || continue
-  echo "{mark}$release"
-  exec "$python" -Pc 'from gossamer.launch.ssh.host.agent import main; main()'
+for package in {packages}; do
+  for python in {pythons}; do
+    "$python" -Pc {finds} "$package" </dev/null 2>/dev/null || continue
+    echo {mark}
+    exec "$python" -Pc {runs_agent}
+  done
 done
 exit 98
 }}
 """
-_ACTIVATE = "name its environment, as in --activate '. ~/venv/bin/activate'"
+_FINDS = "import importlib.util, sys; sys.exit(not importlib.util.find_spec(sys.argv[1]))"
+_RUNS_AGENT = f"import json; s = json.loads(input()); exec(s[{loader.__name__!r}]); run_agent(s)"
+ACTIVATE_ADVICE = "name its environment, as in --activate '. ~/venv/bin/activate'"
 _SSH_FAILED = 255
 _FAILURES = {  # by exit code
     96: "rsync is missing; install it there",
     97: "--activate has failed{said}; it must work in the home folder, without ~/.bashrc",
-    98: f"no Python with Gossamer is found; install Gossamer {__version__} there, or {_ACTIVATE}",
+    98: f"no Python from 3.11 on is found; install one there, or {ACTIVATE_ADVICE}",
     _SSH_FAILED: "no SSH connection{said}; `ssh {host}` must log in without a question",
 }
+
+
+class ConnectionLost(RunFailed):
+    """Raised if a host does not answer, or a connection to it has ended."""
 
 
 class LoginRefused(RunFailed):
@@ -74,10 +85,13 @@ class Login:
 
     Args:
         activate: the user's command that chooses the host's Python.
+        needs_gossamer: among several Pythons, prefer one with Gossamer to one with only PyTorch.
         options: further ones for ssh.
     """
 
-    def __init__(self, host: str, activate: str | None, *options: str) -> None:
+    def __init__(
+        self, host: str, activate: str | None, *options: str, needs_gossamer: bool
+    ) -> None:
         self._host = host
         # In its own session ssh survives Ctrl-C, after which the launcher still needs it.
         words = [*shell_on(host, *options), _SHELL]
@@ -85,13 +99,13 @@ class Login:
         script = _SCRIPT.format(
             activate=shlex.quote(activate or ":"),
             pythons=shlex.join(_pythons(host, activate)),
+            packages="gossamer torch os" if needs_gossamer else "torch os",
+            finds=shlex.quote(_FINDS),
+            runs_agent=shlex.quote(_RUNS_AGENT),
             mark=MARK,
         )
-        release = self.exchange(script)
-        if release != __version__:
-            self.close()
-            problem = f"{host}: has Gossamer {release}, and this machine {__version__}"
-            raise RunFailed(f"{problem}; install the same release there, or {_ACTIVATE}")
+        self.exchange(script)
+        self._send(_agent_sources() + "\n")
 
     @property
     def is_open(self) -> bool:
@@ -106,10 +120,8 @@ class Login:
     def exchange(self, request: str) -> str:
         """Send a text, and return the next marked line of the output."""
         process = self._process
-        assert process.stdin and process.stdout
-        with suppress(OSError, ValueError):  # the connection has closed, and its output says why
-            process.stdin.write(os.fsencode(request))
-            process.stdin.flush()
+        assert process.stdout
+        self._send(request)
         output = []
         with suppress(ValueError):  # another thread has closed it
             for line in process.stdout:
@@ -120,6 +132,12 @@ class Login:
                     output.append(before)
         raise self._failure(process.wait(), output)
 
+    def _send(self, text: str) -> None:
+        assert self._process.stdin
+        with suppress(OSError, ValueError):  # the connection has closed, and its output says why
+            self._process.stdin.write(os.fsencode(text))
+            self._process.stdin.flush()
+
     def _failure(self, code: int, output: list[str]) -> RunFailed:
         last_words = output[-1] if output else ""
         said = f" ({last_words})" if last_words else ""
@@ -127,8 +145,11 @@ class Login:
         if "Could not resolve hostname" in last_words:
             text = "no SSH connection{said}; --hosts takes known hosts, or an existing hostfile"
         command = shlex.join(word for word in destination_of(self._host) if word != "--")
-        kind = LoginRefused if code == _SSH_FAILED and is_refusal(" ".join(output)) else RunFailed
-        return kind(f"{self._host}: {text.format(said=said, host=command)}")
+        message = f"{self._host}: {text.format(said=said, host=command)}"
+        if code == _SSH_FAILED and is_refusal(" ".join(output)):
+            return LoginRefused(message)
+        is_lost = code == _SSH_FAILED or code < 0  # or `close` has ended it
+        return ConnectionLost(message) if is_lost else RunFailed(message)
 
 
 class LoginPacer:
@@ -171,4 +192,11 @@ def _pythons(host: str, activate: str | None) -> list[str]:
         return ["python3", "python"]
     if host == LOCALHOST:
         return [sys.executable]
-    return ["python3", sys.executable]
+    return ["python3", sys.executable, "python"]
+
+
+@cache
+def _agent_sources() -> str:
+    """Return the sources of the package `host` by their modules' names, as JSON."""
+    paths = Path(loader.__file__).parent.glob("[!_]*.py")
+    return json.dumps({f"{loader.__package__}.{p.stem}": p.read_text("utf-8") for p in paths})

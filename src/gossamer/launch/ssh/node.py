@@ -3,21 +3,25 @@
 import json
 import os
 import threading
+import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from gossamer.cluster.outcome import LAUNCHED_VARIABLE
 from gossamer.errors import ConfigError, RunFailed
-from gossamer.launch.ssh.host import agent, authorized_keys, processes
-from gossamer.launch.ssh.login import Login
+from gossamer.launch.rank_launchers import ranks_started_by
+from gossamer.launch.ssh.host import agent, authorized_keys, gpus, processes
+from gossamer.launch.ssh.login import ConnectionLost, Login
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.notices import DETAIL_CODES_VARIABLE, hides_details, notify
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
+RETRY_PAUSES_S = (3.0, 10.0, 30.0, 60.0)
 _LOGINS_MAX = 8  # at a time: by default the sshd of a jump host drops those beyond ten
 _NAME_LENGTH_MAX = 64
 _ROUTINE = (  # the notices of `gossamer start` that a launcher's user does not need
@@ -58,6 +62,11 @@ class Node:
         return f"{self.record.remote}/{self.name}"
 
     @property
+    def site_name(self) -> str:
+        """The name of the site in whose code it runs; the coordinator takes the first site's."""
+        return f"site-{self.record.indices[0]}" if self.index is None else self.name
+
+    @property
     def is_tunnelled(self) -> bool:
         """Whether it reaches the coordinator through a tunnel."""
         return self.record.tunnel and self.host != self.record.first_host
@@ -70,7 +79,10 @@ class Node:
     def connect(self, *options: str) -> None:
         """Log in, with further `options` of ssh."""
         self.close()
-        self._login = Login(self.host, self.record.activate, *options)
+        record = self.record
+        self._login = Login(
+            self.host, record.activate, *options, needs_gossamer=record.setup is None
+        )
         self.about = self.call_host(agent.describe)
 
     def close(self) -> None:
@@ -116,7 +128,7 @@ class Node:
     def command(self) -> processes.Command:
         """Return how its `gossamer start` runs."""
         record = self.record
-        variables = {name: os.environ[name] for name in record.env}
+        variables = record.passed_variables()
         variables[LAUNCHED_VARIABLE] = os.devnull
         words = [f"./{record.recipe}"] if record.recipe else []
         if hides_details():
@@ -124,17 +136,26 @@ class Node:
         else:
             variables[DETAIL_CODES_VARIABLE] = ""
             words.append("--verbose")
-        if self.index is None:
-            words += self._coordinator_words()
-            site = f"site-{record.indices[0]}"
-            gpus = None
-        else:
-            words += self._site_words()
-            site = self.name
-            gpus = record.gpus_of(self.index)
+        is_site = self.index is not None
+        words += self._site_words() if is_site else self._coordinator_words()
         return processes.Command(
-            words=words, site=site, variables=variables, gpus=gpus, is_tunnelled=self.is_tunnelled
+            words=words,
+            site=self.site_name,
+            variables=variables,
+            import_roots=record.import_roots,
+            gpus=self.gpu_request() if is_site else None,
+            is_tunnelled=self.is_tunnelled,
         )
+
+    def gpu_request(self) -> gpus.GpuRequest:
+        """Return which of its host's GPUs a site sees, and how many its command uses."""
+        assert self.index is not None
+        positions = self.record.gpus_of(self.index)
+        count: int | None = 1  # a recipe's worker is one process
+        if self.record.words:
+            count = ranks_started_by(self.record.words, torchrun_default=len(positions or [0]))
+        visible = self.record.passed_variables().get(gpus.VISIBLE)
+        return gpus.GpuRequest(positions=positions, count=count, visible=visible)
 
     def _coordinator_words(self) -> list[str]:
         words = []
@@ -160,6 +181,19 @@ def nodes_of(record: HostsRecord) -> list[Node]:
     """Return the coordinator, and after it the sites."""
     sites = [Node(record, host.name, index) for index, host in record.sites.items()]
     return [Node(record, record.first_host, None), *sites]
+
+
+def persistently(action: Callable[[Node], T], node: Node) -> T:
+    """Do something that may be repeated, and log in anew a few times if the connection breaks."""
+    for pause_s in RETRY_PAUSES_S:
+        try:
+            return action(node)
+        except ConnectionLost as error:
+            notify("connection_lost", f"{error}. Continuing in {pause_s:.0f} s")
+        time.sleep(pause_s)
+        with suppress(ConnectionLost):
+            node.connect()
+    return action(node)
 
 
 def failures_of(action: Callable[[Node], object], nodes: Sequence[Node]) -> list[str]:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from gossamer.errors import ConfigError
+from gossamer.launch.ssh import data_paths
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.record import HostsRecord
 
@@ -13,6 +14,7 @@ _STORED_AS_GIVEN = (
     "words",
     "attach",
     "activate",
+    "setup",
     "env",
     "gpus",
     "coordinator",
@@ -30,7 +32,12 @@ def record_of(given: dict[str, Any], kept: HostsRecord | None) -> HostsRecord:
         fields["hosts"] = parse_hosts(given["hosts"])
     if "recipe" in given:
         fields["recipe"] = os.path.relpath(given["recipe"], fields["directory"])
+    if "data" in given:
+        fields["data"] = data_paths.by_name(given["data"], fields["directory"])
     record = HostsRecord(**fields)
+    record.words = tuple(
+        data_paths.in_copy(word, record.data, record.directory) for word in record.words
+    )
     record.assign_sites(kept)
     if kept and kept.first_host != record.first_host:
         record.coordinator = given.get("coordinator")

@@ -1,6 +1,7 @@
 """The hosts and the command of a run over SSH, as its folder on the launching machine has them."""
 
 import json
+import os
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -22,6 +23,8 @@ class HostsRecord(BaseModel):
     recipe: str | None = None
     attach: bool = False
     activate: str | None = None
+    setup: str | None = None
+    data: dict[str, Path] = {}  # the paths of --data, by their names in the hosts' copies
     env: list[str] = []  # only the names
     gpus: int | None = None
     coordinator: str | None = None  # as the user gave it
@@ -34,6 +37,9 @@ class HostsRecord(BaseModel):
     public_key: str | None = None  # by which the tunnels log in
     loopback: str | None = None  # the coordinator for its own host, if that is behind NAT
     remote: str = ""  # the run's folder, below the agents' root
+    import_roots: list[str] = []  # the folders of the code that come first on Python's path
+    data_versions: list[str] = []  # that the hosts have
+    is_under_way: bool = False  # it was started, and no launcher has seen it end or stopped it
     is_fetched: bool = False  # the run has finished, and its model is here
 
     @classmethod
@@ -50,6 +56,15 @@ class HostsRecord(BaseModel):
     def write(self, folder: Path) -> None:
         """Store the record in a run's folder."""
         write_atomically(folder / HOSTS_JSON, json.dumps(dict(self), indent=2, default=str))
+
+    @classmethod
+    def update(cls, folder: Path, changes: dict[str, Any]) -> None:
+        """Change some fields of a stored record; another command may have changed others."""
+        cls.read(folder).model_copy(update=changes).write(folder)
+
+    def passed_variables(self) -> dict[str, str]:
+        """Return the variables of --env with their values, of which none is stored."""
+        return {name: os.environ[name] for name in self.env}
 
     @property
     def first_host(self) -> str:
@@ -99,5 +114,5 @@ class HostsRecord(BaseModel):
 def _migrated(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of any version of the file as those of the present one."""
     if fields["version"] == 1:
-        return fields | {"version": 2}
+        return fields | {"version": 2, "is_under_way": not fields["is_fetched"]}
     return fields

@@ -10,7 +10,7 @@ from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import code_copy
 from gossamer.launch.ssh.host.folders import CODE, LOG
-from gossamer.launch.ssh.node import Node
+from gossamer.launch.ssh.node import Node, persistently
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE
 
@@ -50,11 +50,15 @@ def fetch_outputs(folder: Path, sites: list[Node]) -> bool:
     Of files with one name, the first site's counts.
     """
     fetched: set[str] = set()
-    for site in sites:
+
+    def fetch(site: Node) -> set[str]:
         files = set(site.call(code_copy.outputs)) - fetched
         if files:
             transfer.fetch(site, CODE, folder / FILES, files=sorted(files))
-        fetched |= files
+        return files
+
+    for site in sites:
+        fetched |= persistently(fetch, site)
     return bool(fetched)
 
 

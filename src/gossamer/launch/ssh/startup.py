@@ -1,4 +1,4 @@
-"""The steps before a run over SSH trains: checks of the hosts, site files and copies."""
+"""The steps before a run over SSH trains: checks of the hosts, site files and supplies."""
 
 import signal
 import tempfile
@@ -7,19 +7,19 @@ from functools import partial
 from pathlib import Path
 
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh import address, transfer, tunnels
+from gossamer.launch.ssh import address, gpu_use, supplies, transfer, tunnels
 from gossamer.launch.ssh.host import code_copy, processes
-from gossamer.launch.ssh.host.folders import CODE
-from gossamer.launch.ssh.node import Node, failures_of, on_all
+from gossamer.launch.ssh.node import Node, failures_of, on_all, persistently
 from gossamer.notices import notify
 
 
 def check(nodes: list[Node], former: list[Node]) -> str:
     """Check the hosts, end what is left of `former`, and return the coordinator's address."""
-    on_all(Node.connect, nodes)
+    on_all(check_host, nodes)
     _check_checkpoints_remain(nodes, former)
     on_all(_end_leftover, former)
     on_all(tunnels.revoke, former[:1])
+    gpu_use.report(nodes[1:])
     first = nodes[0]
     others = [node for node in nodes if node.host != first.host]
     first.record.forget_way()
@@ -28,16 +28,57 @@ def check(nodes: list[Node], former: list[Node]) -> str:
     return address.open_address(first, others)
 
 
-def start(folder: Path, files: list[str], nodes: list[Node], former: list[Node]) -> None:
-    """Copy the site files in `folder` and the code to the hosts, and start the run."""
-    tunnels.make_key(folder, nodes[0].record)
+def check_host(node: Node) -> None:
+    """Log in to a node's host. Raises `RunFailed` if it cannot take part."""
+    node.connect()
+    supplies.check_release(node)
+
+
+def donor_among(nodes: list[Node]) -> Node | None:
+    """Return a site that can give the run's code to others, if there is one."""
+    sites = (node for node in nodes[1:] if node.is_connected)
+    return next((site for site in sites if site.call(code_copy.has_started)), None)
+
+
+def start(
+    folder: Path, source: supplies.Current | Node, nodes: list[Node], former: list[Node]
+) -> None:
+    """Give the hosts the site files in `folder` and their supplies, and start the run.
+
+    Args:
+        source: this machine's code and data, or a site that has those which the run keeps.
+    """
+    record = nodes[0].record
+    tunnels.make_key(folder, record)
     with_checkpoints = former or nodes
     with_checkpoints[0].record.write(folder)  # with which `--resume` follows an interrupted copy
-    on_all(partial(_install, folder, files, former), nodes)
-    nodes[0].record.write(folder)
+    on_all(partial(persistently, partial(settle, folder, former)), nodes)
+    sites = nodes[1:]
+    if isinstance(source, Node):
+        places = [(old.host, old.index) for old in former]
+        new = [site for site in sites if not site.call(code_copy.has_started)]
+        moved = [site for site in sites if (site.host, site.index) not in places]
+        supplies.give_kept(folder, source, new, [site for site in moved if site not in new])
+    else:
+        supplies.give_current(source, sites)
+    supplies.give_environments(nodes)
+    record.is_under_way = True
+    record.write(folder)
     # The monitor reports and retries what fails here. The tunnels need the coordinator's key.
     failures_of(Node.start, nodes[:1])
-    failures_of(Node.start, nodes[1:])
+    failures_of(Node.start, sites)
+
+
+def settle(folder: Path, former: list[Node], node: Node) -> None:
+    """Give a node its site file, its tunnel, and the files of a host that it replaces."""
+    site_file = (folder / f"{node.name}.json").read_text("utf-8")
+    for old in former:
+        is_replaced = old.index == node.index and old.host != node.host
+        if is_replaced and old.is_connected:
+            node.call(code_copy.prepare, site_file)
+            _move(folder, old, node)
+    node.call(code_copy.prepare, site_file)
+    tunnels.install(folder, node)
 
 
 def _check_checkpoints_remain(nodes: list[Node], former: list[Node]) -> None:
@@ -61,25 +102,8 @@ def _end_leftover(node: Node) -> None:
         time.sleep(0.2)
 
 
-def _install(folder: Path, files: list[str], former: list[Node], node: Node) -> None:
-    """Give a node its site file, the code, and the checkpoints of a host that it replaces."""
-    site_file = (folder / f"{node.name}.json").read_text("utf-8")
-    for old in former:
-        is_replaced = old.index == node.index and old.host != node.host
-        if is_replaced and old.is_connected:
-            node.call(code_copy.prepare, site_file, files)
-            _move(folder, old, node)
-    node.call(code_copy.prepare, site_file, files)
-    tunnels.install(folder, node)
-    if node.index is not None and files:
-        # Not hard links: a program that rewrites a file would change another run's.
-        newest = node.call(code_copy.copies_of_other_runs)[-2:]
-        reuse = [f"--copy-dest={code}" for code in newest]
-        transfer.send(node, node.record.directory, CODE, "--checksum", *reuse, files=files)
-
-
 def _move(folder: Path, old: Node, new: Node) -> None:
     notify("moving", f"copying {new.name} from {old.host} to {new.host}", severity="info")
     with tempfile.TemporaryDirectory(dir=folder) as staging:
-        transfer.fetch(old, ".", Path(staging))
-        transfer.send(new, Path(staging), ".", "--delete")
+        persistently(lambda node: transfer.fetch(node, ".", Path(staging)), old)
+        persistently(lambda node: transfer.send(node, Path(staging), ".", "--delete"), new)

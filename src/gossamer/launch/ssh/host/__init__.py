@@ -1,4 +1,6 @@
 """What the launcher does on a host: the `agent` calls these modules' functions for it.
 
-Their arguments and results are JSON, and they report failures as `OSError`.
+A host may lack Gossamer, so each login sends this package's source (see `loader`). It therefore
+imports only itself and the standard library. The functions' arguments and results are JSON, and
+they report failures as `OSError`.
 """

@@ -5,6 +5,7 @@ import os
 import shutil
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TypedDict
 
 from gossamer.launch.ssh.host.folders import HOST_NAME, root
@@ -18,6 +19,7 @@ class About(TypedDict):
     root: str
     rsync: str
     name: str
+    has_torch: bool
     client_address: str | None
     server_address: str | None
     server_port: str | None
@@ -45,6 +47,7 @@ def describe() -> About:
         root=str(root()),
         rsync=shutil.which("rsync") or "rsync",
         name=HOST_NAME,
+        has_torch=find_spec("torch") is not None,
         client_address=connection.get("client_address"),
         server_address=connection.get("server_address"),
         server_port=connection.get("server_port"),

@@ -3,27 +3,57 @@
 import json
 import os
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from gossamer.launch.ssh.host.folders import CODE, make_root
-from gossamer.launch.ssh.host.processes import EXIT
-from gossamer.utils.files import write_atomically
+from gossamer.launch.ssh.host.folders import (
+    CODE,
+    EXIT,
+    LOG,
+    is_inside,
+    make_root,
+    mark_launch,
+    write_private,
+)
 
-_COPIED = "copied.json"  # in a node's folder: the names of the files that the launcher has sent
-_NO_OUTPUT = re.compile(r"(__pycache__|checkpoint-\d+)/")
+# In a node's folder, lists of the files that are no outputs unless they have changed since.
+_COPIED = "copied.json"  # by the launcher
+_SET_UP = "set-up.json"  # by the command of --setup
+# Folders that are no outputs: by a file in them, or by their names. Those with `--` are the hub's.
+_MARKERS = ("pyvenv.cfg", "conda-meta", "CACHEDIR.TAG")
+_CACHES = re.compile(r"__pycache__|\.cache|\.locks|.*\.egg-info|(models|datasets)--.+")
+_CHECKPOINT = re.compile(r".*checkpoint-\d+")
 
 
-def prepare(folder: Path, site_file: str, files: list[str]) -> None:
-    """Store the site file, and remove the former exit code and code that is not in `files`."""
+def is_environment_or_cache(folder: Path) -> bool:
+    """Return whether a folder is one that each machine makes for itself."""
+    has_marker = any(os.path.lexists(folder / name) for name in _MARKERS)
+    return has_marker or bool(_CACHES.fullmatch(folder.name))
+
+
+def prepare(folder: Path, site_file: str) -> None:
+    """Make a node's folder ready for a start: store the site file, and forget the last end."""
     make_root()
     (folder / CODE).mkdir(parents=True, exist_ok=True)
-    write_atomically(folder / f"{folder.name}.json", site_file, is_private=True)
+    mark_launch(folder)
+    store_site_file(folder, site_file)
     (folder / EXIT).unlink(missing_ok=True)
-    for name in set(copied(folder)).difference(files):
-        with suppress(FileNotFoundError, IsADirectoryError):  # a folder may have outputs by now
-            (folder / CODE / name).unlink()
-    write_atomically(folder / _COPIED, json.dumps(files))
+
+
+def store_site_file(folder: Path, site_file: str) -> None:
+    """Store a node's site file; a running coordinator follows its own."""
+    write_private(folder / f"{folder.name}.json", site_file)
+
+
+def expect(folder: Path, names: list[str]) -> None:
+    """Note the files that the launcher is about to send, and remove others that it sent before."""
+    code = folder / CODE
+    for name in set(copied(folder)).difference(names):
+        path = code / name
+        if is_inside(path.parent, code) and (path.is_symlink() or path.is_file()):
+            path.unlink()
+    write_private(folder / _COPIED, json.dumps(names))
 
 
 def copied(folder: Path) -> list[str]:
@@ -34,22 +64,50 @@ def copied(folder: Path) -> list[str]:
         return []
 
 
+def has_started(folder: Path) -> bool:
+    """Return whether a node has ever run, which it does only with all of its code."""
+    return any(folder.glob("*.pid")) and (folder / LOG).exists()
+
+
 def copies_of_other_runs(folder: Path) -> list[str]:
     """Return the project's other copies, relative to this node's, and the newest last."""
     run = folder.parent
-    copies = sorted(run.parent.glob(f"*/site-*/{CODE}"), key=os.path.getctime)
-    return [os.path.relpath(copy, folder / CODE) for copy in copies if run not in copy.parents]
+    sites = [listing.parent for listing in run.parent.glob(f"*/site-*/{_COPIED}")]
+    copies = sorted((site / CODE for site in sites if site.parent != run), key=os.path.getctime)
+    return [os.path.relpath(copy, folder / CODE) for copy in copies]
+
+
+def note_set_up(folder: Path, outputs_before: list[str]) -> None:
+    """Note the files that the command of --setup has made, such as those of a build."""
+    (folder / _SET_UP).unlink(missing_ok=True)
+    made = set(outputs(folder)).difference(outputs_before)
+    write_private(folder / _SET_UP, json.dumps(sorted(made)))
 
 
 def outputs(folder: Path) -> list[str]:
-    """Return the files that the program has written, without a Trainer's checkpoints."""
-    code = folder / CODE
-    sent = set(copied(folder))
-    sent_at_s = (folder / _COPIED).stat().st_mtime
+    """Return the files that the program has written, without checkpoints, caches or data."""
+    listed_at_s: dict[str, float] = {}
+    for listing in (folder / _COPIED, folder / _SET_UP):
+        with suppress(FileNotFoundError):
+            at_s = listing.stat().st_mtime
+            for name in json.loads(listing.read_bytes()):
+                listed_at_s[name] = max(at_s, listed_at_s.get(name, 0))
     written = []
-    for path in filter(Path.is_file, code.rglob("*")):
-        name = str(path.relative_to(code))
-        is_as_sent = name in sent and path.stat().st_mtime <= sent_at_s
-        if not is_as_sent and not _NO_OUTPUT.search(name):
+    for path in _files_in(folder / CODE):
+        name = str(path.relative_to(folder / CODE))
+        if name in listed_at_s and path.is_symlink():  # such as that to a file of --data
+            continue
+        if name not in listed_at_s or path.stat().st_mtime > listed_at_s[name]:
             written.append(name)
     return written
+
+
+def _files_in(folder: Path) -> Iterator[Path]:
+    """Yield the files that may be outputs; links to folders, as to the data, are not followed."""
+    for path in folder.iterdir():
+        if path.is_file():
+            yield path
+        elif path.is_dir() and not path.is_symlink():
+            is_checkpoint = _CHECKPOINT.fullmatch(path.name)
+            if not is_checkpoint and not is_environment_or_cache(path):
+                yield from _files_in(path)

@@ -1,10 +1,14 @@
 """Gossamer's folder on a host, and the locks and small files in it.
 
-Each node has the folder ROOT/PROJECT/RUN/NODE in the user's home.
+ROOT/PROJECT/RUN/NODE/              a node's site file, log, code and checkpoints
+ROOT/PROJECT/RUN/NODE/uses/         links to what it uses of the next two
+ROOT/PROJECT/environments/KEY/      an environment of --setup
+ROOT/PROJECT/data/KEY/VERSION/      a path of --data
 """
 
 import fcntl
 import os
+import shutil
 import socket
 from pathlib import Path
 from typing import IO
@@ -13,7 +17,14 @@ ROOT = "gossamer-runs"
 CODE = "code"  # in a site's folder: its copy of the working folder
 LOG = "console.log"  # in a node's folder
 LOCK = "lock"  # in a node's folder: held while it runs
+EXIT = "exit"  # in a node's folder: its exit code
+USES = "uses"
+ENVIRONMENTS = "environments"
+DATA = "data"
+LAUNCH_LOCK = ".launch.lock"  # in a project's folder: shared by launches, against a clean-up
 HOST_NAME = socket.gethostname()  # in file names, as hosts may share their home
+
+_launch_locks: list[IO[bytes]] = []
 
 
 def root() -> Path:
@@ -25,6 +36,67 @@ def make_root() -> Path:
     """Return Gossamer's folder, which only its owner may enter."""
     root().mkdir(mode=0o700, exist_ok=True)
     return root()
+
+
+def project_of(folder: Path) -> Path:
+    """Return the project's folder, for that of a node."""
+    return folder.parents[1]
+
+
+def is_inside(path: Path, folder: Path) -> bool:
+    """Return whether a path is in a folder also after its links are followed."""
+    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(folder))
+
+
+def link(path: Path, target: Path) -> None:
+    """Make a relative link, which stays true when a node's folder moves to another host."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    path.symlink_to(os.path.relpath(target.resolve(), path.parent.resolve()))
+
+
+def use(folder: Path, name: str, shared: Path) -> None:
+    """Note that a node uses a shared folder, which makes that the newest of its kind."""
+    link(folder / USES / name, shared)
+    os.utime(shared)
+
+
+def remove_tree(path: Path) -> None:
+    """Remove something in Gossamer's folder, if it exists. Of a link only the link is removed."""
+    if path.name == ".." or not is_inside(path.parent, root()):
+        raise OSError(f"{path} is not removed, as it leads out of {root()}")
+    if path.is_symlink() or not path.is_dir():
+        path.unlink(missing_ok=True)
+        return
+    path.chmod(0o700)
+    for parent, names, _ in os.walk(path):  # data keeps its modes, which may forbid removal
+        for inner in (Path(parent, name) for name in names):
+            if not inner.is_symlink():
+                inner.chmod(0o700)
+    shutil.rmtree(path)
+
+
+def mark_launch(folder: Path) -> None:
+    """Keep clean-ups from a node's project until `end_launch`, or the end of this process."""
+    file = (project_of(folder) / LAUNCH_LOCK).open("a+b")
+    fcntl.flock(file, fcntl.LOCK_SH)
+    _launch_locks.append(file)
+
+
+def end_launch() -> None:
+    """Allow clean-ups again."""
+    while _launch_locks:
+        _launch_locks.pop().close()
+
+
+def is_running(folder: Path) -> bool:
+    """Return whether a node's `gossamer start` runs."""
+    try:
+        with (folder / LOCK).open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)  # shared, as others may look too
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def try_lock(path: Path) -> IO[bytes] | None:

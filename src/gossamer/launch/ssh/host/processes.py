@@ -7,25 +7,31 @@ runs, and `exit` has its exit code. With neither, the node was killed or its hos
 import json
 import os
 import subprocess
-import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Literal, TypedDict
 
-from gossamer.cluster.outcome import read_outcome
-from gossamer.launch.ssh.host import ports, tunnel
-from gossamer.launch.ssh.host.folders import CODE, HOST_NAME, LOCK, LOG, try_lock
+from gossamer.launch.ssh.host import environment, gpus, ports, tunnel
+from gossamer.launch.ssh.host.folders import (
+    CODE,
+    EXIT,
+    HOST_NAME,
+    LOCK,
+    LOG,
+    end_launch,
+    is_running,
+    try_lock,
+)
 
 # "killed" also stands for a node that was never started. Only a launcher finds one "unreachable".
 State = Literal["running", "killed", "finished", "stopped", "refused", "failed", "unreachable"]
 FAILED: tuple[State, ...] = ("refused", "failed")
 ENDED: tuple[State, ...] = ("finished", "stopped", *FAILED)
 
-EXIT = "exit"
 _PID = f"{HOST_NAME}.pid"
 _STOPPED_CODE = 130  # higher exit codes mean that a signal has killed the process
 _STATES_BY_CODE: dict[int, State] = {0: "finished", 2: "refused", _STOPPED_CODE: "stopped"}
-_GOSSAMER = (sys.executable, "-P", "-m", "gossamer")
+_GOSSAMER = ("-P", "-m", "gossamer")  # after a Python
 # Its arguments are the node's folder, the folder to work in, and a command.
 _KEEPER = f"""
 exec </dev/null 2>&1
@@ -42,24 +48,24 @@ class Command(TypedDict):
     Args:
         words: those after `gossamer start FILE`.
         site: the name of the node in whose code it runs.
-        gpus: the positions of its GPUs among those of the host; None: it sees all.
+        import_roots: the folders of that code which come first on Python's path.
+        gpus: None for the coordinator.
         is_tunnelled: it reaches the coordinator by the tunnel that is stored in its folder.
     """
 
     words: list[str]
     site: str
     variables: dict[str, str]
-    gpus: list[int] | None
+    import_roots: list[str]
+    gpus: gpus.GpuRequest | None
     is_tunnelled: bool
 
 
 def start(folder: Path, command: Command) -> int:
     """Run `gossamer start` detached; return the offset of its output in the log."""
-    variables = os.environ | command["variables"]
-    if command["gpus"] is not None:
-        variables |= _gpu_variables(command["gpus"], variables.get("CUDA_VISIBLE_DEVICES"))
     code = folder.with_name(command["site"]) / CODE
-    words = ["sh", "-c", _KEEPER, str(folder), str(code), *_GOSSAMER, "start"]
+    variables = _variables_of(folder, code, command)
+    words = ["sh", "-c", _KEEPER, str(folder), str(code), *_gossamer_of(folder), "start"]
     words += [str(folder / f"{folder.name}.json"), f"--out={folder / 'run'}"]
     if command["is_tunnelled"]:
         tunnel_port = ports.reserve(ports.DEFAULT_PORTS)
@@ -86,40 +92,36 @@ def start(folder: Path, command: Command) -> int:
         (folder / _PID).write_text(str(keeper.pid))
     if command["is_tunnelled"]:
         run_beside(folder, tunnel.__name__, str(tunnel_port))
+    end_launch()
     return offset
 
 
 def run_beside(folder: Path, module: str, *arguments: str) -> None:
     """Run a module that serves a node, in a session of its own, so that it outlasts a signal."""
-    words = [sys.executable, "-P", "-m", module, str(folder), *arguments]
+    words = [environment.python_of(folder), "-P", "-m", module, str(folder), *arguments]
     with (folder / LOG).open("ab") as log:
         subprocess.Popen(
             words, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
         )
 
 
-def _gpu_variables(positions: list[int], visible: str | None) -> dict[str, str]:
-    devices = [str(position) for position in positions]
-    if visible is not None:
-        devices = [
-            name for position, name in enumerate(visible.split(",")) if position in positions
-        ]
-    return {
-        "CUDA_VISIBLE_DEVICES": ",".join(devices),
-        "PET_NPROC_PER_NODE": str(max(1, len(positions))),  # torchrun's default
-    }
+def _gossamer_of(folder: Path) -> list[str]:
+    return [environment.python_of(folder), *_GOSSAMER]
+
+
+def _variables_of(folder: Path, code: Path, command: Command) -> dict[str, str]:
+    variables = os.environ | command["variables"]
+    own = environment.variables_of(folder, code, command["import_roots"])
+    if "PYTHONPATH" in own and variables.get("PYTHONPATH"):
+        own["PYTHONPATH"] += os.pathsep + variables["PYTHONPATH"]
+    if command["gpus"] is not None:
+        own |= gpus.take(folder, command["gpus"])
+    return variables | own
 
 
 def state(folder: Path) -> State:
     """Return the state of a node."""
-    try:
-        lock = try_lock(folder / LOCK)
-    except FileNotFoundError:
-        return "killed"
-    if lock is None:
-        return "running"
-    lock.close()
-    return last_end(folder)
+    return "running" if is_running(folder) else last_end(folder)
 
 
 def last_end(folder: Path) -> State:
@@ -151,7 +153,8 @@ def send_signal(folder: Path, number: int, spares_ended: bool = False) -> None:
     """Signal `gossamer start`, unless `spares_ended` and its program has seen the run's end."""
     if state(folder) != "running":
         return
-    if spares_ended and any(map(read_outcome, folder.glob("run/*/worker-*.outcome"))):
+    outcomes = (path.read_bytes().strip() for path in folder.glob("run/*/worker-*.outcome"))
+    if spares_ended and any(outcomes):
         return
     with suppress(OSError):  # it has just ended
         os.killpg(int((folder / _PID).read_text()), number)
@@ -160,7 +163,7 @@ def send_signal(folder: Path, number: int, spares_ended: bool = False) -> None:
 
 def ask(folder: Path, command: str, *arguments: str) -> dict[str, Any]:
     """Return the JSON output of a command for the coordinator, such as `stop`; empty: it failed."""
-    words = [*_GOSSAMER, command, str(folder / "run"), *arguments, "--json"]
+    words = [*_gossamer_of(folder), command, str(folder / "run"), *arguments, "--json"]
     done = subprocess.run(words, input=b"", capture_output=True, check=False)
     if done.returncode != 0:
         return {}

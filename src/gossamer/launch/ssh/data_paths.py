@@ -1,0 +1,100 @@
+"""The option --data: the names of its paths in the hosts' copies, their files and versions."""
+
+import hashlib
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from gossamer.errors import ConfigError
+from gossamer.launch.ssh.host.folders import DATA
+
+
+class DataPath(NamedTuple):
+    """A file or folder of --data, as it is now.
+
+    Args:
+        name: its path in a site's copy of the code.
+        files: its files and folders, relative to the parent of `source`.
+        version: its folder on a host, relative to the project's; any change makes another.
+    """
+
+    name: str
+    source: Path
+    files: list[str]
+    size_bytes: int
+    version: str
+
+
+def by_name(given: Sequence[str | Path], directory: Path) -> dict[str, Path]:
+    """Return the given paths by their names in the copy. Raises `ConfigError`.
+
+    One outside the working folder `directory` appears at the copy's top, under its last name.
+    """
+    sources: dict[str, Path] = {}
+    paths = sorted({_absolute(path) for path in given})
+    for path in paths:
+        if not path.exists():
+            raise ConfigError(f"--data {path}: there is no such file or folder on this machine")
+        if directory.is_relative_to(path):
+            raise ConfigError(f"--data {path} holds the working folder; name only the data in it")
+        if any(parent in paths for parent in path.parents):
+            continue
+        if path.is_relative_to(directory):
+            sources[str(path.relative_to(directory))] = path
+        elif path.name in sources or _is_other(directory / path.name, path):
+            raise ConfigError(
+                f"--data {path}: the hosts' copy has another {path.name}; make a link with a free "
+                f"name in the working folder, and give that"
+            )
+        else:
+            sources[path.name] = path
+    return sources
+
+
+def in_copy(word: str, sources: dict[str, Path], directory: Path) -> str:
+    """Return a word of the command as the hosts need it, if it leads to data by this machine."""
+    option, equals, value = word.rpartition("=")
+    if not value.startswith(("/", "../")):
+        return word
+    path = _absolute(directory / value)
+    for name, source in sources.items():
+        if path.is_relative_to(source):
+            slash = "/" if value.endswith("/") else ""
+            return f"{option}{equals}{name / path.relative_to(source)}{slash}"
+    return word
+
+
+def scan(name: str, source: Path) -> DataPath:
+    """Return what a path holds; links count as what they lead to. Raises `ConfigError`."""
+    files = []
+    size_bytes = 0
+    listing = hashlib.sha256()
+    try:
+        for path in _all_in(source):
+            files.append(str(path.relative_to(source.parent)))
+            status = path.stat()
+            if path.is_file():
+                size_bytes += status.st_size
+                listing.update(ascii([files[-1], status.st_size, status.st_mtime_ns]).encode())
+    except OSError as error:
+        raise ConfigError(
+            f"--data {name}: cannot read {error.filename}: {error.strerror}"
+        ) from None
+    key = hashlib.sha256(os.fsencode(name)).hexdigest()[:8]
+    return DataPath(name, source, files, size_bytes, f"{DATA}/{key}/{listing.hexdigest()[:16]}")
+
+
+def _all_in(path: Path) -> Iterator[Path]:
+    yield path
+    if path.is_dir():
+        for child in sorted(path.iterdir()):
+            yield from _all_in(child)
+
+
+def _absolute(path: str | Path) -> Path:
+    return Path(os.path.normpath(Path(path).absolute()))  # not resolved: a link keeps its name
+
+
+def _is_other(path: Path, source: Path) -> bool:
+    return os.path.lexists(path) and path.resolve() != source.resolve()

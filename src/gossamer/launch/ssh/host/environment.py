@@ -1,0 +1,213 @@
+"""The Python environment in which a node runs: the host's own, or one that --setup has made.
+
+One of the latter is in PROJECT/environments/KEY. The key is a digest of all that it is made from,
+so it never changes once it is ready.
+"""
+
+import base64
+import hashlib
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from importlib.metadata import Distribution, distributions
+from pathlib import Path
+from typing import TypedDict
+from urllib.parse import unquote, urlsplit
+
+from gossamer.launch.ssh.host import code_copy, host_packages
+from gossamer.launch.ssh.host.dependency_files import dependency_files
+from gossamer.launch.ssh.host.folders import (
+    CODE,
+    ENVIRONMENTS,
+    USES,
+    project_of,
+    remove_tree,
+    use,
+    wait_for_lock,
+    write_private,
+)
+
+_LINK = "environment"
+_READY = "import-roots.json"  # written last
+_LAST_LINES = 8
+
+
+class Setup(TypedDict):
+    """What an environment is made from.
+
+    Args:
+        site: the name of the node in whose code the command runs.
+        wheel_name: that of the launcher's Gossamer, which has a digest of its files.
+    """
+
+    command: str
+    site: str
+    wheel_name: str
+    variables: dict[str, str]
+
+
+def python_of(folder: Path) -> str:
+    """Return the Python of a node."""
+    environment = _environment_of(folder)
+    return str(environment / "bin" / "python") if environment else sys.executable
+
+
+def variables_of(folder: Path, code: Path, import_roots: list[str]) -> dict[str, str]:
+    """Return the variables by which a node's programs find its environment, and import its copy."""
+    environment = _environment_of(folder)
+    variables = {}
+    if environment:
+        variables = _activation(environment)
+        import_roots = [*import_roots, *json.loads((environment / _READY).read_bytes())]
+    if import_roots:
+        paths = [str(code / root) for root in dict.fromkeys(import_roots)]
+        variables["PYTHONPATH"] = os.pathsep.join(paths)
+    return variables
+
+
+def release() -> str | None:
+    """Return the version of the Gossamer that the host's own Python imports; None without one."""
+    words = [sys.executable, "-Pc", "import gossamer; print(gossamer.__version__)"]
+    done = subprocess.run(words, input="", capture_output=True, text=True, check=False)
+    return None if done.returncode else done.stdout.strip().rpartition("\n")[2]
+
+
+def reuse(folder: Path, setup: Setup) -> bool:
+    """Give a node the environment of a setup, if that is ready; return whether it is."""
+    environment = _place_of(folder, setup)
+    if not (environment / _READY).exists():
+        return False
+    use(folder, _LINK, environment)
+    return True
+
+
+def make(folder: Path, setup: Setup, wheel: str) -> None:
+    """Make the environment of a setup, and give it to a node; `wheel` is Gossamer in base64."""
+    environment = _place_of(folder, setup)
+    environment.parent.mkdir(exist_ok=True)
+    site = folder.with_name(setup["site"])
+    with wait_for_lock(environment.with_suffix(".lock")):
+        if not (environment / _READY).exists():
+            remove_tree(environment)  # what an interrupted attempt has left
+            outputs_before = code_copy.outputs(site)
+            try:
+                _build(environment, site, setup, base64.b64decode(wheel))
+            except OSError:
+                remove_tree(environment)
+                raise
+            finally:
+                code_copy.note_set_up(site, outputs_before)
+    use(folder, _LINK, environment)
+
+
+def _environment_of(folder: Path) -> Path | None:
+    link = folder / USES / _LINK
+    if not link.is_symlink():
+        return None
+    return project_of(folder) / ENVIRONMENTS / link.readlink().name
+
+
+def _activation(environment: Path) -> dict[str, str]:
+    path = os.pathsep.join([str(environment / "bin"), os.environ.get("PATH", os.defpath)])
+    return {"VIRTUAL_ENV": str(environment), "PATH": path}
+
+
+def _place_of(folder: Path, setup: Setup) -> Path:
+    site = folder.with_name(setup["site"])
+    names = dependency_files(site / CODE, code_copy.copied(site), setup["command"])
+    files = {name: _digest_of(site / CODE / name) for name in names}
+    sources = [setup["command"], setup["wheel_name"], files, host_packages.identity()]
+    key = hashlib.sha256(json.dumps(sources).encode()).hexdigest()[:16]
+    return project_of(folder) / ENVIRONMENTS / key
+
+
+def _digest_of(path: Path) -> str:
+    if path.is_file():
+        with path.open("rb") as file:
+            return hashlib.file_digest(file, "sha256").hexdigest()
+    return str(path.readlink()) if path.is_symlink() else ""  # a link to data names its version
+
+
+def _build(environment: Path, site: Path, setup: Setup, wheel: bytes) -> None:
+    log = site / "setup.log"
+    log.unlink(missing_ok=True)
+    variables = os.environ | setup["variables"] | _activation(environment)
+
+    def run(step: str, *words: str) -> None:
+        with log.open("ab") as output:
+            start = output.tell()
+            done = subprocess.run(
+                words,
+                cwd=site / CODE,
+                env=variables,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                check=False,
+            )
+        if done.returncode != 0:
+            problem = f"{step} has failed with exit code {done.returncode}"
+            raise OSError(f"{problem}; the end of {log}: {_last_lines(log, start)}")
+
+    # Debian's Python makes an environment with a pip of its own only after `apt install`.
+    own_pip = ["--without-pip"] if host_packages.version_of("pip") else []
+    run("--setup: `python -m venv`", sys.executable, "-m", "venv", *own_pip, str(environment))
+    host_packages.lend_to(environment)
+    wheel_file = environment / setup["wheel_name"]
+    wheel_file.write_bytes(wheel)
+    pip = [str(environment / "bin" / "python"), "-Pm", "pip", "install"]
+    # The command may need Gossamer, and its versions of Gossamer's requirements come first.
+    run("--setup: installing Gossamer", *pip, "--no-deps", "--no-index", str(wheel_file))
+    shell = shutil.which("bash") or "sh"
+    run(f"--setup {shlex.quote(setup['command'])}", shell, "-c", setup["command"])
+    run("--setup: installing Gossamer's requirements", *pip, f"{wheel_file}[cluster]")
+    wheel_file.unlink()
+    write_private(environment / _READY, json.dumps(_import_roots(environment, site)))
+
+
+def _last_lines(log: Path, start: int) -> str:
+    lines = log.read_bytes()[start:].decode(errors="replace").splitlines()
+    return " | ".join([line.strip() for line in lines if line.strip()][-_LAST_LINES:])
+
+
+def _import_roots(environment: Path, site: Path) -> list[str]:
+    """Return the folders of the copy from which the command has installed packages.
+
+    Later runs import those from their own copies, and not as they were at the installation.
+    """
+    code = (site / CODE).resolve()
+    packages = host_packages.packages_of(environment)
+    lines = [line for path in packages.glob("*.pth") for line in _lines_of(path)]
+    roots = [Path(line) for line in lines if line.startswith("/")]  # of editable installations
+    copied = [code / name for name in code_copy.copied(site)]
+    for distribution in distributions(path=[str(packages)]):
+        origin = json.loads(distribution.read_text("direct_url.json") or "{}")
+        if "dir_info" in origin:
+            project = Path(unquote(urlsplit(origin["url"]).path)).resolve()
+            sources = [path for path in copied if path.is_relative_to(project)]
+            roots += _roots_of(distribution, sources)
+    resolved = dict.fromkeys(root.resolve() for root in roots)
+    return [str(root.relative_to(code)) for root in resolved if root.is_relative_to(code)]
+
+
+def _lines_of(path: Path) -> list[str]:
+    return path.read_text("utf-8", "surrogateescape").splitlines()
+
+
+def _roots_of(distribution: Distribution, sources: list[Path]) -> list[Path]:
+    """Return the folders among its project's `sources` that hold a distribution's packages."""
+    files = distribution.files or []
+    if any(file.suffix == ".so" for file in files):  # the copy lacks its compiled parts
+        return []
+    names = {file.parts[0].removesuffix(".py") for file in files}
+    names.update((distribution.read_text("top_level.txt") or "").split())
+    roots = []
+    for name in sorted(names):
+        homes = [path.parent for path in sources if path.name == f"{name}.py"]
+        homes += [path.parents[1] for path in sources if path.parts[-2:] == (name, "__init__.py")]
+        if homes:
+            roots.append(min(homes, key=lambda home: len(home.parts)))
+    return roots

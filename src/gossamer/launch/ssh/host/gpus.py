@@ -1,0 +1,89 @@
+"""A host's GPUs: how many it has, which ones a site sees, and which ones runs have taken."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+from typing import TypedDict
+
+from gossamer.launch.ssh.host.folders import HOST_NAME, is_running, root, write_private
+
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+_TAKEN = f"{HOST_NAME}.gpus"  # in a site's folder
+_LISTING_S = 30.0
+
+
+class GpuRequest(TypedDict):
+    """A site's wish for GPUs.
+
+    Args:
+        positions: of those that it sees, among the host's; None: all.
+        count: how many of them its command uses; None: all.
+        visible: the value of CUDA_VISIBLE_DEVICES that the user has passed with --env.
+    """
+
+    positions: list[int] | None
+    count: int | None
+    visible: str | None
+
+
+class GpuUse(TypedDict):
+    """The host's GPUs, those that a site would use, and the runs that have some, by GPU."""
+
+    present: list[str]
+    used: list[str]
+    taken: dict[str, str]
+
+
+def survey(request: GpuRequest, own_run: str) -> GpuUse:
+    """Return how a site of a run, PROJECT/RUN, would use this host's GPUs."""
+    taken = {}
+    for note in sorted(root().glob(f"*/*/*/{_TAKEN}")):
+        run = note.parents[1]
+        if run != root() / own_run and is_running(note.parent):
+            taken |= dict.fromkeys(json.loads(note.read_bytes()), run.name)
+    present = _present(request)
+    return GpuUse(present=present, used=_used(request, present), taken=taken)
+
+
+def take(folder: Path, request: GpuRequest) -> dict[str, str]:
+    """Note the GPUs that a site uses, and return the variables that confine it."""
+    write_private(folder / _TAKEN, json.dumps(_used(request, _present(request))))
+    positions = request["positions"]
+    if positions is None:
+        return {}
+    allowed = _allowed(request)
+    seen = list(map(str, positions)) if allowed is None else _at(positions, allowed)
+    return {
+        VISIBLE: ",".join(seen),
+        "PET_NPROC_PER_NODE": str(max(1, len(positions))),  # torchrun's default
+    }
+
+
+def _allowed(request: GpuRequest) -> list[str] | None:
+    """Return the GPUs to which the user or the host's settings confine all sites; None: none do."""
+    visible = os.environ.get(VISIBLE) if request["visible"] is None else request["visible"]
+    if visible is None:
+        return None
+    return [name for name in visible.split(",") if name not in ("", "-1")]
+
+
+def _present(request: GpuRequest) -> list[str]:
+    allowed = _allowed(request)
+    if allowed is not None:
+        return allowed
+    try:
+        listing = subprocess.check_output(["nvidia-smi", "-L"], input=b"", timeout=_LISTING_S)
+    except (OSError, subprocess.SubprocessError):
+        return []
+    count = sum(line.startswith(b"GPU ") for line in listing.splitlines())
+    return [str(number) for number in range(count)]
+
+
+def _used(request: GpuRequest, present: list[str]) -> list[str]:
+    seen = present if request["positions"] is None else _at(request["positions"], present)
+    return seen[: request["count"]]
+
+
+def _at(positions: list[int], gpus: list[str]) -> list[str]:
+    return [gpus[position] for position in positions if position < len(gpus)]

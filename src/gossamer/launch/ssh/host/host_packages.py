@@ -1,0 +1,81 @@
+"""What lets a new environment use the packages of the host's own Python, such as its PyTorch.
+
+`venv --system-site-packages` does not do: that Python may itself be in an environment, and its
+programs, such as torchrun, would not see the new one's packages.
+"""
+
+import shlex
+import site
+import sys
+import sysconfig
+from importlib.metadata import PackageNotFoundError, entry_points, version
+from pathlib import Path
+
+# To a shell this starts the environment's Python; to Python it is a string.
+_HEAD = """#!/bin/sh
+'''exec' "$(dirname -- "$0")/python" "$0" "$@"
+' '''
+"""
+_ENTRY_POINT = """import sys
+from importlib.metadata import EntryPoint
+
+if __name__ == "__main__":
+    sys.exit(EntryPoint({name!a}, {value!a}, "console_scripts").load()())
+"""
+
+
+def version_of(package: str) -> str | None:
+    """Return the version of a package of the host's Python; None if it lacks that."""
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return None
+
+
+def identity() -> list[str | None]:
+    """Return what an environment takes from the host, so that it is made anew when that changes."""
+    return [sys.executable, sys.version, version_of("torch"), *_site_folders()]
+
+
+def packages_of(environment: Path) -> Path:
+    """Return the folder of an environment's own packages."""
+    return Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)}))
+
+
+def lend_to(environment: Path) -> None:
+    """Let an environment import the host's packages after its own, and run their programs."""
+    lines = [f"import site; site.addsitedir({folder!a})\n" for folder in _site_folders()]
+    (packages_of(environment) / "zz-host-packages.pth").write_text("".join(lines))  # read last
+    for name, text in _programs().items():
+        path = environment / "bin" / name
+        if not path.exists():
+            path.write_text(text, "utf-8", "surrogateescape")
+            path.chmod(0o755)
+
+
+def _site_folders() -> list[str]:
+    known = (*site.getsitepackages(), site.getusersitepackages())
+    return [folder for folder in sys.path if folder in known]
+
+
+def _programs() -> dict[str, str]:
+    """Return, by name, scripts that run the host's Python programs in the environment."""
+    programs = {}
+    for scheme in (sysconfig.get_default_scheme(), sysconfig.get_preferred_scheme("user")):
+        for path in filter(_is_own_script, Path(sysconfig.get_path("scripts", scheme)).glob("*")):
+            python = '"$(dirname -- "$0")/python"'
+            programs[path.name] = f'#!/bin/sh\nexec {python} {shlex.quote(str(path))} "$@"\n'
+    for entry in reversed(list(entry_points(group="console_scripts"))):
+        programs[entry.name] = _HEAD + _ENTRY_POINT.format(name=entry.name, value=entry.value)
+    return programs
+
+
+def _is_own_script(path: Path) -> bool:
+    """Return whether a file is a script that names the host's Python, as `deepspeed` is."""
+    try:
+        with path.open("rb") as file:
+            return file.read(300).startswith(
+                b"#!" + bytes(Path(sys.executable).with_name("python"))
+            )
+    except OSError:
+        return False

@@ -1,0 +1,65 @@
+"""A wheel of the Gossamer that runs here, be that from a wheel, an editable install or a clone."""
+
+import base64
+import hashlib
+import io
+import tomllib
+import zipfile
+from importlib.metadata import requires
+from pathlib import Path
+from typing import NamedTuple
+
+import gossamer
+
+_PACKAGE = Path(gossamer.__file__).parent
+
+
+class Wheel(NamedTuple):
+    """A wheel's file. Its version ends with a digest, so pip takes no other Gossamer for it."""
+
+    name: str
+    content: bytes
+
+
+def own_wheel() -> Wheel:
+    """Return the wheel."""
+    paths = sorted(path for path in _PACKAGE.rglob("*") if "__pycache__" not in path.parts)
+    files = {
+        f"gossamer/{path.relative_to(_PACKAGE)}": path.read_bytes()
+        for path in paths
+        if path.is_file()
+    }
+    requirements = _requirements()
+    digest = hashlib.sha256(repr([_record_of(files), requirements]).encode()).hexdigest()
+    version = f"{gossamer.__version__}+g{digest[:12]}"
+    metadata = ["Metadata-Version: 2.1", "Name: gossamer", f"Version: {version}"]
+    metadata += ["Requires-Python: >=3.11", "Provides-Extra: cluster"]
+    metadata += [f"Requires-Dist: {requirement}" for requirement in requirements]
+    info = f"gossamer-{version}.dist-info"
+    files[f"{info}/METADATA"] = "\n".join([*metadata, ""]).encode()
+    files[f"{info}/WHEEL"] = b"Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+    files[f"{info}/entry_points.txt"] = b"[console_scripts]\ngossamer = gossamer.cli:main\n"
+    files[f"{info}/RECORD"] = f"{_record_of(files)}{info}/RECORD,,\n".encode()
+    content = io.BytesIO()
+    with zipfile.ZipFile(content, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name, data in files.items():
+            archive.writestr(name, data)
+    return Wheel(f"gossamer-{version}-py3-none-any.whl", content.getvalue())
+
+
+def _record_of(files: dict[str, bytes]) -> str:
+    lines = []
+    for name, data in files.items():
+        digest = base64.urlsafe_b64encode(hashlib.sha256(data).digest()).rstrip(b"=")
+        lines.append(f"{name},sha256={digest.decode()},{len(data)}\n")
+    return "".join(lines)
+
+
+def _requirements() -> list[str]:
+    """Return Gossamer's requirements, with those of the extra `cluster`."""
+    pyproject = _PACKAGE.parents[1] / "pyproject.toml"  # of a clone, whose metadata may be old
+    if _PACKAGE.parent.name == "src" and pyproject.is_file():
+        project = tomllib.loads(pyproject.read_text("utf-8"))["project"]
+        return [*project["dependencies"], *project["optional-dependencies"]["cluster"]]
+    lines = requires("gossamer") or []
+    return [line for line in lines if "extra ==" not in line or 'extra == "cluster"' in line]
