@@ -2,7 +2,7 @@
 
 The laptop knows them as gpu1, gpu2 and gpu3. It has no route to the address of gpu1, which it
 reaches through gpu3 as a jump host. Each login prints a banner. All keys and settings are in one
-temporary folder.
+temporary folder. Hosts that are `rent`ed accept only SSH, and have a Python without Gossamer.
 """
 
 from __future__ import annotations
@@ -13,10 +13,15 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+import sysconfig
+import zipfile
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from importlib.metadata import distribution
 from pathlib import Path
+
+from packaging.requirements import Requirement
 
 import gossamer
 from gossamer.testing import namespaces
@@ -28,6 +33,8 @@ FIRST_ADDRESS = "10.78.0.1"
 ACTIVATE = ("--activate", "source 'my env'")
 SOURCES = str(Path(gossamer.__file__).parents[1])
 PATIENCE_S = 1800
+TENANT = "tenant"  # a user who is not root, and whom only the hosts' sshds know
+_TENANT_ID = 54321
 
 
 def missing() -> str | None:
@@ -35,6 +42,50 @@ def missing() -> str | None:
     if not all(map(shutil.which, (SSHD, "ssh", "rsync"))):
         return "needs openssh-server and rsync"
     return namespaces.missing()
+
+
+def put(root: Path, files: dict[str, str]) -> None:
+    """Write files by their paths below a folder."""
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+
+
+def put_wheel(folder: Path, name: str, version: str, source: str) -> None:
+    """Write a wheel of one module."""
+    info = f"{name}-{version}.dist-info"
+    folder.mkdir(exist_ok=True)
+    with zipfile.ZipFile(folder / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
+        wheel.writestr(f"{name}.py", source)
+        wheel.writestr(
+            f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+        )
+        wheel.writestr(
+            f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n"
+        )
+        wheel.writestr(f"{info}/RECORD", "")
+
+
+def python_with(folder: Path, packages: Iterable[str], base: str = sys.executable) -> Path:
+    """Make a Python that has only these of our packages and their requirements; return its bin."""
+    subprocess.run([base, "-m", "venv", "--without-pip", folder], check=True)
+    own = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
+    wanted = [Requirement(package) for package in packages]
+    seen = set()
+    while wanted:
+        requirement = wanted.pop()
+        if str(requirement) in seen:
+            continue
+        seen.add(str(requirement))
+        found = distribution(requirement.name)
+        for top in {file.parts[0] for file in found.files or ()} - {"..", "__pycache__"}:
+            if not (own / top).exists():
+                (own / top).symlink_to(str(found.locate_file(top)))
+        for further in map(Requirement, found.requires or ()):
+            extras = ({"extra": extra} for extra in ("", *requirement.extras))
+            if further.marker is None or any(map(further.marker.evaluate, extras)):
+                wanted.append(further)
+    return folder / "bin"
 
 
 @dataclass
@@ -64,6 +115,7 @@ class SshHosts:
 
     def __init__(self, root: Path, network: namespaces.Hosts) -> None:
         self.root, self.network, self.work = root, network, root / "my $work"
+        self._path = ""  # of logins, if not the default of sshd
         self.started: list[subprocess.Popen[bytes]] = []
         for folder in (self.work, root / "bin", Path("/run/sshd")):  # sshd's empty chroot
             folder.mkdir(exist_ok=True)
@@ -99,16 +151,46 @@ class SshHosts:
         address = ["ip", "address", "replace", f"10.78.0.{index + 1}/24", "dev", "eth0"]
         subprocess.run([*inside, *address], check=True)
         options += (
-            f"AuthorizedKeysFile={self.root}/user_key.pub",
+            f"AuthorizedKeysFile={self.root}/user_key.pub {self.authorized_keys(home or name)}",
             "StrictModes=no",
             "PidFile=none",
         )
-        options += (f"SetEnv=HOME={self.root / (home or name)}", f"HostKey={self.root}/host_key")
+        variables = f"HOME={self.root / (home or name)} OMP_NUM_THREADS=1 {self._path}"
+        options += (f"SetEnv={variables}", f"HostKey={self.root}/host_key")
         options += ("Port=2222", "PermitUserRC=no", "PasswordAuthentication=no")
         log.write_text("")
         words = [SSHD, "-D", "-f", os.devnull, "-E", str(log), *(f"-o{each}" for each in options)]
+        if (self.root / "passwd").exists():  # `ip netns exec` keeps this mount to that process
+            mounts = 'mount --bind "$0" /etc/passwd && exec "$@"'
+            words = ["sh", "-c", mounts, str(self.root / "passwd"), *words]
         self.started.append(subprocess.Popen([*inside, *words]))
         Command(self.started[-1], log).wait_for("listening")
+
+    def authorized_keys(self, name: str) -> Path:
+        return self.root / name / ".ssh/authorized_keys"
+
+    def rent(self, python: Path) -> None:
+        """Let the hosts send nothing but SSH, and give their logins the programs in `python`."""
+        self._path = f"PATH={python}:/usr/bin:/bin"
+        for index, name in enumerate(NAMES):
+            for rule in ("dport 2222 pref 1", "sport 2222 pref 1", "prohibit pref 2"):
+                words = ["ip", "rule", "add", "ipproto", "tcp", *rule.split()]
+                subprocess.run([*self.network.inside(index), *words], check=True)
+            self.power_off(name)
+            self.boot(name)
+
+    def add_tenant(self) -> None:
+        """Give the homes to `TENANT`, who can log in after the next boot."""
+        line = f"{TENANT}:*:{_TENANT_ID}:{_TENANT_ID}::/nonexistent:/bin/bash\n"
+        (self.root / "passwd").write_text(Path("/etc/passwd").read_text() + line)
+        self.root.chmod(0o755)
+        for name in NAMES:
+            os.chown(self.root / name, _TENANT_ID, _TENANT_ID)
+
+    def break_tunnel(self, name: str) -> None:
+        """Kill the ssh of a host's tunnel."""
+        (pid,) = (pid for pid, line in self.processes(name).items() if line.startswith("ssh -F"))
+        os.kill(pid, signal.SIGKILL)
 
     def processes(self, name: str) -> dict[int, str]:
         """Return the command lines on a host, or on the "laptop", by process id."""
@@ -167,9 +249,13 @@ class SshHosts:
 
 
 @contextmanager
-def ssh_hosts(root: Path) -> Iterator[SshHosts]:
+def ssh_hosts(root: Path, *, mbit: float = 10_000, round_trip_s: float = 0) -> Iterator[SshHosts]:
     """Yield the running hosts, with their files in `root`."""
-    with namespaces.shaped_hosts(len(NAMES), mbit=10_000) as network:
+    if round_trip_s:
+        links = namespaces.distant_hosts(len(NAMES), mbit=mbit, round_trip_s=round_trip_s)
+    else:
+        links = namespaces.shaped_hosts(len(NAMES), mbit=mbit)
+    with links as network:
         hosts = SshHosts(root, network)
         try:
             for name in NAMES:

@@ -19,12 +19,12 @@ import pytest
 from safetensors.torch import load_file
 
 from gossamer import __version__, cli, exporting
-from gossamer.commands import launch_hosts
+from gossamer.commands import hosts_ending
 from gossamer.errors import ConfigError, Interrupted, RunFailed
-from gossamer.launch.ssh import monitor, startup, transfer, working_folder
-from gossamer.launch.ssh.host import code_copy, ports, processes
+from gossamer.launch.ssh import login, monitor, startup, supplies, transfer, working_folder
+from gossamer.launch.ssh.host import code_copy, folders, ports, processes
 from gossamer.launch.ssh.host.processes import State
-from gossamer.launch.ssh.host_list import parse_hosts
+from gossamer.launch.ssh.host_list import destination_of, parse_hosts
 from gossamer.launch.ssh.monitor import Monitor
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
@@ -32,7 +32,7 @@ from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.working_folder import files_to_copy
 from gossamer.report.run_folder import claim_folder
 from harnesses.polling import wait_until
-from harnesses.ssh_hosts import ACTIVATE, SshHosts, missing, ssh_hosts
+from harnesses.ssh_hosts import ACTIVATE, SshHosts, missing, put, ssh_hosts
 
 TRAIN = """
 import json, os, sys, time, torch, gossamer as gm
@@ -56,12 +56,6 @@ open(os.environ["MY_HOST"], "w").close()
 LEAVES_FILES_OPEN = pytest.mark.filterwarnings("ignore::ResourceWarning")
 
 
-def put(root: Path, files: dict[str, str]) -> None:
-    for name, text in files.items():
-        (root / name).parent.mkdir(parents=True, exist_ok=True)
-        (root / name).write_text(text)
-
-
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[SshHosts]:
     if reason := missing():
@@ -74,6 +68,49 @@ def test_hosts_come_from_a_list_or_a_hostfile(tmp_path: Path) -> None:
     assert parse_hosts("a, me@b,ssh://c:22") == [("a", None), ("me@b", None), ("ssh://c:22", None)]
     put(tmp_path, {"hosts": "# ours\r\na slots=8  # new\r\n\r\nb\r\n"})
     assert parse_hosts(str(tmp_path / "hosts")) == [("a", 8), ("b", None)]
+    put(tmp_path, {"mpi": "a slots=2 max_slots=4\nb max-slots=3"})
+    assert parse_hosts(str(tmp_path / "mpi")) == [("a", 2), ("b", 3)]
+
+
+@pytest.mark.parametrize(
+    ("given", "names"),
+    [
+        ("gpu[1-3],", "gpu1 gpu2 gpu3"),
+        ("me@n[09-10,12].lab:2222,b", "me@n09.lab:2222 me@n10.lab:2222 me@n12.lab:2222 b"),
+        ("r[1-2]n[1-2]", "r1n1 r1n2 r2n1 r2n2"),
+        ("[fe80::1]:22,fe80::2", "[fe80::1]:22 fe80::2"),
+    ],
+)
+def test_ranges_stand_for_their_hosts(given: str, names: str) -> None:
+    assert [host.name for host in parse_hosts(given)] == names.split()
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("root@rented:40022", "-p 40022 -- root@rented"),
+        ("me@[fe80::1]:22", "-p 22 -- me@fe80::1"),
+        ("fe80::22", "-- fe80::22"),
+        ("ssh://gpu1:8", "-- ssh://gpu1:8"),
+    ],
+)
+def test_a_port_after_a_colon_goes_to_ssh(name: str, words: str) -> None:
+    assert destination_of(name) == words.split()
+
+
+def test_the_record_of_the_last_release_opens(tmp_path: Path) -> None:
+    stored = """{"version": 1, "directory": "/work", "hosts": [["a", 8], ["c", null]],
+    "indices": [0, 2], "words": ["x"], "recipe": null, "attach": true, "activate": ". env",
+    "env": [], "gpus": null, "coordinator": null, "metrics": null, "loopback": "127.0.0.1:7700",
+    "remote": "work/a-0123abcd", "is_fetched": false}"""
+    put(tmp_path, {"hosts.json": stored})
+    HostsRecord.update(tmp_path, {})
+    record = HostsRecord.read(tmp_path)
+    assert (
+        json.loads(record.model_dump_json()).items()
+        >= (json.loads(stored) | {"version": 2}).items()
+    )
+    assert (record.workers, record.is_under_way, record.has_model_here) == (3, True, False)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +137,14 @@ def test_the_coordinators_address_goes_with_its_host(now: str, address: str | No
     [
         ("--hosts=-v -- x", "'-v' is not a host"),
         ("--hosts localhost,, -- x", "'' is not a host"),
-        ("--hosts ./absent -- x", "an existing file"),
+        ("--hosts ./absent -- x", "there is no hostfile ./absent"),
+        ("--hosts hosts.txt -- x", "there is no hostfile hosts.txt"),
+        ("--hosts localhost:8 -- x", "Horovod's number of GPUs"),
+        ("--hosts localhost:ssh -- x", "no SSH port"),
+        ("--hosts localhost[4-1] -- x", "the lowest first"),
+        ("--hosts localhost --data absent -- x", "no such file or folder"),
+        ("--hosts localhost --data . -- x", "holds the working folder"),
+        ("--workers 2 --tunnel --setup true -- x", "--tunnel, --setup: such options need --hosts"),
         ("--hosts localhost", "either a RECIPE"),
         ("--hosts localhost --workers 2 -- x", "--workers"),
         ("--hosts localhost --cpus 2 -- x", "--cpus"),
@@ -141,9 +185,10 @@ def test_ignored_files_runs_and_environments_are_not_copied(
         subprocess.run(["git", "init", "-q", tmp_path / name], check=True)
     monkeypatch.setattr(working_folder, "LARGE_BYTES", 10)
     assert files_to_copy(tmp_path / "work", ["--data=./data/x", "python"]) == sorted(copied)
-    large, left_out = caplog.messages
+    large, left_out, ignored = caplog.messages
     assert "the largest file is .gitignore" in large
     assert left_out.startswith("data/x is not copied")
+    assert "ignores it: data/, module/a.o;" in ignored
 
 
 @pytest.mark.parametrize("target", ["../data", "{root}/a", "../{root.name}/a"])
@@ -163,7 +208,9 @@ class ScriptedNode(Node):
     is_connected = True
 
     def __init__(self, index: int | None, now: State, *answers: object) -> None:
-        super().__init__(HostsRecord(directory=Path(), hosts=[], indices=[0, 1]), "gpu", index)
+        super().__init__(
+            HostsRecord(directory=Path(), hosts=[], indices=[0, 1], workers=2), "gpu", index
+        )
         self.now = now
         self.answers = list(answers)
 
@@ -238,6 +285,32 @@ def test_a_coordinator_may_outlast_the_sites_only_of_a_finished_run(
     assert first.now == end
 
 
+@pytest.mark.parametrize("has_master", [False, True])
+def test_a_refused_login_is_repeated_only_late_or_through_a_master(
+    has_master: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ssh = f"""#!/bin/sh
+    case $1 in -TG) echo controlpath x; exit;; -Ocheck) test -e {tmp_path}/master; exit;; esac
+    echo >> {tmp_path}/logins; echo 'me@gpu: Permission denied (publickey).'; exit 255"""
+    put(tmp_path, {"ssh": ssh})
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    pacer = login.LoginPacer("gpu")
+
+    def logins_after_attempt() -> int:
+        with pytest.raises(login.LoginRefused, match="Permission denied"), pacer.attempt():
+            login.Login("gpu", None, needs_gossamer=True)
+        return len((tmp_path / "logins").read_text())
+
+    assert [logins_after_attempt() for _ in range(3)] == [1, 1, 1]
+    if has_master:
+        (tmp_path / "master").touch()
+    else:
+        later_s = time.monotonic() + login.REFUSED_RETRY_S
+        monkeypatch.setattr(login, "time", SimpleNamespace(monotonic=lambda: later_s))
+    assert logins_after_attempt() == 2
+
+
 def fail(*_: object, **__: object) -> None:
     raise RunFailed("gpu: the connection has ended")
 
@@ -246,9 +319,10 @@ def test_a_host_that_is_lost_at_its_start_is_left_to_the_monitor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, site = ScriptedNode(None, "killed"), ScriptedNode(0, "killed")
-    monkeypatch.setattr(startup, "_install", lambda *_: None)
+    monkeypatch.setattr(startup, "settle", lambda *_: None)
+    monkeypatch.setattr(supplies, "give_current", lambda *_: None)
     monkeypatch.setattr(Node, "start", lambda node: fail() if node is site else first.start())
-    startup.start(tmp_path, [], [first, site], [])
+    startup.start(tmp_path, supplies.Current([], []), [first, site], [])
     assert (first.now, site.now) == ("running", "killed")
 
 
@@ -259,9 +333,14 @@ def test_a_failed_copy_leaves_a_folder_that_resumes(
     now, before = (HostsRecord(directory=tmp_path, hosts=parse_hosts(h), indices=[0]) for h in "ab")
     if is_resumed:
         before.write(tmp_path)
-    monkeypatch.setattr(startup, "_install", fail)
+    monkeypatch.setattr(startup, "settle", fail)
     with pytest.raises(ConfigError, match="has ended"):
-        startup.start(tmp_path, [], nodes_of(now), nodes_of(before) if is_resumed else [])
+        startup.start(
+            tmp_path,
+            supplies.Current([], []),
+            nodes_of(now),
+            nodes_of(before) if is_resumed else [],
+        )
     with pytest.raises(ConfigError, match="launch --resume"):
         claim_folder(tmp_path)
     assert HostsRecord.read(tmp_path) == (before if is_resumed else now)  # who has the checkpoints
@@ -271,13 +350,14 @@ def test_a_failed_copy_leaves_a_folder_that_resumes(
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A site's folder. In place of `gossamer start` it prints its GPUs, and waits for a file."""
     waits = f"echo $CUDA_VISIBLE_DEVICES; until test -e '{tmp_path}/go'; do sleep 0.01; done"
-    monkeypatch.setattr(processes, "_GOSSAMER", ("sh", "-c", waits))
+    monkeypatch.setattr(processes, "_gossamer_of", lambda _: ["sh", "-c", waits])
     monkeypatch.setenv("HOME", str(tmp_path))
     folder = tmp_path / "gossamer-runs/a/b/site-0"
-    code_copy.prepare(folder, "", [])
+    code_copy.prepare(folder, "")
     yield folder
     (tmp_path / "go").touch()
     wait_until(lambda: processes.state(folder) != "running")
+    folders.end_launch()
 
 
 @pytest.fixture
@@ -291,7 +371,9 @@ def port(site: Path) -> Iterator[int]:
         lock.close()
 
 
-PLAIN = processes.Command(words=[], site="site-0", variables={}, gpus=None, is_tunnelled=False)
+PLAIN = processes.Command(
+    words=[], site="site-0", variables={}, import_roots=[], gpus=None, is_tunnelled=False
+)
 
 
 def test_a_hundred_hosts_can_try_the_way_to_the_coordinator(port: int) -> None:
@@ -342,7 +424,7 @@ def test_two_sites_on_one_host_do_not_share_their_gpus(
     record = HostsRecord(directory=Path(), hosts=hosts, indices=[0, 1, 2], gpus=gpus)
     for node, expected in zip(nodes_of(record)[1::2], seen, strict=True):
         folder = site.with_name(node.name)
-        code_copy.prepare(folder, "", [])
+        code_copy.prepare(folder, "")
         processes.start(folder, node.command())
         wait_until((folder / "console.log").read_text)
         assert processes.read_log(folder, 0)[0] == [expected]
@@ -372,10 +454,11 @@ def test_outputs_in_an_empty_folder_and_rewritten_files_come_back(
     put(work, {"train.py": "", "old.py": "", "losses.csv": ""})
     (work / "out").mkdir()
     files = files_to_copy(work, [])
-    site.call(code_copy.prepare, "", files)
+    site.call(code_copy.prepare, "")
+    site.call(code_copy.expect, files)
     transfer.send(site, work, "code", files=files)
     (code / "out/model.pt").touch()
-    site.call(code_copy.prepare, "", ["train.py", "losses.csv"])  # a resume
+    site.call(code_copy.expect, ["train.py", "losses.csv"])  # a resume
     os.utime(code / "losses.csv", (time.time() + 1,) * 2)
     assert sorted(site.call(code_copy.outputs)) == ["losses.csv", "out/model.pt"]
 
@@ -388,7 +471,8 @@ def test_a_run_that_rewrites_a_file_leaves_that_of_the_run_before(
     put(tmp_path, {"site-0.json": "", "losses.csv": "none"})
     for run in ("a/first", "a/second"):
         nodes[1].record.remote = run
-        startup._install(tmp_path, ["losses.csv"], [], nodes[1])
+        startup.settle(tmp_path, [], nodes[1])
+        supplies.give_current(supplies.Current(["losses.csv"], []), [nodes[1]])
     first, second = sorted(tmp_path.glob("gossamer-runs/a/*/site-0/code/losses.csv"))
     second.write_text("0.5")
     assert first.read_text() == "none"
@@ -419,9 +503,10 @@ def test_a_program_that_fails_after_its_training_keeps_its_files(
         left = {"console.log": "typo\n", "exit": code, "code/scores": "0.9", "copied.json": "[]"}
         put(tmp_path / "gossamer-runs/a/b" / node.name, left | {"run/other": ""})
     monkeypatch.setattr(exporting, "export_run", lambda _, out: SimpleNamespace(note=out.mkdir()))
-    monkeypatch.setattr(launch_hosts, "write_page", lambda _: None)
+    monkeypatch.setattr(hosts_ending, "write_page", lambda _: None)
+    nodes[0].record.write(tmp_path)
     with pytest.raises(RunFailed, match="site-0: typo"):
-        launch_hosts._follow(tmp_path, nodes)
+        hosts_ending.follow(tmp_path, nodes)
     assert (tmp_path / "files/scores").read_text() == "0.9"
     assert "the trained model is in" in capsys.readouterr().err
 

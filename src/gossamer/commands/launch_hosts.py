@@ -1,23 +1,22 @@
-"""`launch --hosts`: begin, show or continue a run over SSH, and fetch its results."""
+"""`launch --hosts`: begin, show, extend or continue a run over SSH."""
 
 import os
 import re
 import sys
 from contextlib import ExitStack, redirect_stdout
-from functools import partial
 from pathlib import Path
 from typing import Any
 
+from gossamer.commands.hosts_ending import follow, refuse_removed
 from gossamer.commands.options import print_json
-from gossamer.commands.report import write_page
-from gossamer.errors import ConfigError, GossamerError
-from gossamer.launch.ssh import results, startup, supplies, tunnels
-from gossamer.launch.ssh.host.processes import ENDED, FAILED
-from gossamer.launch.ssh.monitor import Monitor
-from gossamer.launch.ssh.node import Node, failures_of, nodes_of, persistently
+from gossamer.errors import ConfigError
+from gossamer.launch.ssh import growth, startup, supplies
+from gossamer.launch.ssh.host.processes import ENDED
+from gossamer.launch.ssh.node import Node, failures_of, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.notices import details_to, notify
+from gossamer.launch.ssh.results import MODEL
+from gossamer.notices import details_to
 from gossamer.utils.shell import gossamer_command, print_note
 
 _SETTINGS = ("recipe", "method", "rounds")  # the options that go to `prepare_run`
@@ -34,9 +33,9 @@ def launch_on_hosts(options: dict[str, Any], changes: list[str]) -> None:
         stack.callback(launch.close)
         folder, nodes = launch.begin()
         print_note(f"the run in {folder} goes on if this machine disconnects; Ctrl-C stops it")
-        _follow(folder, nodes)
+        follow(folder, nodes)
     if "json" in given:
-        print_json({"folder": str(folder), "model": str(folder / results.MODEL)})
+        print_json({"folder": str(folder), "model": str(folder / MODEL)})
 
 
 def _is_given(value: object) -> bool:
@@ -66,19 +65,36 @@ class _Launch:
         print_note(f"connecting to {', '.join(host.name for host in self._record.hosts)}")
         if self._resumed is None:
             return self._start(), self._nodes
+        refuse_removed(self._resumed, self._record)
         failures_of(Node.connect, self._former)
         first = self._former[0]
         state = first.state() if first.is_connected else "unreachable"
         is_changed = bool(self._settings or self._changes) or self._record != self._kept
         if state == "running" and is_changed:
-            stop = gossamer_command("stop", self._resumed)
-            raise ConfigError(f"the run is going on; first run: {stop}")
+            self._add_hosts(self._resumed)
+            return self._resumed, self._former
         has_more_to_show = state in ("running", "finished") and not self._record.is_fetched
         if has_more_to_show and not is_changed:
             return self._resumed, self._former
         if state in ENDED:
             first.record.is_under_way = False
         return self._start(), self._nodes
+
+    def _add_hosts(self, folder: Path) -> None:
+        """Add hosts to the run that trains. Raises `ConfigError` for any other change."""
+        kept = self._former[0].record
+        added = growth.added_hosts(kept, self._record.hosts)
+        other_options = {
+            name: value for name, value in self._given.items() if name not in ("hosts", "workers")
+        }
+        changes_more = self._settings or self._changes or record_of(other_options, kept) != kept
+        if changes_more or not added:
+            names = ",".join(host.name for host in kept.hosts)
+            raise ConfigError(
+                f"the run is going on, so it takes only further hosts, as in --hosts {names},NEW; "
+                f"for other changes first run: {gossamer_command('stop', folder)}"
+            )
+        growth.add(folder, self._former, added)
 
     def _start(self) -> Path:
         record = self._record
@@ -88,9 +104,10 @@ class _Launch:
 
         project = re.sub(r"\W+", "-", record.directory.name, flags=re.ASCII).strip("-") or "run"
         folder = self._resumed or self._new_folder(project)
-        settings = self._settings | {"workers": max(record.indices) + 1}
+        settings = self._settings | {"workers": record.workers}
         prepared = prepare_run(folder, settings, self._changes, coordinator=address)
         record.remote = record.remote or f"{project}/{prepared.written[0].run}"
+        record.has_model_here = False
         record.is_fetched = False
         startup.start(folder, source, self._nodes, self._former)
         return folder
@@ -120,48 +137,3 @@ class _Launch:
         folder = Path(self._given["out"])
         claim_folder(folder)
         return folder
-
-
-def _follow(folder: Path, nodes: list[Node]) -> None:
-    """Show the run until it ends; then fetch its logs, its model and the program's files."""
-    monitor = Monitor(nodes)
-    try:
-        monitor.run()
-        persistently(partial(results.fetch_records, folder, with_model=True), nodes[0])
-        finished = [site for site in nodes[1:] if monitor.states[site] == "finished"]
-        failed = [site for site in nodes[1:] if monitor.states[site] in FAILED]
-        has_files = results.fetch_outputs(folder, finished or failed)
-    except GossamerError as error:
-        error.add_note(f"continue with: {gossamer_command('launch', '--resume', folder)}")
-        raise
-    finally:
-        if monitor.states[nodes[0]] in ENDED:
-            HostsRecord.update(folder, {"is_under_way": False})
-        _remove_key(nodes[0])
-        _fetch_logs(folder, nodes)
-    note = results.export_model(folder)
-    HostsRecord.update(folder, {"is_fetched": True})
-    write_page(folder)
-    _print_results(folder, note, has_files=has_files)
-    if not finished:  # the program may have failed on all hosts after its training
-        monitor.raise_failure(nodes)
-
-
-def _remove_key(first: Node) -> None:
-    for failure in failures_of(tunnels.revoke, [first]):
-        notify("key_not_removed", f"the tunnel's key may still be in authorized_keys: {failure}")
-
-
-def _fetch_logs(folder: Path, nodes: list[Node]) -> None:
-    reached = [node for node in nodes if node.about]
-    for failure in failures_of(partial(results.fetch_records, folder), reached):
-        notify("download_failed", f"logs are missing in {folder}: {failure}")
-
-
-def _print_results(folder: Path, note: str | None, *, has_files: bool) -> None:
-    line = f"the trained model is in {folder / results.MODEL}"
-    if has_files:
-        line += f", and the program's own files in {folder / results.FILES}"
-    if note:
-        line += f"; {note}"
-    print_note(line)

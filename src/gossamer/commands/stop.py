@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from gossamer.cluster.site_name import index_in
 from gossamer.commands.options import JsonOption, print_json
-from gossamer.commands.processes import CertsOption, ProxyOption
+from gossamer.commands.processes import CertsOption, ProxyOption, require_cluster_extra
 from gossamer.commands.status import RunArgument, ask
 from gossamer.errors import ConfigError
 from gossamer.report.event_lines import event_line
+from gossamer.utils.files import HOSTS_JSON
 from gossamer.utils.shell import print_note
 
 if TYPE_CHECKING:
@@ -32,12 +34,22 @@ def stop(
     more, each gossip worker ends after its own current round, and one round may be repeated. If the
     run uses certificates, this command needs the coordinator's, or a shared site.json.
 
+    For the folder of `launch --hosts` it waits for the end, and fetches the model.
+
     Examples:
 
         gossamer stop runs/cluster
 
         gossamer stop coordinator.json
     """
+    if Path(run, HOSTS_JSON).is_file():
+        if certs or proxy:
+            raise ConfigError(f"{run} is reached through SSH; leave out --certs and --proxy")
+        require_cluster_extra()
+        from gossamer.commands.hosts_ending import stop_on_hosts
+
+        stop_on_hosts(Path(run), json=json)
+        return
     first = ask(run, certs, lambda client: client.drain(None), proxy)
     if json:
         print_json({"round": first})

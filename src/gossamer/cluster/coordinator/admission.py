@@ -11,6 +11,7 @@ from gossamer.cluster.changes import shared_part
 from gossamer.cluster.net.addresses import dial, is_loopback, is_wildcard, split_address
 from gossamer.cluster.net.certs import COORDINATOR, peer_id_of
 from gossamer.cluster.net.channels import common_name_of
+from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.settings import USER_TASK
 from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store, newest_record
 from gossamer.errors import CheckpointError, ConfigError
@@ -184,6 +185,8 @@ async def check_address(
 
 def outbound_note(address: str, own_host: str, *, can_be_dialled: bool) -> str | None:
     """Return the note for a process that other machines cannot dial; None for others."""
+    if is_launched():  # over SSH that is usual, and the advice names options that it lacks
+        return None
     if is_loopback(split_address(address)[0]) and not is_loopback(own_host):
         why = f"other machines cannot connect to {address}"
         advice = "give --listen HOST:PORT, an address of its machine"

@@ -13,6 +13,7 @@ import grpc
 
 from gossamer.cluster.net.certs import label_of
 from gossamer.cluster.net.sockets import dial_tcp
+from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.relay.dialer import BY_RELAY, DIRECT, Dialer, Path, Target
 from gossamer.cluster.relay.listener import PortListener
 from gossamer.cluster.relay.pipes import Pipe, SocketPipe, Tasks, splice
@@ -225,7 +226,8 @@ class Tunnels:
     def _say_once(self, message: str) -> None:
         if message not in self._said and not self._is_quiet:
             self._said.add(message)
-            notify("slower_path", message)
+            # The user of a launcher has not chosen the ports, and need not act.
+            notify("slower_path", message, severity="info" if is_launched() else "warning")
 
     async def _review(self) -> None:
         """Move relayed connections to better paths: now and then, and when a relay has come."""

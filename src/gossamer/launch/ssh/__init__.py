@@ -3,7 +3,9 @@
 The coordinator and each site is a `node`: one detached `gossamer start`. The launcher controls it
 through a `login`, at whose other end the package `host` answers, and moves its files by `transfer`.
 
-`startup` checks the hosts of the `host_list`, finds the coordinator's `address`, and copies the
-`working_folder`. `monitor` follows the run, and `results` fetches what it leaves. With the run's
-`record`, other commands get `access` to it.
+The `options` and their `host_list` make the run's `record`. `startup` checks the hosts and their
+`gpu_use`, finds the coordinator's `address` or a route for `tunnels`, and gives the sites their
+`supplies`: the `working_folder`, the `data_paths`, and an environment with Gossamer's `own_wheel`.
+`monitor` follows the run, `growth` adds hosts to it, and `results` fetches what it leaves. Other
+commands get `access` to it, and `inventory` lists and removes a project's runs.
 """

@@ -29,7 +29,7 @@ _ways: dict[Path, _Way] = {}  # by run: the live page asks again and again
 def reach(folder: Path, *, with_model: bool) -> Path:
     """Return a site file that leads to the running coordinator; else the folder, now up to date."""
     record = HostsRecord.read(folder)
-    if record.is_fetched:
+    if record.is_fetched or record.is_removed:
         return folder
     if folder in _ways and _ways[folder].first.is_connected:
         return _ways[folder].site_file

@@ -38,8 +38,9 @@ class Monitor:
         shown: set[str] = set()
         self._filters = {node: TracebackFilter(shown) for node in nodes}
         self._pacers = {node.host: LoginPacer(node.host) for node in nodes}
-        indices = self._first.record.indices
-        self._vacant = set(range(max(indices))) - set(indices)  # the sites of hosts that have left
+        record = self._first.record
+        self._vacant = set(range(record.workers)) - set(record.indices)  # their hosts have left
+        self.last_round: int | None = None  # at which the coordinator has let the sites stop
         self._reported: set[Node] = set()  # sites whose failure the user was told
         self._lingers_until_s = math.inf
         self._signal: _Signal | None = None  # for all nodes
@@ -49,12 +50,7 @@ class Monitor:
 
     def run(self) -> None:
         """Return when the run has finished. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
-        # SIGHUP and SIGTERM, as from a laptop that shuts down, end only the launcher.
-        handler = signal.signal(signal.SIGINT, self._interrupt)
-        for node in self.states:
-            threading.Thread(target=self._follow, args=[node], daemon=True).start()
-        self._supervise()
-        signal.signal(signal.SIGINT, handler)
+        self._watch()
         if self.states[self._first] == "finished":
             return
         has_given_up = self._is_stopping and not self._is_interrupted
@@ -62,6 +58,19 @@ class Monitor:
         away = {node.host for node, state in self.states.items() if state == "unreachable"}
         exception = f", except on {', '.join(sorted(away))}" if away else ""
         raise Interrupted(f"the run was stopped{exception}")
+
+    def stop(self) -> None:
+        """Stop the run as Ctrl-C does, and return when all nodes that answer have ended."""
+        self._is_interrupted = True
+        self._watch()
+
+    def _watch(self) -> None:
+        # SIGHUP and SIGTERM, as from a laptop that shuts down, end only the launcher.
+        handler = signal.signal(signal.SIGINT, self._interrupt)
+        for node in self.states:
+            threading.Thread(target=self._follow, args=[node], daemon=True).start()
+        self._supervise()
+        signal.signal(signal.SIGINT, handler)
 
     def raise_failure(self, nodes: list[Node]) -> None:
         """Raise the error of the first of these nodes that has failed, if any."""
@@ -127,9 +136,10 @@ class Monitor:
 
     def _stop(self) -> None:
         self._is_stopping = True
-        notify("stopping", "saving; Ctrl-C again stops at once", severity="info")
-        ends_after_round = self._has_members() and self._ask("stop")
-        if not ends_after_round and self._signal is None:
+        notify("stopping", "saving; Ctrl-C now stops at once", severity="info")
+        answer = self._ask("stop") if self._has_members() else {}
+        self.last_round = answer.get("round")
+        if not answer and self._signal is None:
             self._signal = _Signal(signal.SIGTERM)
 
     def _end_lingering_nodes(self, states: dict[Node, State]) -> None:
@@ -183,7 +193,7 @@ class Monitor:
             notify("host_back", f"{node.label}: connected again", severity="info")
         state = node.state()
         self._show_output(node)
-        if state != "killed" or self._is_ending():
+        if state != "killed" or self._is_interrupted or self._is_ending():
             return state
         notify("host_back", f"{node.label}: was killed or has rebooted; starting again")
         node.start()

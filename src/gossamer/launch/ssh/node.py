@@ -32,6 +32,7 @@ _ROUTINE = (  # the notices of `gossamer start` that a launcher's user does not 
     "setting_overridden",
     "model_delivered",
 )
+_ROUTINE_WITH_TUNNELS = (*_ROUTINE, "slower_path")
 
 
 class Node:
@@ -39,7 +40,6 @@ class Node:
 
     Attributes:
         name: that of its folder and its site file.
-        label: its name in messages.
         about: None until it has been connected.
         offset: that of the next line in its log.
     """
@@ -49,12 +49,16 @@ class Node:
         self.host = host
         self.index = index
         self.name = "coordinator" if index is None else f"site-{index}"
-        is_repeated = [each.name for each in record.hosts].count(host) > 1
-        self.label = f"{host}/{self.name}" if is_repeated or index is None else host
         self.about: agent.About | None = None
         self.offset: int | None = None
         self._login: Login | None = None
         self._lock = threading.Lock()
+
+    @property
+    def label(self) -> str:
+        """Its name in messages."""
+        is_repeated = [each.name for each in self.record.hosts].count(self.host) > 1
+        return f"{self.host}/{self.name}" if is_repeated or self.index is None else self.host
 
     @property
     def folder(self) -> str:
@@ -132,7 +136,9 @@ class Node:
         variables[LAUNCHED_VARIABLE] = os.devnull
         words = [f"./{record.recipe}"] if record.recipe else []
         if hides_details():
-            variables[DETAIL_CODES_VARIABLE] = " ".join(_ROUTINE)
+            variables[DETAIL_CODES_VARIABLE] = " ".join(
+                _ROUTINE_WITH_TUNNELS if record.tunnel else _ROUTINE
+            )
         else:
             variables[DETAIL_CODES_VARIABLE] = ""
             words.append("--verbose")
@@ -158,7 +164,7 @@ class Node:
         return gpus.GpuRequest(positions=positions, count=count, visible=visible)
 
     def _coordinator_words(self) -> list[str]:
-        words = []
+        words = [f"--name={_name_on_pages(self.host, self.name)}"]  # also that of its syncer
         if self.record.listens_at:
             words.append(f"--listen={self.record.listens_at}")
         if self.record.metrics:
@@ -167,14 +173,17 @@ class Node:
 
     def _site_words(self) -> list[str]:
         record = self.record
-        reads_as_index = self.label.isdigit()
-        name = self.name if reads_as_index else self.label[-_NAME_LENGTH_MAX:]
-        words = [f"--name={name}"]
+        words = [f"--name={_name_on_pages(self.label, self.name)}"]
         if record.loopback and self.host == record.first_host:
             words.append(f"--coordinator={record.loopback}")
         if record.attach:
             words.append("--attach")
         return [*words, "--", *record.words]
+
+
+def _name_on_pages(label: str, otherwise: str) -> str:
+    reads_as_index = label.isdigit()
+    return otherwise if reads_as_index else label[-_NAME_LENGTH_MAX:]
 
 
 def nodes_of(record: HostsRecord) -> list[Node]:

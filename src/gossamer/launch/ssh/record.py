@@ -19,6 +19,8 @@ class HostsRecord(BaseModel):
     directory: Path  # the working folder
     hosts: list[Host]
     indices: list[int] = []  # of the hosts' sites
+    workers: int = 0  # for which the run is planned; sites that join while it trains come on top
+    former_hosts: list[str] = []  # that have left the run, and still have files of it
     words: tuple[str, ...] = ()
     recipe: str | None = None
     attach: bool = False
@@ -41,6 +43,8 @@ class HostsRecord(BaseModel):
     data_versions: list[str] = []  # that the hosts have
     is_under_way: bool = False  # it was started, and no launcher has seen it end or stopped it
     is_fetched: bool = False  # the run has finished, and its model is here
+    has_model_here: bool = False  # that of its last end, which may have been a stop
+    is_removed: bool = False  # from its hosts
 
     @classmethod
     def read(cls, folder: Path) -> Self:
@@ -76,6 +80,11 @@ class HostsRecord(BaseModel):
         """The hosts by their sites' indices, in the user's order."""
         return dict(zip(self.indices, self.hosts, strict=True))
 
+    @property
+    def hosts_with_files(self) -> list[str]:
+        """The names of its present and former hosts."""
+        return list(dict.fromkeys([*(host.name for host in self.hosts), *self.former_hosts]))
+
     def forget_way(self) -> None:
         """Forget how the sites have reached the coordinator, as each start finds that anew."""
         self.port = None
@@ -96,6 +105,11 @@ class HostsRecord(BaseModel):
         positions = range(len(self.hosts))
         free = (index for index in positions if index not in kept.values())
         self.indices = [kept[at] if at in kept else next(free) for at in positions]
+        if former is None or set(self.indices) != set(former.indices):
+            self.workers = max(self.indices) + 1
+        if former:
+            present = [host.name for host in self.hosts]
+            self.former_hosts = [name for name in former.hosts_with_files if name not in present]
 
     def gpus_of(self, index: int) -> list[int] | None:
         """Return the positions of a site's GPUs among those of its host; None: it sees all."""
@@ -114,5 +128,10 @@ class HostsRecord(BaseModel):
 def _migrated(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of any version of the file as those of the present one."""
     if fields["version"] == 1:
-        return fields | {"version": 2, "is_under_way": not fields["is_fetched"]}
+        return fields | {
+            "version": 2,
+            "workers": max(fields["indices"]) + 1,
+            "is_under_way": not fields["is_fetched"],
+            "has_model_here": fields["is_fetched"],
+        }
     return fields

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
-from gossamer.launch.ssh.host import code_copy
+from gossamer.launch.ssh.host import code_copy, storage
 from gossamer.launch.ssh.host.folders import CODE, LOG
 from gossamer.launch.ssh.node import Node, persistently
 from gossamer.launch.ssh.record import HostsRecord
-from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE
+from gossamer.utils.run_files import DELIVERED, DELIVERED_RECIPE, ROUND_PREFIX
 
 MODEL = "model"
 FILES = "files"
@@ -33,6 +33,27 @@ def fetch_records(folder: Path, node: Node, *, with_model: bool = False) -> None
     transfer.fetch(node, "run", folder, *flags, "--exclude=*")
     if with_model:
         _lead_recipes_here(folder, node.record)
+
+
+def fetch_checkpoints(folder: Path, nodes: list[Node]) -> bool:
+    """Copy the sites' last rounds here if the coordinator has none as new, as after a crash.
+
+    Return whether the run has saved any round.
+    """
+    newest = {node: node.call(storage.newest_checkpoint) for node in nodes}
+    rounds = {node: Path(path) for node, path in newest.items() if path}
+    delivered = rounds.pop(nodes[0], Path()).name
+    if all(path.name <= delivered for path in rounds.values()):
+        return bool(delivered)
+
+    def fetch(site: Node) -> None:
+        worker = rounds[site].parent.name
+        only_newest = [f"--include=/{rounds[site].name}/", f"--exclude=/{ROUND_PREFIX}*"]
+        transfer.fetch(site, f"run/{worker}", folder / worker, *only_newest)
+
+    for site in rounds:
+        persistently(fetch, site)
+    return True
 
 
 def _lead_recipes_here(folder: Path, record: HostsRecord) -> None:

@@ -91,7 +91,7 @@ def install(folder: Path, site: Node) -> None:
 def revoke(first: Node) -> None:
     """Remove the run's key from the first host, unless the coordinator runs."""
     if first.record.public_key and first.is_connected and first.state() != "running":
-        first.call(authorized_keys.revoke)
+        first.call_host(authorized_keys.revoke, first.record.remote)
 
 
 def _route_of(record: HostsRecord) -> tunnel.Route:

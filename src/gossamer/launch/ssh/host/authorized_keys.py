@@ -41,9 +41,9 @@ def admit(folder: Path, public_key: str, port: int) -> None:
     processes.run_beside(folder, __name__)
 
 
-def revoke(folder: Path) -> None:
-    """Remove the line of a coordinator's run, if there is one."""
-    _remove(_comment_of(folder))
+def revoke(remote: str) -> None:
+    """Remove the line of a run, PROJECT/RUN, if there is one."""
+    _remove(f"gossamer:{remote}")
 
 
 def begin_trial(token: str, public_key: str, port: int) -> None:
@@ -98,7 +98,7 @@ def _remove(comment: str) -> None:
 def _main(folder: Path) -> None:
     with wait_for_lock(folder / LOCK):
         if processes.last_end(folder) != "killed":
-            revoke(folder)
+            _remove(_comment_of(folder))
 
 
 if __name__ == "__main__":

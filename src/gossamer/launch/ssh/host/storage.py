@@ -1,0 +1,119 @@
+"""What a project has on a host: its runs with their states and sizes, and their removal."""
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypedDict
+
+from gossamer.launch.ssh.host import processes
+from gossamer.launch.ssh.host.folders import (
+    DATA,
+    ENVIRONMENTS,
+    LAUNCH_LOCK,
+    USES,
+    is_running,
+    remove_tree,
+    root,
+    try_lock,
+)
+
+_BLOCK_BYTES = 512
+# Below a node's folder; see `gossamer.utils.run_files`.
+_CHECKPOINTS = "run/worker-*/round-*[0-9]/state.json"
+_DELIVERED_CHECKPOINTS = "run/delivered/worker-*/round-*[0-9]/state.json"
+_MODELS = (_CHECKPOINTS, "run/worker-*/summary.json", "run/delivered/worker-*")
+
+
+class StoredRun(TypedDict):
+    """A run's part on one host; `states` has those of its nodes there, by name."""
+
+    size_bytes: int
+    states: dict[str, processes.State]
+    has_model: bool
+
+
+class StoredProject(TypedDict):
+    """A project's runs on one host by name, and the bytes of what they share, by kind."""
+
+    runs: dict[str, StoredRun]
+    shared_bytes: dict[str, int]
+
+
+def survey(project: str) -> StoredProject:
+    """Return what this host has of a project."""
+    runs = {}
+    for run in _runs_of(root() / project):
+        nodes = _folders_in(run)
+        runs[run.name] = StoredRun(
+            size_bytes=_bytes_in(run),
+            states={node.name: processes.state(node) for node in nodes},
+            has_model=any(any(node.glob(pattern)) for node in nodes for pattern in _MODELS),
+        )
+    shared = {kind: _bytes_in(root() / project / kind) for kind in (ENVIRONMENTS, DATA)}
+    return StoredProject(runs=runs, shared_bytes=shared)
+
+
+def newest_checkpoint(folder: Path) -> str | None:
+    """Return the path in a node's `run` of the newest round that it has saved or was sent."""
+    states = [*folder.glob(_CHECKPOINTS), *folder.glob(_DELIVERED_CHECKPOINTS)]
+    newest = max((state.parent for state in states), key=lambda path: path.name, default=None)
+    return str(newest.relative_to(folder / "run")) if newest else None
+
+
+def remove_run(remote: str) -> None:
+    """Remove a run, PROJECT/RUN, unless a node of it runs."""
+    run = root() / remote
+    with _without_launches(run.parent):
+        if any(map(is_running, _folders_in(run))):
+            raise OSError(f"{run} is not removed, as its run is going on")
+        remove_tree(run)
+
+
+def remove_unused(project: str, keeps_newest: bool) -> int:
+    """Remove the environments and data that no run uses; return the bytes that this frees.
+
+    Args:
+        keeps_newest: spare the environment and each path's data that the next run would reuse.
+    """
+    folder = root() / project
+    if not folder.is_dir():
+        return 0
+    with _without_launches(folder):
+        before = _bytes_in(folder)
+        used = {link.resolve() for link in folder.glob(f"*/*/{USES}/*")}
+        for kind in (folder / ENVIRONMENTS, *_folders_in(folder / DATA)):
+            oldest_first = sorted(_folders_in(kind), key=os.path.getmtime)
+            for shared in oldest_first[:-1] if keeps_newest else oldest_first:
+                if shared.resolve() not in used:
+                    remove_tree(shared)
+                    remove_tree(shared.with_suffix(".lock"))
+        return before - _bytes_in(folder)
+
+
+@contextmanager
+def _without_launches(project: Path) -> Iterator[None]:
+    lock = try_lock(project / LAUNCH_LOCK)
+    if lock is None:
+        raise OSError(f"a launch is filling {project}; repeat this when its run has started")
+    with lock:
+        yield
+
+
+def _runs_of(project: Path) -> Iterable[Path]:
+    return (folder for folder in _folders_in(project) if folder.name not in (ENVIRONMENTS, DATA))
+
+
+def _folders_in(folder: Path) -> list[Path]:
+    return sorted(path for path in folder.glob("*") if path.is_dir())
+
+
+def _bytes_in(folder: Path) -> int:
+    """Return the disk use of a folder, without what links in it lead to."""
+    blocks = {}  # by inode, as versions of data share files
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with suppress(FileNotFoundError):  # a run has just removed it
+                status = Path(parent, name).lstat()
+                blocks[status.st_ino] = status.st_blocks
+    return _BLOCK_BYTES * sum(blocks.values())

@@ -1,0 +1,188 @@
+"""A project's runs over SSH as their hosts have them now, and the removal of ended ones."""
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from gossamer.launch.site_file import COORDINATOR_FILE
+from gossamer.launch.ssh.host import authorized_keys, storage
+from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
+from gossamer.launch.ssh.host.processes import FAILED
+from gossamer.launch.ssh.node import Node, failures_of
+from gossamer.launch.ssh.record import HostsRecord
+from gossamer.launch.ssh.results import MODEL
+from gossamer.notices import notify
+from gossamer.utils.files import HOSTS_JSON
+from gossamer.utils.shell import gossamer_command
+
+_DEPTH_MAX = 3  # of a run's folder below the working folder
+
+
+def run_folders(root: Path) -> list[Path]:
+    """Return the folders of runs over SSH in a working folder, the oldest first."""
+    found = []
+    for parent, folders, files in os.walk(root):
+        here = Path(parent)
+        is_run = HOSTS_JSON in files and COORDINATOR_FILE in files
+        if is_run:
+            found.append(here)
+        is_deepest = len(here.relative_to(root).parts) == _DEPTH_MAX
+        if is_run or is_deepest or here.name == ".git" or is_environment_or_cache(here):
+            folders.clear()
+    return sorted(found, key=lambda folder: (folder / COORDINATOR_FILE).stat().st_mtime)
+
+
+@dataclass
+class RunOnHosts:
+    """A run, its parts by host, and its present hosts that do not answer.
+
+    Args:
+        remote: its folder on the hosts, PROJECT/RUN.
+        folder, record: None for a run of which only the hosts know.
+    """
+
+    remote: str
+    folder: Path | None = None
+    record: HostsRecord | None = None
+    parts: dict[str, storage.StoredRun] = field(default_factory=dict)
+    silent_hosts: list[str] = field(default_factory=list)
+
+    @property
+    def state(self) -> str:
+        """Its state in a word, which is that of its coordinator."""
+        if not self.parts:
+            return "unknown" if self.silent_hosts and not self._is_removed else "removed"
+        hosts = [self.record.first_host] if self.record else list(self.parts)
+        if set(hosts) & set(self.silent_hosts):
+            return "unknown"
+        parts = (self.parts[host]["states"] for host in hosts if host in self.parts)
+        state = next(
+            (states["coordinator"] for states in parts if "coordinator" in states), "killed"
+        )
+        if state == "killed":
+            return "stopped" if self.record and not self.record.is_under_way else "crashed"
+        return "failed" if state in FAILED else state
+
+    @property
+    def has_model_here(self) -> bool:
+        """Whether this machine has the model of its last end."""
+        if self.folder is None or self.record is None:
+            return False
+        return self.record.has_model_here and (self.folder / MODEL).is_dir()
+
+    @property
+    def has_model_there(self) -> bool:
+        """Whether a host has a model of it."""
+        return any(part["has_model"] for part in self.parts.values())
+
+    def reason_to_keep(self) -> str | None:
+        """Return why it may not be removed from its hosts, and what to do; None if it may."""
+        if self.folder is None:
+            return "its folder is not among these; name it, or remove the run there by hand"
+        stop = gossamer_command("stop", self.folder)
+        if any("running" in part["states"].values() for part in self.parts.values()):
+            return f"it is going on; to end it: {stop}"
+        if self.has_model_here:
+            return None
+        if self.silent_hosts:
+            return f"{', '.join(self.silent_hosts)} may have its model, and does not answer"
+        if self.has_model_there:
+            return f"its model has not been fetched; to do that: {stop}"
+        return None
+
+    @property
+    def _is_removed(self) -> bool:
+        return self.record is not None and self.record.is_removed
+
+
+class Inventory:
+    """The runs in some folders, and all else that their projects have on their hosts.
+
+    Attributes:
+        shared_bytes: of environments and data, by kind and host.
+    """
+
+    def __init__(self, folders: Sequence[Path]) -> None:
+        self._runs: dict[str, RunOnHosts] = {}
+        self._logins: dict[str, Node] = {}  # by host, with the --activate of its newest run
+        self._projects: dict[str, set[str]] = {}  # by host
+        self.shared_bytes: dict[str, dict[str, int]] = {}
+        for folder in folders:
+            record = HostsRecord.read(folder)
+            self._runs[record.remote] = RunOnHosts(record.remote, folder, record)
+            for host in record.hosts_with_files:
+                self._logins[host] = Node(record, host, None)
+                self._projects.setdefault(host, set()).add(record.remote.partition("/")[0])
+
+    @property
+    def runs(self) -> list[RunOnHosts]:
+        """The runs, first those of the folders."""
+        return list(self._runs.values())
+
+    def survey(self) -> None:
+        """Ask the hosts what they have, and warn of those that do not answer."""
+        found: dict[str, dict[str, storage.StoredProject]] = {}
+
+        def ask(node: Node) -> None:
+            node.connect()
+            projects = sorted(self._projects[node.host])
+            found[node.host] = {name: node.call_host(storage.survey, name) for name in projects}
+
+        for failure in failures_of(ask, list(self._logins.values())):
+            notify("host_unreachable", failure)
+        for run in self.runs:
+            assert run.record
+            present = dict.fromkeys(host.name for host in run.record.hosts)
+            run.silent_hosts = [host for host in present if host not in found]
+        for host in filter(found.__contains__, self._logins):
+            for project, stored in found[host].items():
+                self._add(host, project, stored)
+
+    def close(self) -> None:
+        """End all connections."""
+        for node in self._logins.values():
+            node.close()
+
+    def remove_key(self, run: RunOnHosts) -> list[str]:
+        """Remove a run's key from each host on which its coordinator is not running."""
+
+        def revoke(node: Node) -> None:
+            node.call_host(authorized_keys.revoke, run.remote)
+
+        idle = (
+            h for h, part in run.parts.items() if part["states"].get("coordinator") != "running"
+        )
+        return failures_of(revoke, [self._logins[host] for host in idle])
+
+    def remove(self, run: RunOnHosts) -> list[str]:
+        """Remove a run from the hosts that answer; return the failures."""
+        assert run.folder
+        failures = []
+        for host in run.parts:  # in turn, as hosts may share their home
+            node = self._logins[host]
+            failures += failures_of(lambda n: n.call_host(storage.remove_run, run.remote), [node])
+        if not failures:
+            HostsRecord.update(run.folder, {"is_removed": True})
+        return failures
+
+    def remove_unused(self, *, keeps_newest: bool) -> tuple[int, list[str]]:
+        """Remove environments and data that no run uses; return the freed bytes and failures."""
+        freed = []
+
+        def remove(node: Node) -> None:
+            for project in sorted(self._projects[node.host]):
+                freed.append(node.call_host(storage.remove_unused, project, keeps_newest))
+
+        connected = [node for node in self._logins.values() if node.is_connected]
+        failures = [failure for node in connected for failure in failures_of(remove, [node])]
+        return sum(freed), failures
+
+    def _add(self, host: str, project: str, stored: storage.StoredProject) -> None:
+        for name, part in stored["runs"].items():
+            remote = f"{project}/{name}"
+            self._runs.setdefault(remote, RunOnHosts(remote)).parts[host] = part
+        for kind, size_bytes in stored["shared_bytes"].items():
+            if size_bytes:
+                by_host = self.shared_bytes.setdefault(kind, {})
+                by_host[host] = by_host.get(host, 0) + size_bytes

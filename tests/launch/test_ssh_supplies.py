@@ -1,0 +1,457 @@
+"""Code, data, environments, GPUs and disk use on the hosts of `launch --hosts`."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from gossamer import cli
+from gossamer.errors import ConfigError
+from gossamer.launch.rank_launchers import ranks_started_by
+from gossamer.launch.ssh import (
+    data_paths,
+    gpu_use,
+    login,
+    node,
+    own_wheel,
+    startup,
+    supplies,
+    transfer,
+)
+from gossamer.launch.ssh.host import code_copy, environment, folders, host_packages, storage
+from gossamer.launch.ssh.host.dependency_files import dependency_files
+from gossamer.launch.ssh.node import Node, nodes_of
+from gossamer.launch.ssh.options import record_of
+from gossamer.launch.ssh.record import HostsRecord
+from gossamer.launch.ssh.working_folder import files_to_copy, import_roots
+from harnesses.notices import Notices
+from harnesses.ssh_hosts import put, put_wheel
+
+ODD = "my 'own' \"$HOME\" `id`"
+Supply = Callable[..., list[Node]]
+
+needs_rsync = pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+
+
+@pytest.fixture
+def work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The working folder. This machine is the host, with a home beside that."""
+    for name in (f"home {ODD}", f"work {ODD}"):
+        (tmp_path / name).mkdir()
+    monkeypatch.setenv("HOME", str(tmp_path / f"home {ODD}"))
+    monkeypatch.chdir(tmp_path / f"work {ODD}")
+    return Path.cwd()
+
+
+@pytest.fixture
+def supply(work: Path, tmp_path: Path) -> Iterator[Supply]:
+    """Supplies the nodes of a run by its name and options, without starting them."""
+    opened: list[Node] = []
+
+    def supplied(run: str, **options: object) -> list[Node]:
+        record = record_of({"hosts": "localhost", "words": ("x",), **options}, None)
+        record.remote = f"project/{run}"
+        nodes = nodes_of(record)
+        opened.extend(nodes)
+        for each in nodes:
+            each.connect()
+            each.call(code_copy.prepare, "")
+        supplies.give_current(supplies.current_of(record), nodes[1:])
+        supplies.give_environments(nodes)
+        return nodes
+
+    yield supplied
+    for each in opened:
+        each.close()
+
+
+def code_of(run: str, site: int = 0) -> Path:
+    return folders.root() / f"project/{run}/site-{site}/code"
+
+
+@pytest.mark.parametrize(
+    ("words", "data", "told"),
+    [
+        (["--data=data"], [], "data is copied without data/full.txt, which Git ignores"),
+        (["shards/"], [], "shards is not copied"),
+        ([], [], "not copied, as Git ignores it: data/full.txt, shards/;"),
+        ([], ["data", "shards/a"], "not copied, as Git ignores it: shards/b;"),
+    ],
+)
+def test_ignored_data_is_never_left_out_silently(
+    words: list[str], data: list[str], told: str, work: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    put(work, {".gitignore": "data/*\n!data/sample.txt\nshards\n.venv\n.env"})
+    names = "data/full.txt data/sample.txt shards/a shards/b .venv/pyvenv.cfg .env"
+    put(work, dict.fromkeys(names.split(), ""))
+    assert ("data/sample.txt" in files_to_copy(work, words, data)) == (not data)
+    assert caplog.messages[0].startswith(told)
+
+
+@pytest.mark.parametrize(
+    ("pyproject", "files", "roots"),
+    [
+        ("[project]", "src/mine/__init__.py", ["src"]),
+        ("[project]", "mine/__init__.py scripts/train.py", ["."]),
+        ("[project]", "src/__init__.py src/datasets.py", ["."]),
+        ("[tool.ruff]", "src/datasets.py", []),
+        ("", "lib/mine.py", ["lib"]),
+    ],
+)
+def test_hosts_import_packages_from_where_this_machine_does(
+    pyproject: str, files: str, roots: list[str], work: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put(work, {"pyproject.toml": pyproject})
+    monkeypatch.setattr(sys, "path", ["launcher", str(work / "lib"), "/usr/lib/python3"])
+    assert import_roots(work, files.split()) == roots
+
+
+@pytest.mark.parametrize(
+    ("command", "named"),
+    [
+        ("pip install -r requirements.txt", ""),
+        ("pip install -r 'env/my list.in'&&true", "env/my list.in,env/base.txt"),
+        ("pip install -e ./lib[gpu] --find-links=wheels", "lib/setup.py,lib/a.py,wheels/a.whl"),
+        ("bash env/make.sh", "env/make.sh,env/base.txt"),
+    ],
+)
+def test_an_environment_depends_on_what_its_command_names(
+    command: str, named: str, work: Path
+) -> None:
+    files = {"requirements.txt": "datasets  # for train.py", "env/my list.in": "-rbase.txt"}
+    files["env/make.sh"] = 'pip install -r "$PWD/env/base.txt"'
+    others = "train.py datasets/a.py env/base.txt lib/setup.py lib/a.py wheels/a.whl wheels/README"
+    files |= dict.fromkeys(others.split(), "")
+    put(work, files)
+    expected = {"requirements.txt", *filter(None, named.split(","))}
+    assert set(dependency_files(work, list(files), command)) == expected
+
+
+def test_results_are_no_environments_caches_or_data(work: Path) -> None:
+    caches = ".venv/pyvenv.cfg .venv/a a/CACHEDIR.TAG a/b hub/models--a--b/blobs/c .cache/a"
+    written = f"{caches} out/checkpoint-5/a out/model.pt"
+    put(work, dict.fromkeys([f"code/{name}" for name in written.split()], "") | {"shared/a": ""})
+    (work / "code/data").symlink_to(work / "shared")
+    assert code_copy.outputs(work) == ["out/model.pt"]
+
+
+def test_data_outside_the_working_folder_is_found_by_the_command(work: Path) -> None:
+    outside = work.parent / "sets"
+    put(outside, {"a.txt": ""})
+    words = (f"--train={outside}/a.txt", "../sets/", "/mnt/other")
+    record = record_of({"hosts": "localhost", "words": words, "data": [outside]}, None)
+    assert record.words == ("--train=sets/a.txt", "sets/", "/mnt/other")
+    put(work, {"sets/own.txt": ""})
+    with pytest.raises(ConfigError, match="has another sets"):
+        data_paths.by_name([outside], work)
+
+
+@pytest.mark.parametrize(
+    ("line", "ranks"),
+    [
+        ("python train.py --num_processes 4", 1),
+        ("torchrun --standalone train.py", 1),
+        ("python -m torch.distributed.run --nproc_per_node=4 train.py", 4),
+        ("torchrun --nproc-per-node gpu train.py", None),
+        ("accelerate launch --num_processes 2 train.py", 2),
+        ("deepspeed train.py", None),
+        ("bash train.sh", None),
+    ],
+)
+def test_a_command_tells_how_many_gpus_it_uses(line: str, ranks: int | None) -> None:
+    assert ranks_started_by(line.split()) == ranks
+
+
+def test_the_agent_needs_no_installed_package(work: Path) -> None:
+    put(work, {"bin/python3": f'#!/bin/sh\nexec {sys.executable} -IS "$@"'})
+    (work / "bin/python3").chmod(0o755)
+    record = HostsRecord(directory=work, hosts=[], activate='PATH="$OLDPWD/bin:$PATH"')
+    bare = Node(record, "localhost", 0)
+    bare.connect()
+    assert bare.about and not bare.about["has_torch"]
+    for path in Path(folders.__file__).parent.glob("[!_]*.py"):
+        imported = re.findall(r"^ *(?:from|import) ([\w.]+)", path.read_text(), re.MULTILINE)
+        foreign = [name for name in imported if not name.startswith(str(folders.__package__))]
+        assert {name.partition(".")[0] for name in foreign} <= sys.stdlib_module_names
+    assert bare.call_host(storage.survey, "project")["runs"] == {}
+    bare.close()
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("options", "line", "warnings"),
+    [
+        ({"words": ("python", "a.py")}, "localhost uses 1 of 4", ["gpus_idle"]),
+        ({"words": ("torchrun", "a.py"), "gpus": 4}, "localhost uses 4 of 4", ["gpus_taken"]),
+        ({"words": ("torchrun", "a.py"), "gpus": 3}, "localhost uses 3 of 4", []),
+        ({"words": ("torchrun", "a.py"), "gpus": 8}, "uses 4 of 4", ["gpus_missing", "gpus_taken"]),
+        ({"hosts": "localhost,localhost"}, "site-1 uses 4 of 4", ["gpus_shared", "gpus_taken"]),
+    ],
+)
+def test_the_check_counts_gpus_and_warns_of_idle_and_taken_ones(
+    options: dict[str, object],
+    line: str,
+    warnings: list[str],
+    supply: Supply,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    notices: Notices,
+) -> None:
+    put(tmp_path, {"nvidia-smi": "#!/bin/sh\nprintf 'GPU %s: A100\\n' 0 1 2 3"})
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    for run, gpu in (("trains", "3"), ("ended", "0")):
+        note = f"other/{run}/site-0/{folders.HOST_NAME}.gpus"
+        put(folders.root(), {note: json.dumps([gpu])})
+    with folders.wait_for_lock(folders.root() / "other/trains/site-0/lock"):
+        gpu_use.report(supply("a", **options)[1:])
+    assert line in notices.texts("gpus")[0]
+    assert notices.codes == ["gpus", *warnings]
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_data_is_shared_by_runs_and_never_changes_under_one(supply: Supply, work: Path) -> None:
+    put(work, {".gitignore": "*", f"{ODD}/same": "1", f"{ODD}/edited": "old", "../blob": "linked"})
+    (work / ODD / "link").symlink_to(work.parent / "blob")
+    _, site = supply("a", data=[ODD])
+    supply("b", data=[ODD])
+    put(work, {f"{ODD}/edited": "new!"})
+    supply("c", data=[ODD])
+    first, second, third = (code_of(run) / ODD for run in "abc")
+    assert first.resolve() == second.resolve()
+    assert [(data / "edited").read_text() for data in (first, third)] == ["old", "new!"]
+    assert (first / "same").samefile(third / "same")
+    assert (third / "link").read_text() == "linked" and not (third / "link").is_symlink()
+    assert site.call(code_copy.outputs) == []
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_a_new_host_gets_the_runs_own_code_and_no_other_data(supply: Supply, work: Path) -> None:
+    put(work, {"train.py": "first", "data/a": "1"})
+    _, donor = supply("a", data=["data"])
+    put(work, {"train.py": "second", "site-1.json": ""})
+    new = Node(donor.record, "localhost", 1)
+    new.connect()
+    startup.settle(work, [], new)
+    supplies.give_kept(work, donor, [new], [])
+    assert [(code_of("a", 1) / name).read_text() for name in ("train.py", "data/a")] == [
+        "first",
+        "1",
+    ]
+    put(work, {"data/b": "2"})
+    with pytest.raises(ConfigError, match="--data data has changed since the run began"):
+        supplies.give_kept(work, donor, [new], [])
+    new.close()
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_an_environment_is_made_once_and_never_changes_under_a_run(
+    supply: Supply, work: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    for version in "12":
+        put_wheel(work / "wheels", "helper", version, f"VERSION = {version}")
+    setup = "pip install -qf wheels -r requirements.txt && echo >> ~/count && touch built"
+    for run, version in zip("abc", "112", strict=True):
+        put(work, {"requirements.txt": f"helper=={version}", "train.py": run})
+        _, site = supply(run, setup=setup)
+        assert site.call(code_copy.outputs) == []
+    assert len((Path.home() / "count").read_text()) == 2
+    shows = "import gossamer, helper, importlib.util as u, sys; print(helper.VERSION)\n"
+    shows += "print(gossamer.__file__.startswith(sys.prefix), u.find_spec('torch').origin)"
+    for run, version in zip("abc", "112", strict=True):
+        python = environment.python_of(code_of(run).parent)
+        shown = subprocess.check_output([python, "-c", shows], text=True).split()
+        assert shown[:2] == [version, "True"]
+        assert shown[2].startswith(sys.prefix)
+    # The host's programs, as torchrun is one, run in the environment.
+    said = subprocess.check_output([Path(python).with_name("pip"), "freeze", "--local"], text=True)
+    assert "helper==2" in said.split()
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_a_failed_setup_shows_its_host_and_last_lines(supply: Supply) -> None:
+    with pytest.raises(ConfigError, match=r"^localhost: --setup .* exit code 7.*99 \| 100$"):
+        supply("a", setup="seq 100; exit 7")
+    assert not list(folders.root().glob("project/environments/*/"))
+
+
+def test_packages_that_setup_installs_from_the_copy_come_from_each_runs_own(work: Path) -> None:
+    site = work / "site-0"
+    sources = ["lib/python/mine/__init__.py", "lib/tests/copy/mine/__init__.py"]
+    put(site, {"copied.json": json.dumps(sources)})
+    origin = json.dumps({"url": (site / "code/lib").as_uri(), "dir_info": {}})
+    installed = {"a-1.dist-info/direct_url.json": origin, "a-1.dist-info/top_level.txt": "mine"}
+    installed["editable.pth"] = f"{site}/code/tools\n/elsewhere\n"
+    put(host_packages.packages_of(work / "env"), installed)
+    assert environment._import_roots(work / "env", site) == ["tools", "lib/python"]
+
+
+def test_an_installed_gossamer_has_the_requirements_of_a_clone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def names() -> set[str]:
+        return {re.split(r"[^\w-]", line)[0] for line in own_wheel._requirements()}
+
+    of_clone = names()
+    monkeypatch.setattr(own_wheel, "_PACKAGE", tmp_path / "site-packages/gossamer")
+    assert names() == of_clone >= {"torch", "grpcio"}
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_a_broken_copy_continues_and_shows_its_progress(
+    supply: Supply, work: Path, monkeypatch: pytest.MonkeyPatch, notices: Notices
+) -> None:
+    _, site = supply("a")
+    content = os.urandom(5_000_000)
+    (code_of("a") / "model.bin").write_bytes(content)
+    shell = transfer._remote_shell(site)
+    cut = "dd bs=65536 iflag=count_bytes count=3000000 status=none"
+    monkeypatch.setattr(
+        transfer, "_remote_shell", lambda _: f"{{ {shell}; }} | {{ {cut}; kill -9 $$; }}"
+    )
+    monkeypatch.setattr(transfer, "PROGRESS_S", 0.01)
+    with pytest.raises(login.ConnectionLost):
+        transfer.fetch(site, "code", work / "files")
+    assert not (work / "files/model.bin").exists()
+    (part,) = work.glob("files/.*/model.bin")
+    assert part.stat().st_size > 2_000_000
+    monkeypatch.setattr(
+        transfer, "_remote_shell", lambda _: f"{{ {shell}; }} | tee {work.parent}/wire"
+    )
+    node.persistently(lambda each: transfer.fetch(each, "code", work / "files"), site)
+    assert (work / "files/model.bin").read_bytes() == content
+    assert (work.parent / "wire").stat().st_size < 3_000_000
+    assert "so far" in notices.texts("copying")[0]
+
+
+def test_progress_adds_up_the_files_of_any_rsync() -> None:
+    progress = transfer._Progress("")
+    lines = ["a", " 500  50% 1kB/s", "  1,000 100% 1kB/s 0:00:01 (xfr#1, to-chk=2/3)", "b"]
+    progress.follow([*lines, "  2000 100% 1kB/s (xfer#2, to-check=1/3)", "c", "  30  1% 1kB/s"])
+    assert progress._moved_bytes == 3030
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_a_model_is_fetched_by_an_rsync_whose_shell_does_not_block(
+    supply: Supply, work: Path
+) -> None:
+    _, site = supply("a")
+    (code_of("a") / "model.bin").write_bytes(bytes(50_000_000))
+    transfer.fetch(site, "code", work / "files", "--no-blocking-io")
+    assert (work / "files/model.bin").stat().st_size == 50_000_000
+
+
+def stored_run(name: str, code: str | None, **fields: object) -> Path:
+    """Make a run with a checkpoint and this exit code on the host; return its folder there."""
+    record = record_of({"hosts": "localhost", "words": ("x",)}, None)
+    put(Path("runs", name), {"coordinator.json": "", "model/model.safetensors": ""})
+    record.model_copy(update={"remote": f"project/{name}", **fields}).write(Path("runs", name))
+    there = folders.root() / "project" / name
+    put(there, {"site-0/run/worker-000/round-000001/state.json": "x" * 100_000})
+    put(there, {"coordinator/exit": code or ""})
+    return there
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_clean_removes_ended_runs_but_no_model_that_was_not_fetched(
+    work: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    done = stored_run("done", "0", has_model_here=True)
+    stored_run("unfetched", "0")
+    stored_run("stopped", "130", has_model_here=True)
+    stored_run("crashed", None, is_under_way=True)
+    trains = stored_run("trains", None, is_under_way=True)
+    stored_run("deleted", "0", has_model_here=True)
+    shutil.rmtree("runs/deleted")
+    project = done.parent
+    put(work, {"precious/a": "kept"})
+    (done / "site-0/link").symlink_to(work / "precious")
+    for age, shared in enumerate(("environments/newest", "environments/used", "environments/old")):
+        put(project / shared, {"a": "a"})
+        os.utime(project / shared, (1000 - age, 1000 - age))
+    folders.link(project / "crashed/site-0/uses/environment", project / "environments/used")
+
+    with folders.wait_for_lock(trains / "coordinator/lock"):
+        assert cli.run(["runs", "--json"]) == 0
+        listed = {Path(run["run"]).name: run for run in json.loads(capsys.readouterr().out)["runs"]}
+        states = [listed[name]["state"] for name in ("done", "stopped", "crashed", "trains")]
+        assert states == ["finished", "stopped", "crashed", "running"]
+        assert (listed["done"]["model"], listed["unfetched"]["model"]) == (
+            "fetched",
+            "on the hosts",
+        )
+        assert 100_000 <= listed["done"]["bytes"]["localhost"] < 200_000
+        assert cli.run(["clean", "runs/unfetched"]) == 2
+        assert "its model has not been fetched" in capsys.readouterr().err
+        assert cli.run(["clean"]) == 0
+    left = {path.name for path in project.glob("[!.]*")}
+    assert left == {"unfetched", "crashed", "trains", "deleted", "environments"}
+    assert {path.name for path in project.glob("environments/*")} == {"newest", "used"}
+    assert (work / "precious/a").read_text() == "kept"
+    assert cli.run(["clean", "--all"]) == 0
+    assert {path.name for path in project.glob("environments/*")} == {"used"}
+    capsys.readouterr()
+    assert cli.run(["runs"]) == 0
+    assert re.search(r"runs/done +removed +fetched", capsys.readouterr().out)
+    assert cli.run(["launch", "--resume=runs/stopped"]) == 2
+    assert "has removed runs/stopped" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("link", ["project", "project/run", "project/data", "project/environments"])
+def test_removal_follows_no_link_out_of_gossamers_folder(link: str, work: Path) -> None:
+    put(work, dict.fromkeys(["run/a/b", "a/b/c"], "kept"))
+    (folders.root() / link).parent.mkdir(parents=True)
+    (folders.root() / link).symlink_to(work)
+    for remove in (
+        lambda: storage.remove_run("project/run"),
+        lambda: storage.remove_unused("project", False),
+        lambda: storage.remove_run(f"project/../../../{work.name}"),
+    ):
+        try:
+            remove()
+        except OSError as error:
+            assert "leads out of" in str(error)
+    assert [(work / name).read_text() for name in ("run/a/b", "a/b/c")] == ["kept", "kept"]
+
+
+def test_a_resume_removes_no_file_behind_a_link(work: Path) -> None:
+    put(work, {"elsewhere/a": "kept", "site/copied.json": '["out/a"]', "site/code/b": ""})
+    (work / "site/code/out").symlink_to(work / "elsewhere")
+    code_copy.expect(work / "site", [])
+    assert (work / "elsewhere/a").exists()
+
+
+def test_a_clean_up_waits_for_a_launch(work: Path) -> None:
+    code_copy.prepare(code_of("a").parent, "")
+    with pytest.raises(OSError, match="a launch is filling"):
+        storage.remove_run("project/a")
+    folders.end_launch()
+    storage.remove_run("project/a")
+    assert not code_of("a").exists()
