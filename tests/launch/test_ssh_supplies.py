@@ -173,6 +173,7 @@ def test_a_command_tells_how_many_gpus_it_uses(line: str, ranks: int | None) -> 
 def test_the_agent_needs_no_installed_package(work: Path) -> None:
     put(work, {"bin/python3": f'#!/bin/sh\nexec {sys.executable} -IS "$@"'})
     (work / "bin/python3").chmod(0o755)
+    (work / "bin/python").symlink_to("python3")
     record = HostsRecord(directory=work, hosts=[], activate='PATH="$OLDPWD/bin:$PATH"')
     bare = Node(record, "localhost", 0)
     bare.connect()
@@ -202,6 +203,7 @@ def test_the_check_counts_gpus_and_warns_of_idle_and_taken_ones(
     options: dict[str, object],
     line: str,
     warnings: list[str],
+    *,
     supply: Supply,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

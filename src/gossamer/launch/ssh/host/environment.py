@@ -160,7 +160,8 @@ def _build(environment: Path, site: Path, setup: Setup, wheel: bytes) -> None:
     wheel_file.write_bytes(wheel)
     pip = [str(environment / "bin" / "python"), "-Pm", "pip", "install"]
     # The command may need Gossamer, and its versions of Gossamer's requirements come first.
-    run("--setup: installing Gossamer", *pip, "--no-deps", "--no-index", str(wheel_file))
+    only_itself = ["--no-deps", "--no-index", "--no-compile"]
+    run("--setup: installing Gossamer", *pip, *only_itself, str(wheel_file))
     shell = shutil.which("bash") or "sh"
     run(f"--setup {shlex.quote(setup['command'])}", shell, "-c", setup["command"])
     run("--setup: installing Gossamer's requirements", *pip, f"{wheel_file}[cluster]")
