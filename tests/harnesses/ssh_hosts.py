@@ -18,7 +18,7 @@ import zipfile
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from importlib.metadata import distribution
+from importlib.metadata import Distribution, distribution
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -66,25 +66,33 @@ def put_wheel(folder: Path, name: str, version: str, source: str) -> None:
         wheel.writestr(f"{info}/RECORD", "")
 
 
-def python_with(folder: Path, packages: Iterable[str], base: str = sys.executable) -> Path:
-    """Make a Python that has only these of our packages and their requirements; return its bin."""
-    subprocess.run([base, "-m", "venv", "--without-pip", folder], check=True)
-    own = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
+def installed_for(packages: Iterable[str]) -> dict[str, Distribution]:
+    """Return our installations of these packages and of all that they require, by name."""
     wanted = [Requirement(package) for package in packages]
     seen = set()
+    installed = {}
     while wanted:
         requirement = wanted.pop()
         if str(requirement) in seen:
             continue
         seen.add(str(requirement))
         found = distribution(requirement.name)
-        for top in {file.parts[0] for file in found.files or ()} - {"..", "__pycache__"}:
-            if not (own / top).exists():
-                (own / top).symlink_to(str(found.locate_file(top)))
+        installed[found.name] = found
         for further in map(Requirement, found.requires or ()):
             extras = ({"extra": extra} for extra in ("", *requirement.extras))
             if further.marker is None or any(map(further.marker.evaluate, extras)):
                 wanted.append(further)
+    return installed
+
+
+def python_with(folder: Path, packages: Iterable[str], base: str = sys.executable) -> Path:
+    """Make a Python that has only these of our packages and their requirements; return its bin."""
+    subprocess.run([base, "-m", "venv", "--without-pip", folder], check=True)
+    own = Path(sysconfig.get_path("purelib", "venv", {"base": str(folder)}))
+    for found in installed_for(packages).values():
+        for top in {file.parts[0] for file in found.files or ()} - {"..", "__pycache__"}:
+            if not (own / top).exists():
+                (own / top).symlink_to(str(found.locate_file(top)))
     return folder / "bin"
 
 

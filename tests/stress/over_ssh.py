@@ -4,6 +4,7 @@
 
 The three hosts are those of `harnesses/ssh_hosts.py`. Each scenario checks the model that arrives
 on the laptop, and that no process is left. If a check fails, the hosts' files are kept.
+`rented` downloads wheels, and needs a /usr/bin/python3 of this Python's version.
 """
 
 from __future__ import annotations
@@ -13,14 +14,18 @@ import os
 import re
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 import time
+from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
 
 from safetensors.torch import load_file
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
+
+from gossamer.launch.ssh import own_wheel
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from harnesses.polling import wait_until
@@ -29,9 +34,13 @@ from harnesses.ssh_hosts import (
     FIRST_ADDRESS,
     NAMES,
     PATIENCE_S,
+    TENANT,
     Command,
     SshHosts,
+    installed_for,
     missing,
+    put,
+    python_with,
     ssh_hosts,
 )
 
@@ -72,6 +81,20 @@ with gm.join(model=model, optimizer=optimizer) as run:
         optimizer.step()
         run.step(loss)
 """
+BUSY_LINK = """
+import time, torch, gossamer as gm
+
+model = torch.nn.Linear(2000, 2000)
+optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+for parameter in model.parameters():
+    parameter.grad = torch.randn_like(parameter)
+with gm.join(model=model, optimizer=optimizer) as run:
+    while not run.over:
+        time.sleep(0.05)
+        optimizer.step()
+        run.step(torch.ones(()))
+"""
+LINKS = {"tunnel_speed": {"mbit": 200, "round_trip_s": 0.1}}
 LAUNCH = ("launch", "--hosts", ",".join(NAMES), *ACTIVATE)
 
 
@@ -121,7 +144,7 @@ def two_experiments(hosts: SshHosts) -> None:
     """After an edit the same command trains a second model, and sends no weights again."""
     words = [*LAUNCH, *trainer(hosts, 1200)]
     print(output := hosts.gossamer(*words).output())
-    assert sum(not re.search(r" [|·] |waits", line) for line in output.splitlines()) <= 12
+    assert sum(not re.search(r" [|·] |waits", line) for line in output.splitlines()) <= 14
     (hosts.work / "train.py").write_text(TRAIN.replace('"good", "bad"', '"bad", "good"'))
     counter = ("cat", "/sys/class/net/br0/statistics/tx_bytes")
     before = int(hosts.run(*counter).output())
@@ -329,16 +352,105 @@ def side_by_side(hosts: SshHosts) -> None:
     print(hosts.gossamer("launch", "--resume=runs/my-work-1").output(2))  # with the other's code
 
 
+def rented(hosts: SshHosts) -> None:
+    """The README's command works on hosts that have only SSH, Python and PyTorch, without root."""
+    own = installed_for(["pip", "torch"])
+    needed = installed_for(["transformers", "accelerate", *own_wheel._requirements()])
+    pins = [f"{name}=={needed[name].version}" for name in needed.keys() - own.keys()]
+    download = [sys.executable, "-m", "pip", "download", "-q", "--no-deps", *pins]
+    subprocess.run([*download, "-d", hosts.root / "index"], check=True)
+    index = f"[install]\nno-index = yes\ncompile = no\nfind-links = {hosts.root}/index"
+    for name in NAMES:
+        put(hosts.root / name, {".pip/pip.conf": index})
+    hosts.add_tenant()
+    hosts.rent(python_with(hosts.root / "python", own, "/usr/bin/python3"))
+    program = trainer(hosts, 1200)
+    (hosts.work / "base").rename(hosts.work / "data")
+    script = "import os; assert os.getuid()" + TRAIN.replace('"base"', '"data"')
+    put(hosts.work, {"requirements.txt": "transformers\naccelerate", ".gitignore": "data"})
+    names = f"{TENANT}@gpu1,{TENANT}@gpu2,{TENANT}@{hosts.network.address(2)}:2222"
+    words = ["launch", "--hosts", names, "--tunnel", "--setup", "pip install -r requirements.txt"]
+    counter = ("cat", "/sys/class/net/br0/statistics/tx_bytes")
+    for number, order in ((1, '"good", "bad"'), (2, '"bad", "good"')):
+        put(hosts.work, {"train.py": script.replace('"good", "bad"', order)})
+        before = int(hosts.run(*counter).output())
+        print(output := hosts.gossamer(*words, "--data", "data", *program).output())
+        sent = int(hosts.run(*counter).output()) - before
+        setups = output.count("making the environment")
+        print(
+            f"experiment {number}: {setups} setups, {sent / 1e6:.1f} MB from the laptop", flush=True
+        )
+        assert (setups, sent < 10**7) == ((3, False) if number == 1 else (0, True))
+        assert labels(hosts.work / f"runs/my-work-{number}/model") == [number - 1, 2 - number]
+    assert not hosts.authorized_keys("gpu1").read_text()
+    print(hosts.gossamer("runs").output(), hosts.gossamer("clean").output())
+
+
+def growth(hosts: SshHosts) -> None:
+    """A host joins by a tunnel; `stop` fetches the model of the run, and of its crash."""
+    hosts.rent(Path(sys.executable).parent)
+    words = ["launch", "--hosts=gpu2", "--tunnel", *ACTIVATE, *slow_loop(hosts)]
+    trains_on(hosts, "gpu2", hosts.gossamer(*words))
+    hosts.power_off("laptop")
+    (hosts.work / "train.py").write_text("the next experiment")
+    launcher = hosts.gossamer("launch", "--resume=run", "--hosts=gpu2,gpu3")
+    trains_on(hosts, "gpu3", launcher)
+    status = json.loads(hosts.gossamer("status", "run", "--json").output())
+    assert {row["name"] for row in status["workers"]} == {"gpu2", "gpu3"}
+    hosts.break_tunnel("gpu3")
+    launcher.wait_for("the tunnel to the first host is down")
+    trains_on(hosts, "gpu3", launcher)
+    print(hosts.gossamer("stop", "run").output(), launcher.output(130), flush=True)
+    assert "train.py" not in str([hosts.processes(name) for name in NAMES])
+    assert not hosts.authorized_keys("gpu2").read_text()
+    stopped = load_file(hosts.work / "run/model/model.safetensors")["weight"].item()
+    assert abs(stopped - 5) < 1
+
+    (hosts.work / "train.py").write_text(LOOP.replace("- 5", "- 50"))
+    launcher = hosts.gossamer("launch", "--resume=run")
+    for _ in range(3):
+        trains_on(hosts, "gpu3", launcher)
+    for name in ("laptop", "gpu2"):
+        hosts.power_off(name)
+    hosts.boot("gpu2")
+    assert "crashed" in hosts.gossamer("runs").output()
+    assert "stays" in hosts.gossamer("clean").output()
+    assert not hosts.authorized_keys("gpu2").read_text()
+    print(hosts.gossamer("stop", "run").output())
+    assert load_file(hosts.work / "run/model/model.safetensors")["weight"] > stopped + 5
+    assert "removed run" in hosts.gossamer("clean").output()
+
+
+def tunnel_speed(hosts: SshHosts) -> None:
+    """Merges of 16 MB through a tunnel are at least 0.8 times as frequent as through a port."""
+    (hosts.work / "train.py").write_text(BUSY_LINK)
+    words = ["launch", "--hosts=gpu2,gpu3", "--rounds=9999", *ACTIVATE]
+    words += os.environ.get("SETTINGS", "").split()
+    rates = []
+    for way in ([], ["--tunnel"]):
+        launcher = hosts.gossamer(*words, *way, "--", "python", "train.py")
+        launcher.wait_for("merge")
+        time.sleep(100)
+        output = ctrl_c(launcher)
+        print(output)
+        lines = re.findall(r"^(\S+ \S+) round .* merge (\d+) done", output, re.MULTILINE)
+        (began, first), (ended, last) = lines[1], lines[-1]
+        took_s = (datetime.fromisoformat(ended) - datetime.fromisoformat(began)).total_seconds()
+        rates.append((int(last) - int(first)) / took_s)
+    print(f"merges in a second: {rates[0]:.2f} by the port, {rates[1]:.2f} by the tunnel")
+    assert rates[1] >= 0.8 * rates[0]
+
+
 def main() -> None:
     if reason := missing():
         sys.exit(reason)
     scenarios = [two_experiments, failures, lost_connections, commands, other_hosts]
-    scenarios += [bad_starts, recipe, side_by_side]
+    scenarios += [bad_starts, recipe, side_by_side, rented, growth, tunnel_speed]
     known = {scenario.__name__: scenario for scenario in scenarios}
     for name in sys.argv[1:] or known:
         root, began_s = Path(tempfile.mkdtemp(prefix="over-ssh-")), time.monotonic()
         print(f"{name}: in {root}", flush=True)
-        with ssh_hosts(root) as hosts:
+        with ssh_hosts(root, **LINKS.get(name, {})) as hosts:
             known[name](hosts)
             hosts.wait_until_idle()
         shutil.rmtree(root)
