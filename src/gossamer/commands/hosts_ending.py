@@ -74,15 +74,18 @@ def stop_on_hosts(folder: Path, *, json: bool) -> None:
 
 def _stop(nodes: list[Node]) -> int | None:
     """End the nodes that run; return the round that the coordinator has chosen for it, if any."""
-    started = [node for node in nodes if node.state() == "running"]
-    if not started:
+    running = [node for node in nodes if node.state() == "running"]
+    if not running:
         return None
-    followed = [nodes[0], *(site for site in started if site is not nodes[0])]
-    for node in followed:
-        if node in started:
-            _, node.offset = node.call(processes.read_log, None)  # shows only what comes now
-    monitor = Monitor(followed)
-    monitor.stop()
+    for node in running:
+        _, node.offset = node.call(processes.read_log, None)  # shows only what comes now
+    first = nodes[0]
+    monitor = Monitor([first, *(site for site in running if site is not first)])
+    if first.state() == "finished":
+        print_note("the run has finished; waiting for its programs, which may be saving")
+        monitor.run()
+    else:
+        monitor.stop()
     return monitor.last_round
 
 

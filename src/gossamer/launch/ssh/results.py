@@ -6,6 +6,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from gossamer.errors import ConfigError
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import code_copy, storage
@@ -57,11 +58,15 @@ def fetch_checkpoints(folder: Path, nodes: list[Node]) -> bool:
 
 
 def _lead_recipes_here(folder: Path, record: HostsRecord) -> None:
-    """Turn a delivered recipe's paths from a host's copy to the working folder."""
-    there = rf'"[^"]*/{re.escape(record.remote)}/site-\d+/{CODE}'
-    here = json.dumps(str(record.directory)).removesuffix('"')
+    """Turn a delivered recipe's paths from a host's code and data to those of this machine."""
+    folders = {rf"{re.escape(record.remote)}/site-\d+/{CODE}": record.directory}
+    for version, source in zip(record.data_versions, record.data.values(), strict=True):
+        folders[version] = source.parent
     for path in (folder / DELIVERED).rglob(DELIVERED_RECIPE):
-        text = re.sub(there, lambda _: here, path.read_text("utf-8"))
+        text = path.read_text("utf-8")
+        for there, here in folders.items():
+            opening = json.dumps(str(here)).removesuffix('"')
+            text = opening.join(re.split(rf'"[^"]*/{there}', text))
         path.write_text(text, "utf-8")
 
 
@@ -87,8 +92,14 @@ def export_model(folder: Path) -> str | None:
     """Write the fetched model in place of that of the run's former end; return any note on it."""
     from gossamer.exporting import export_run  # only now, as it imports PyTorch
 
+    record = HostsRecord.read(folder)
     with tempfile.TemporaryDirectory(dir=folder) as staging:
-        exported = export_run(folder, Path(staging, MODEL))
+        try:
+            exported = export_run(folder, Path(staging, MODEL))
+        except ConfigError:  # a site's own checkpoint has the recipe with its host's paths
+            if record.recipe is None:
+                raise
+            exported = export_run(folder, Path(staging, MODEL), record.directory / record.recipe)
         shutil.rmtree(folder / MODEL, ignore_errors=True)
         Path(staging, MODEL).rename(folder / MODEL)
     return exported.note

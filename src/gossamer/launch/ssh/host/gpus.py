@@ -37,7 +37,7 @@ class GpuUse(TypedDict):
 
 def survey(request: GpuRequest, own_run: str) -> GpuUse:
     """Return how a site of a run, PROJECT/RUN, would use this host's GPUs."""
-    taken = {}
+    taken: dict[str, str] = {}
     for note in sorted(root().glob(f"*/*/*/{_TAKEN}")):
         run = note.parents[1]
         if run != root() / own_run and is_running(note.parent):

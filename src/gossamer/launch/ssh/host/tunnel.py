@@ -94,10 +94,12 @@ def _keep_open(folder: Path, local_port: int) -> None:
     words = _ssh(route, "-N", f"-L127.0.0.1:{local_port}:127.0.0.1:{route['port']}")
     told = None
     while True:
+        began_s = time.monotonic()
         done = subprocess.run(words, cwd=folder, capture_output=True, check=False)
+        was_open = time.monotonic() - began_s > _TRIAL_S
         said = _last_line(done.stderr)
         pause_s = REFUSED_RETRY_S if is_refusal(said) else RETRY_S
-        if said != told:
+        if was_open or said != told:
             line = f"the tunnel to the first host is down ({said}); trying every {pause_s:.0f} s"
             print(f"warning: {line}", flush=True)
             told = said
