@@ -309,15 +309,14 @@ def test_packages_that_setup_installs_from_the_copy_come_from_each_runs_own(work
     assert environment._import_roots(work / "env", site) == ["tools", "lib/python"]
 
 
-def test_an_installed_gossamer_has_the_requirements_of_a_clone(
+def test_an_installed_gossamer_takes_its_requirements_from_its_metadata(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def names() -> set[str]:
-        return {re.split(r"[^\w-]", line)[0] for line in own_wheel._requirements()}
-
-    of_clone = names()
+    assert {"torch", "grpcio"} <= {line.partition(">")[0] for line in own_wheel._requirements()}
+    needed = ["torch>=2", 'grpcio; extra == "cluster"']
     monkeypatch.setattr(own_wheel, "_PACKAGE", tmp_path / "site-packages/gossamer")
-    assert names() == of_clone >= {"torch", "grpcio"}
+    monkeypatch.setattr(own_wheel, "requires", lambda _: [*needed, 'ray; extra == "ray"'])
+    assert own_wheel._requirements() == needed
 
 
 @needs_rsync

@@ -421,24 +421,32 @@ def growth(hosts: SshHosts) -> None:
     assert "removed run" in hosts.gossamer("clean").output()
 
 
+def merges_per_second(hosts: SshHosts, *options: str) -> float:
+    words = ["launch", "--hosts=gpu2,gpu3", "--rounds=9999", *ACTIVATE, *options]
+    launcher = hosts.gossamer(*words, "--", "python", "train.py")
+    launcher.wait_for("· merge ", times=4)
+    lines = re.findall(r"^(\S+ \S+) round .* merge (\d+) done", launcher.log.read_text(), re.M)
+    for name in ("laptop", "gpu2", "gpu3"):
+        hosts.power_off(name)
+    for name in ("gpu2", "gpu3"):
+        hosts.boot(name)
+    began, first = lines[1]
+    ended, last = lines[-1]
+    took_s = (datetime.fromisoformat(ended) - datetime.fromisoformat(began)).total_seconds()
+    return (int(last) - int(first)) / took_s
+
+
 def tunnel_speed(hosts: SshHosts) -> None:
-    """Merges of 16 MB through a tunnel are at least 0.8 times as frequent as through a port."""
+    """Merges through a tunnel are at least 0.8 times as frequent as through an open port."""
     (hosts.work / "train.py").write_text(BUSY_LINK)
-    words = ["launch", "--hosts=gpu2,gpu3", "--rounds=9999", *ACTIVATE]
-    words += os.environ.get("SETTINGS", "").split()
-    rates = []
-    for way in ([], ["--tunnel"]):
-        launcher = hosts.gossamer(*words, *way, "--", "python", "train.py")
-        launcher.wait_for("merge")
-        time.sleep(100)
-        output = ctrl_c(launcher)
-        print(output)
-        lines = re.findall(r"^(\S+ \S+) round .* merge (\d+) done", output, re.MULTILINE)
-        (began, first), (ended, last) = lines[1], lines[-1]
-        took_s = (datetime.fromisoformat(ended) - datetime.fromisoformat(began)).total_seconds()
-        rates.append((int(last) - int(first)) / took_s)
-    print(f"merges in a second: {rates[0]:.2f} by the port, {rates[1]:.2f} by the tunnel")
-    assert rates[1] >= 0.8 * rates[0]
+    uncompressed = ("--set=method.codec=none", "--set=method.codec_down=none")
+    ratios = []
+    for name, options in (("uncompressed", uncompressed), ("default", ())):
+        by_port = merges_per_second(hosts, *options)
+        by_tunnel = merges_per_second(hosts, *options, "--tunnel")
+        print(f"{name}: {by_port:.2f} merges/s by the port, {by_tunnel:.2f} by the tunnel")
+        ratios.append(by_tunnel / by_port)
+    assert min(ratios) >= 0.8
 
 
 def main() -> None:

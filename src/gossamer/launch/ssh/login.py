@@ -130,7 +130,9 @@ class Login:
                     return answer
                 if before:
                     output.append(before)
-        raise self._failure(process.wait(), output)
+        code = process.wait()
+        self.close()
+        raise self._failure(code, output)
 
     def _send(self, text: str) -> None:
         assert self._process.stdin
