@@ -1,6 +1,8 @@
 """The end of a run over SSH, by itself or by `gossamer stop`, and the fetching of its results."""
 
+import shutil
 import sys
+import tempfile
 from contextlib import ExitStack, redirect_stdout
 from functools import partial
 from pathlib import Path
@@ -117,7 +119,7 @@ def _fetch_logs(folder: Path, nodes: list[Node]) -> None:
 
 
 def _write_results(folder: Path, *, is_finished: bool, has_files: bool) -> None:
-    note = results.export_model(folder)
+    note = _export_model(folder)
     HostsRecord.update(folder, {"is_fetched": is_finished, "has_model_here": True})
     write_page(folder)
     model = "the trained model" if is_finished else "the model so far"
@@ -128,3 +130,22 @@ def _write_results(folder: Path, *, is_finished: bool, has_files: bool) -> None:
         line += f"; {note}"
     print_note(line)
     print_note(f"to free the hosts' disks: {gossamer_command('clean', folder)}")
+
+
+def _export_model(folder: Path) -> str | None:
+    """Write the fetched model in place of that of the run's former end; return any note on it."""
+    from gossamer.exporting import export_run  # only now, as it imports PyTorch
+
+    record = HostsRecord.read(folder)
+    with tempfile.TemporaryDirectory(dir=folder) as staging:
+        try:
+            exported = export_run(folder, Path(staging, results.MODEL))
+        except ConfigError:  # a site's own checkpoint has the recipe with its host's paths
+            if record.recipe is None:
+                raise
+            exported = export_run(
+                folder, Path(staging, results.MODEL), record.directory / record.recipe
+            )
+        shutil.rmtree(folder / results.MODEL, ignore_errors=True)
+        Path(staging, results.MODEL).rename(folder / results.MODEL)
+    return exported.note

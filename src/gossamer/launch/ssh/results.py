@@ -2,11 +2,8 @@
 
 import json
 import re
-import shutil
-import tempfile
 from pathlib import Path
 
-from gossamer.errors import ConfigError
 from gossamer.launch.site_file import STORE_FILE
 from gossamer.launch.ssh import transfer
 from gossamer.launch.ssh.host import code_copy, storage
@@ -86,20 +83,3 @@ def fetch_outputs(folder: Path, sites: list[Node]) -> bool:
     for site in sites:
         fetched |= persistently(fetch, site)
     return bool(fetched)
-
-
-def export_model(folder: Path) -> str | None:
-    """Write the fetched model in place of that of the run's former end; return any note on it."""
-    from gossamer.exporting import export_run  # only now, as it imports PyTorch
-
-    record = HostsRecord.read(folder)
-    with tempfile.TemporaryDirectory(dir=folder) as staging:
-        try:
-            exported = export_run(folder, Path(staging, MODEL))
-        except ConfigError:  # a site's own checkpoint has the recipe with its host's paths
-            if record.recipe is None:
-                raise
-            exported = export_run(folder, Path(staging, MODEL), record.directory / record.recipe)
-        shutil.rmtree(folder / MODEL, ignore_errors=True)
-        Path(staging, MODEL).rename(folder / MODEL)
-    return exported.note
