@@ -27,8 +27,8 @@ def test_the_recipes_and_checkpoints_of_earlier_releases_have_former_rules(tmp_p
     assert len(runs) == 8
     for run in runs:
         (tmp_path / "again.toml").write_text(dump_recipe(load_recipe(run / "config.toml")))
-        assert load_recipe(tmp_path / "again.toml").method.former_rules
-        assert former_defaults_in(saved_method(run / "checkpoints"))["former_rules"]
+        assert load_recipe(tmp_path / "again.toml").method.release == "0.6.0"
+        assert former_defaults_in(saved_method(run / "checkpoints"))["began_with"] == "0.6.0"
 
 
 def test_a_run_of_0_7_0_has_no_former_rules() -> None:
@@ -59,9 +59,9 @@ def test_a_coordinator_that_names_the_preset_keeps_int8(
         settings = settings.with_rounds_of(stored).with_former_defaults(stored)
     assert settings.configuration["method"] == stored["method"]
     joiner = with_former_defaults(build_method("recommended", {}), settings.former_defaults)
-    assert (joiner.codec, joiner.codec_down, joiner.former_rules) == ("int8", "int8", True)
+    assert (joiner.codec, joiner.codec_down, joiner.release) == ("int8", "int8", "0.6.0")
     changed = stored | {"method": stored["method"] | {"former_rules": False}}
-    with pytest.raises(ConfigError, match="former_rules was True and is now False"):
+    with pytest.raises(ConfigError, match=r"began_with was '0.6.0' and is now '0.7.0'"):
         check_changes(stored, changed, has_syncers=True, is_finished=False)
 
 
@@ -69,7 +69,7 @@ def test_a_launched_program_has_its_rules_before_any_worker_joins(tmp_path: Path
     """A resume drops the store, and the first worker to join may be new."""
     run = shutil.copytree(STORED / "4d306f81/learner", tmp_path / "run")
     method = stopped_run(run, {"rounds": 5}, []).asked.resolved()[0].method
-    assert method.former_rules and method.due_steps == 2
+    assert method.release == "0.6.0" and method.due_steps == 2
 
 
 @pytest.mark.extended
@@ -83,4 +83,4 @@ def test_a_stored_run_takes_the_new_codec(tmp_path: Path, monkeypatch: pytest.Mo
         newest = saved.about(saved.numbers()[-1])
         method = newest["settings"]["method"]
         assert (method["codec"], newest["schema_version"]) == ("ternary", 8)
-        assert former_defaults_in(method)["former_rules"]
+        assert former_defaults_in(method)["began_with"] == "0.6.0"

@@ -14,10 +14,10 @@ from gossamer.methods.auto_outer import OuterMethod
 from gossamer.migrations.defaults import (
     DIFFERENCES,
     FRAGMENTS,
-    RULES,
     compresses_weights,
     former_fragments_in,
 )
+from gossamer.migrations.releases import BEGAN_WITH, MARKS, release_in
 from gossamer.settings import Scope, Settings, keys_with
 from gossamer.training.settings import Training
 
@@ -68,8 +68,11 @@ def changes_between(old: Mapping[str, Any], new: Mapping[str, Any], prefix: str 
             if new.get(key) and not compresses_weights(old):
                 continue  # it comes with the codec
             default = not compresses_weights(new if key in old else old)
-        if key == RULES:
-            default = True
+        if key in MARKS:
+            releases = [release_in(old), release_in(new)]
+            if None not in releases and releases[0] != releases[1]:
+                changes[prefix + BEGAN_WITH] = releases
+            continue
         before, after = old.get(key, default), new.get(key, default)
         if key == FRAGMENTS:
             before, after = former_fragments_in(old), former_fragments_in(new)

@@ -21,6 +21,7 @@ from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.migrations import names
 from gossamer.migrations.defaults import DIFFERENCES, compresses_weights
+from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.mixing.final_model import Anchored
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.graphs import MixingGraph, Weights
@@ -214,6 +215,15 @@ class Method(Settings):
         if compresses_weights(settings) and settings.pop(DIFFERENCES, True):
             settings[DIFFERENCES] = True
         return settings
+
+    @property
+    def release(self) -> Release:
+        """Return the release whose rules the run follows: the one with which it began."""
+        return NEWEST
+
+    def began_before(self, release: Release) -> bool:
+        """Return whether the run keeps the rules from before a release."""
+        return is_before(self.release, release)
 
     def standing_for(self, layout: ParameterLayout, num_values: float) -> Method:
         """Return the method for a simulated model that stands for one of `num_values`."""

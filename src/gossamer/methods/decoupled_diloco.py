@@ -112,7 +112,8 @@ from gossamer.comm.syncers.syncer import SyncerFragments, SyncerState
 from gossamer.errors import ConfigError
 from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Sends, outer_learning_rate, outer_momentum, state_of
-from gossamer.migrations.defaults import has_fragments_by_size, with_release_marked
+from gossamer.migrations.defaults import has_fragments_by_size, with_fragments_marked
+from gossamer.migrations.releases import Release
 from gossamer.mixing.final_model import Anchored, MergeRecord
 from gossamer.mixing.fragments import (
     PAPER_FRAGMENTS,
@@ -171,9 +172,7 @@ class DecoupledDiLoCo(OuterMethod):
         "that it keeps in place of the one for the model's size; 0: none",
     )
     former_rules: bool | None = Field(
-        None,
-        description="set by a resumed run that was begun before 0.7.0: it keeps whole tensors in "
-        "its fragments, and the outer step, step factor and limit on open pulls that it began with",
+        None, description='true: another way to write began_with = "0.6.0"'
     )
     fragmentation: Scheme = Field(
         "balanced",
@@ -348,7 +347,11 @@ class DecoupledDiLoCo(OuterMethod):
         self.check_syncer_sites(num_workers)
 
     def identity(self) -> dict[str, Any]:
-        return with_release_marked(super().identity())
+        return with_fragments_marked(super().identity())
+
+    @property
+    def release(self) -> Release:
+        return "0.6.0" if self.former_rules else super().release
 
     def num_fragments(self, num_values: float) -> int:
         """Return the number of fragments of a model of this size that has enough tensors."""
@@ -365,7 +368,8 @@ class DecoupledDiLoCo(OuterMethod):
         """True under the default rule with plain averages, which treat each value alone."""
         is_default_rule = has_fragments_by_size(dict(self, fragments=None))
         is_plain = self.merge == "average" and self.fragmentation == "balanced"
-        return is_default_rule and is_plain and not (self.former_rules or self.former_fragments)
+        keeps_fragments = self.began_before("0.7.0") or self.former_fragments
+        return is_default_rule and is_plain and not keeps_fragments
 
     def _count(self, layout: ParameterLayout, num_values: float) -> int:
         unsplit = most_fragments(layout, scheme=self.fragmentation)
@@ -399,14 +403,14 @@ class DecoupledDiLoCo(OuterMethod):
             beside=self.syncers_divide == "learners",
             has_data_weights=ctx.data_weights is not None,
             tells_speedup=self.scales_steps,
-            tells_rates=(is_frequent or self.scales_steps) and not self.former_rules,
+            tells_rates=(is_frequent or self.scales_steps) and not self.began_before("0.7.0"),
             is_frequent=is_frequent,
-            is_former=bool(self.former_rules),
+            release=self.release,
         )
 
     @property
     def always_scales(self) -> bool:
-        if self.step_factor == "auto" and not self.former_rules:
+        if self.step_factor == "auto" and not self.began_before("0.7.0"):
             return self.merges_often(self.quorum)
         return super().always_scales
 
@@ -443,7 +447,7 @@ class DecoupledDiLoCo(OuterMethod):
             notify_once("merges_averaged", text, severity="info")
         rule = self._rule(ctx)
         ctx.replica.always_scales = self.always_scales
-        ctx.replica.caps_adapters = not self.former_rules
+        ctx.replica.caps_adapters = not self.began_before("0.7.0")
         given = ctx, state_of(LearnerState, state), rule, self.cut(ctx.replica.layout)
         if (stepwise := self._stepwise_learner(ctx, rule)) is None:
             await DefaultLearner(*given).run()

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar, cast
 
+from gossamer.migrations.releases import BEGAN_WITH, MARKS, NEWEST, is_decoupled, release_in
 from gossamer.notices import notify_once
 
 M = TypeVar("M")
@@ -18,8 +19,7 @@ M = TypeVar("M")
 _OVERLAPS = "overlaps_slow_links"
 _FORMER = {"due_steps": 2, _OVERLAPS: False}  # of Decoupled DiLoCo and GASLoC to 0.3.0; None since
 DIFFERENCES = "codec_differences"  # false up to 0.4.0; see `Method.identity`
-FRAGMENTS = "former_fragments"  # see `with_release_marked`
-RULES = "former_rules"  # stored as false since 0.7.0, and left out where it is true
+FRAGMENTS = "former_fragments"  # see `with_fragments_marked`
 _FRAGMENTS_MAX = 24  # up to 0.5.0 there were so many, or one for each inner step
 _GRACE = 0.9  # any other chooses the paper's rule
 _GOSSIP = (
@@ -28,10 +28,10 @@ _GOSSIP = (
 )  # fmt: skip
 
 _UNTIL_0_5_0 = {"merge_every": "round", "step_factor": "off"}  # the preset now has "auto"
-_UNTIL_0_6_0: dict[str, int | str] = {"codec": "int8", "codec_down": "int8", RULES: True}
+_UNTIL_0_6_0 = {"codec": "int8", "codec_down": "int8"}
 _OUTER = ("outer_learning_rate", "outer_momentum")
 
-CHANGED_SINCE_0_4_0 = (DIFFERENCES, FRAGMENTS, *_UNTIL_0_5_0, *_UNTIL_0_6_0)
+CHANGED_SINCE_0_4_0 = (DIFFERENCES, FRAGMENTS, *MARKS, *_UNTIL_0_5_0, *_UNTIL_0_6_0)
 """The settings in which the same command may differ between release 0.4.0 and later ones."""
 
 WITHOUT_GUARD = {"update_history": {"is_off": True}}
@@ -46,23 +46,17 @@ def former_defaults_in(stored: Mapping[str, Any] | None) -> dict[str, int | str]
     if compresses_weights(stored):
         stored = {DIFFERENCES: False, **stored}
     former: dict[str, int | str] = {**_FORMER, **_UNTIL_0_5_0, DIFFERENCES: False}
-    if has_former_rules(stored):
-        stored, former = {**stored, RULES: True}, former | _UNTIL_0_6_0
+    release = release_in(stored)
+    if release == "0.6.0":
+        former |= _UNTIL_0_6_0
         if stored.get("name") == "decoupled_diloco" and stored.get(FRAGMENTS) != 0:  # 0 in 0.6.0
             stored = {**_UNTIL_0_5_0, **stored}
+    found = {name: value for name, value in former.items() if stored.get(name) == value}
+    if release is not None and release != NEWEST:
+        found[BEGAN_WITH] = release
     if count := former_fragments_in(stored):
-        stored, former = {**stored, FRAGMENTS: count}, former | {FRAGMENTS: count}
-    return {name: value for name, value in former.items() if stored.get(name) == value}
-
-
-def is_decoupled(method: Mapping[str, Any]) -> bool:
-    """Return whether settings are those of Decoupled DiLoCo, or of a user's subclass of it."""
-    return {"fragmentation", "grace"} <= method.keys()
-
-
-def has_former_rules(stored: Mapping[str, Any]) -> bool:
-    """Return whether stored settings are of a run of Decoupled DiLoCo that began before 0.7.0."""
-    return bool(stored.get(RULES, is_decoupled(stored)))
+        found[FRAGMENTS] = count
+    return found
 
 
 def has_fragments_by_size(method: Mapping[str, Any]) -> bool:
@@ -80,13 +74,13 @@ def former_fragments_in(stored: Mapping[str, Any]) -> int | None:
     return min(_FRAGMENTS_MAX, int(stored["inner_steps"]))
 
 
-def with_release_marked(method: Mapping[str, Any]) -> dict[str, Any]:
-    """Return settings to store, without the keys whose absence has the same meaning."""
-    bare = {name: value for name, value in method.items() if name not in (FRAGMENTS, RULES)}
-    if not method.get(RULES):
-        bare[RULES] = False
+def with_fragments_marked(method: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings to store, without `former_fragments` if its absence has the same meaning."""
+    bare = {name: value for name, value in method.items() if name != FRAGMENTS}
     count = method.get(FRAGMENTS) or 0
-    return bare if former_fragments_in(bare) in (None, count) else bare | {FRAGMENTS: count}
+    if former_fragments_in(bare) in (None, count):
+        return bare
+    return bare | {FRAGMENTS: count}
 
 
 def compresses_weights(method: Mapping[str, Any]) -> bool:
@@ -108,7 +102,7 @@ def as_released(method: Mapping[str, Any]) -> dict[str, Any]:
     """Return a method's settings as the same command gave them up to 0.3.0."""
     method = without_differences(method)
     unset = {name: value for name, value in _FORMER.items() if method.get(name, value) is None}
-    later = (_OVERLAPS, FRAGMENTS, RULES, *_UNTIL_0_5_0)
+    later = (_OVERLAPS, FRAGMENTS, *MARKS, *_UNTIL_0_5_0)
     return {k: v for k, v in method.items() if k not in later} | unset
 
 

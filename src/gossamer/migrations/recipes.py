@@ -6,7 +6,8 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.migrations.defaults import FRAGMENTS, RULES, former_fragments_in, has_former_rules
+from gossamer.migrations.defaults import FRAGMENTS, former_fragments_in
+from gossamer.migrations.releases import BEGAN_WITH, FORMER_RULES, release_in
 from gossamer.notices import notify_once
 
 # Keys of [cluster]: the section and key that have taken over, and the former default.
@@ -49,13 +50,19 @@ def upgrade_recipe(tables: Mapping[str, Any]) -> dict[str, Any]:
     return tables
 
 
-def upgrade_stored_method(tables: Mapping[str, Any], *, is_format_1: bool) -> dict[str, Any]:
-    """Return the tables of a run's own `config.toml` up to 0.6.0, with the defaults of then."""
+def upgrade_stored_method(tables: Mapping[str, Any], stored_format: int) -> dict[str, Any]:
+    """Return the tables of a run's own `config.toml` up to 0.7.0, with the defaults of then."""
     method = tables.get("method")
     if not isinstance(method, dict) or not isinstance(method.get("inner_steps"), int):
         return dict(tables)
-    kept = {FRAGMENTS: is_format_1 and former_fragments_in(method), RULES: has_former_rules(method)}
-    return {**tables, "method": method | {name: value for name, value in kept.items() if value}}
+    method = dict(method)
+    if stored_format == 1 and (count := former_fragments_in(method)):
+        method[FRAGMENTS] = count
+    # Format 3 has this key only for a run of an earlier release.
+    release = release_in({FORMER_RULES: stored_format < 3, **method})
+    if release is not None:
+        method[BEGAN_WITH] = release
+    return {**tables, "method": method}
 
 
 def upgrade_keys(tables: Mapping[str, Any]) -> dict[str, Any]:

@@ -54,8 +54,7 @@ from gossamer.utils.units import WITH_UNITS, units_needed
 S = TypeVar("S", bound=Settings)
 
 _STORED = "# Every setting of the run, as it was understood."  # begins a run's own recipe
-_STORED_2 = f"{_STORED} Format 2."  # of 0.6.0
-_STORED_3 = f"{_STORED} Format 3."  # since 0.7.0
+_STORED_FORMAT = 4  # 2 in 0.6.0, and 3 in 0.7.0; earlier files name none
 
 
 class RunSettings(Settings):
@@ -199,8 +198,10 @@ def load_recipe(path: Path, overrides: Sequence[str] = ()) -> Recipe:
     text = read_text(path) if path.is_file() else ""  # a pipe cannot be read twice
     if text.startswith(_STORED):
         tables = upgrade_stored_recipe(tables)
-        if not text.startswith(_STORED_3):
-            tables = upgrade_stored_method(tables, is_format_1=not text.startswith(_STORED_2))
+        named = re.match(r" Format (\d+)\.", text.removeprefix(_STORED))
+        stored_format = int(named[1]) if named else 1
+        if stored_format < _STORED_FORMAT:
+            tables = upgrade_stored_method(tables, stored_format)
     tables = _for_chosen_method(upgrade_keys(tables), overrides)
     return build_recipe(_changed(tables, overrides), base=path.parent)
 
@@ -338,7 +339,7 @@ def recipe_tables(recipe: Recipe) -> dict[str, Any]:
 
 def dump_recipe(recipe: Recipe) -> str:
     """Return TOML with every setting, defaults included, which loads as an equal recipe."""
-    return f"{_STORED_3}\n\n" + tomli_w.dumps(recipe_tables(recipe))
+    return f"{_STORED} Format {_STORED_FORMAT}.\n\n" + tomli_w.dumps(recipe_tables(recipe))
 
 
 # FILE.py:Class or package.module:Class, perhaps with settings after another colon.

@@ -13,6 +13,7 @@ import torch
 
 from gossamer.errors import ConfigError, GossamerError, Interrupted
 from gossamer.measure.sensitivity import sensitivity_of
+from gossamer.migrations.releases import BEGAN_WITH
 from gossamer.recipe.loading import Recipe
 from gossamer.recipe.validation import prepare
 from gossamer.sim.listener import StopFlag
@@ -40,7 +41,7 @@ class PlannedRun:
         decides = [part.model_dump(mode="json", exclude_defaults=True) for part in parts]
         train = recipe.train.identity()
         method = recipe.method.identity()
-        method.pop("former_rules", None)  # so that stored results keep their keys
+        method.pop(BEGAN_WITH, None)  # so that stored results keep their keys
         text = json.dumps([recipe.task.name, *decides, train, method, recipe.seed], sort_keys=True)
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 

@@ -15,6 +15,7 @@ from gossamer.comm.state import check_state, state_tensors
 from gossamer.comm.syncers.merge_policy import open_values_max
 from gossamer.errors import ConfigError
 from gossamer.methods.base import Method
+from gossamer.migrations.releases import NEWEST, Release
 from gossamer.runtime.guard.updates import needs_copy
 from gossamer.training.batches import cut, moved
 from gossamer.training.layout import ParameterLayout, Slot
@@ -202,16 +203,16 @@ def syncer_peak_bytes(
     fragment: float,
     encoded: float,
     num_workers: int,
-    is_former: bool = False,
+    release: Release = NEWEST,
 ) -> float:
     """Return the memory that a syncer's process needs; a copy for checkpoints is optional.
 
     Args:
         state, share, fragment: the bytes of its state, its weights, and their largest fragment.
         encoded: the size of a learner's answer, relative to its fragment.
-        is_former: see `open_values_max`.
+        release: see `open_values_max`.
     """
-    further = 4 * open_values_max(share / 4, num_workers, 4 * encoded, is_former=is_former)
+    further = 4 * open_values_max(share / 4, num_workers, 4 * encoded, release=release)
     answers = num_workers * min(share, fragment + further)
     reused = min(2 * fragment * (1 + (num_workers + 1) * encoded), _REUSED_BYTES_MAX)
     return PROCESS_BYTES + state + _FRAGMENT_COPIES * fragment + answers * encoded + reused

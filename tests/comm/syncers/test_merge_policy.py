@@ -121,8 +121,8 @@ def open_pulls(policy: MergePolicy, steps: range, answer_steps: list[int]) -> in
     return len(policy.open_fragments())
 
 
-def of_24_fragments(size: int, width: float = 1, *, is_former: bool = False) -> MergePolicy:
-    rule = replace(RULE, schedule=Schedule(24, H), is_frequent=True, is_former=is_former)
+def of_24_fragments(size: int, width: float = 1, *, release: str = "0.7.0") -> MergePolicy:
+    rule = replace(RULE, schedule=Schedule(24, H), is_frequent=True, release=release)
     return MergePolicy(rule, [size] * 24, {}, Rules(), (width, width))
 
 
@@ -139,11 +139,11 @@ def test_the_number_of_open_pulls_follows_most_links_and_not_the_slowest() -> No
 
 
 @pytest.mark.parametrize(
-    ("width", "is_former", "most"), [(1, False, 1 + 8), (4, False, 1 + 6), (1, True, 1)]
+    ("width", "release", "most"), [(1, "0.7.0", 1 + 8), (4, "0.7.0", 1 + 6), (1, "0.6.0", 1)]
 )
 def test_a_large_models_open_pulls_are_bounded_by_their_bytes(
-    width: float, is_former: bool, most: int
+    width: float, release: str, most: int
 ) -> None:
     """Beyond one fragment: a third of the values, or answers of half the weights' bytes."""
-    policy = of_24_fragments(2**28, width, is_former=is_former)
+    policy = of_24_fragments(2**28, width, release=release)
     assert open_pulls(policy, range(1, 40), [2, 2]) == most

@@ -18,7 +18,6 @@ from gossamer.comm.syncers.share import SyncerShare
 from gossamer.errors import ConfigError
 from gossamer.methods import WITHOUT_SYNCER
 from gossamer.methods.base import Method
-from gossamer.migrations.defaults import RULES
 from gossamer.runtime.memory import PROCESS_BYTES, syncer_peak_bytes
 from gossamer.training.layout import ParameterLayout, Slot
 from gossamer.training.replica import Replica
@@ -86,7 +85,7 @@ def check_room(
         fragment=fragment,
         encoded=codec.num_bytes(largest) / fragment if codec and fragment else 1.0,
         num_workers=num_workers,
-        is_former=bool(getattr(method, RULES, False)),
+        release=method.release,
     )
     if need > (room := free + PROCESS_BYTES):  # the process's base memory is already allocated
         raise ConfigError(

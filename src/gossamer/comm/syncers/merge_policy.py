@@ -34,6 +34,7 @@ from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.outer_step import MergeKind, Occasion
 from gossamer.comm.syncers.reports import Joined, Left
 from gossamer.comm.syncers.rule import MergeRule
+from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.mixing.schedule import Schedule
 
 OPEN_SHARE = 1 / 3  # of a syncer's values: enough for a merge in every third step
@@ -51,16 +52,16 @@ _UPDATE_EVERY_MAX = 16  # a straggler is included at least once in this many mer
 
 
 def open_values_max(
-    num_values: float, num_learners: int, width: float, *, is_former: bool = False
+    num_values: float, num_learners: int, width: float, *, release: Release = NEWEST
 ) -> float:
     """Return how many parameters a syncer may request at once, besides one fragment's.
 
     The limit bounds the memory of the outstanding requests (pulls). The syncer holds all answers,
     of `width` bytes for each value, in at most half the memory of its weights. Each learner holds
-    a copy in fp32. A run from before 0.7.0 (`is_former`) keeps the bound for which its machines and
+    a copy in fp32. A run of a `release` before 0.7.0 keeps the bound for which its machines and
     links were chosen.
     """
-    if is_former:
+    if is_before(release, "0.7.0"):
         return _SMALL_BYTES / 4 / num_learners
     at_syncer = max(_SMALL_BYTES, 4 * num_values / 2) / (num_learners * width)
     return min(at_syncer, max(_SMALL_BYTES / 4, OPEN_SHARE * num_values))
@@ -408,9 +409,9 @@ class MergePolicy:
         open_sizes = [self._sizes[p] for p in pulled]
         sizes = [*open_sizes, self._sizes[fragment]]
         total = sum(size for p, size in enumerate(self._sizes) if p in fragments)
-        is_former = self._rule.is_former or not self._rules.paces_pulls
+        release = self._rule.release if self._rules.paces_pulls else "0.6.0"
         values_max = open_values_max(
-            total, len(self._reached), self._precise_width, is_former=is_former
+            total, len(self._reached), self._precise_width, release=release
         )
         if sum(sizes) - max(sizes) > values_max:
             return False

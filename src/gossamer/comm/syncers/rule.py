@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from gossamer.migrations.releases import NEWEST, Release
 from gossamer.mixing.schedule import Schedule
 
 
@@ -22,7 +23,7 @@ class MergeRule:
         tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
         tells_rates: reports carry the limits that the inner learning rate sets on the outer step.
         has_data_weights: each learner has a fixed share in a merge, however slow it is.
-        is_former: the run was begun before 0.7.0.
+        release: the one with which the run began.
     """
 
     schedule: Schedule
@@ -36,7 +37,7 @@ class MergeRule:
     tells_speedup: bool = False
     tells_rates: bool = False
     has_data_weights: bool = False
-    is_former: bool = False
+    release: Release = NEWEST
 
     def answer_part(self, fragment: int, learner: int = 0) -> int:
         """Return the message key (`part`) under which a learner's answer for `fragment` is sent.
