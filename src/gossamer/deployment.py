@@ -49,7 +49,9 @@ def job_of(recipe: Recipe) -> Job:
         task=build_task(recipe.task, recipe.train),
         training=recipe.train,
         settings=settings_of(recipe),
-        step_time_s=recipe.timing.step_time if recipe.run.play else 0.0,
+        step_time_s=recipe.timing.step_time / recipe.train.batch_divisor
+        if recipe.run.play
+        else 0.0,
         checkpoint_every=recipe.run.checkpoint_every,
         about_task=_about_task(recipe),
         tape=recipe.run.tape,

@@ -50,7 +50,7 @@ METRICS = {
     "loss": Metric("Training loss", "Mean over the round's steps.", peak=1, of_run="train_loss"),
     "update_norm": Metric("Update norm (L2)", "Size of the site's own change.", peak=1),
     "learning_rate": Metric(
-        "Learning rate", "Of the last step and the first parameter group.", is_linear=True
+        "Learning rate", "Of the first parameter group, with the run's scaling.", is_linear=True
     ),
     "tokens_per_s": Metric(
         "Throughput",

@@ -35,7 +35,8 @@ PURE = {
     "typing",
 }
 TRAINING_INTERFACE = {
-    f"gossamer.training.{name}" for name in ("buffers", "layout", "replica", "settings", "task")
+    f"gossamer.training.{name}"
+    for name in ("buffers", "layout", "replica", "settings", "step_factor", "task")
 }
 FOUNDATION = {f"gossamer.{name}" for name in ("errors", "migrations", "notices", "settings")} | {
     f"gossamer.utils.{name}" for name in ("class_loading", "seeding", "units")

@@ -32,11 +32,15 @@ PATIENCE_S = 240.0
 def coordinator(
     folder: Path, method: Method, *, workers: int, rounds: int | None, linger_s: float = 2.0,
     credentials: Credentials | None = None, tokens: int | None = None, listener: Any = None,
-    deadline_s: float = 20.0, data_weights: Any = None, **more: Any,
+    deadline_s: float = 20.0, data_weights: Any = None, global_batch: Any = None, **more: Any,
 ) -> Iterator[str]:  # fmt: skip
     """A coordinator in a thread; gives its address."""
     training = Training(
-        workers=workers, rounds=rounds or 1, tokens=tokens, data_weights=data_weights
+        workers=workers,
+        rounds=rounds or 1,
+        tokens=tokens,
+        data_weights=data_weights,
+        global_batch=global_batch,
     )
     configuration = user_configuration(method, training, SharedSettings(deadline_s=deadline_s))
     if rounds is None:
@@ -80,10 +84,10 @@ def serving(settings: CoordinatorSettings, **options: Any) -> Iterator[str]:
 
 @contextmanager
 def coordinator_and_syncers(
-    folder: Path, method: Method, *, workers: int, rounds: int | None
+    folder: Path, method: Method, *, workers: int, rounds: int | None, global_batch: Any = None
 ) -> Iterator[str]:
     """A coordinator and the method's syncers, if it has any, in threads; gives the address."""
-    with with_syncers(folder, method, workers, rounds) as (address, _):
+    with with_syncers(folder, method, workers, rounds, global_batch=global_batch) as (address, _):
         yield address
 
 
@@ -99,11 +103,18 @@ def with_syncers(
     measure_every: int = 10,
     listener: Any = None,
     data_weights: Any = None,
+    global_batch: Any = None,
 ) -> Iterator[tuple[str, Any]]:
     """A coordinator and the syncers in threads; gives the address and the syncers' processes."""
     job = UserSyncerJob(
         method,
-        Training(workers=workers, rounds=rounds or 1, tokens=tokens, data_weights=data_weights),
+        Training(
+            workers=workers,
+            rounds=rounds or 1,
+            tokens=tokens,
+            data_weights=data_weights,
+            global_batch=global_batch,
+        ),
         SharedSettings(deadline_s=20.0),
         takes_rounds=rounds is None,
     )
@@ -118,6 +129,7 @@ def with_syncers(
         "measure_every": measure_every,
         "listener": listener,
         "data_weights": data_weights,
+        "global_batch": global_batch,
         "newcomers": method.takes_newcomers,
         "linger_s": 0.5 if count else 0.1,
         "credentials": credentials("coordinator"),

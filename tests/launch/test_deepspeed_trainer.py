@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -34,6 +35,8 @@ class Trainer(transformers.Trainer):
         seen = [self.state.global_step, model.get_lr()[0], int(batch["input_ids"][0, 0])]
         with open("seen", "a") as file:
             file.write(json.dumps(seen) + "\\n")
+        with open("engine", "a") as file:
+            file.write(f"{{model.gradient_accumulation_steps()}}/{{model.train_batch_size()}} ")
         return super().training_step(model, batch, *more)
 data = [dict.fromkeys(["input_ids", "labels"], [n, 1, 2, 3]) for n in range({EXAMPLES})]
 trainer = Trainer(model, arguments, train_dataset=data, eval_dataset=data[:4])
@@ -58,6 +61,37 @@ def launcher() -> Iterator[Path]:
             yield path
 
 
+def train(launcher, stage, config, method):
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    sizes = {"hidden_size": 8, "intermediate_size": 9, "num_attention_heads": 2}
+    base = LlamaForCausalLM(LlamaConfig(vocab_size=EXAMPLES + 1, num_hidden_layers=1, **sizes))
+    base.save_pretrained("base")
+    zero = {"stage": stage, "reduce_bucket_size": 1000}
+    zero["stage3_gather_16bit_weights_on_model_save"] = True
+    Path("zero.json").write_text(json.dumps(SIZES | config | {"zero_optimization": zero}))
+    Path("train.py").write_text(PROGRAM)
+    words = ["launch", "--workers=2", f"--method={method}", "--out=run", "--attach"]
+    assert cli.run([*words, "--restarts=0", "--", str(launcher), "train.py"]) == 0
+
+
+@pytest.mark.scheduled
+@pytest.mark.timeout(400)
+@pytest.mark.usefixtures("warm_python")
+def test_the_engine_accumulates_as_its_site_does(launcher, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SAVED", "model")
+    train(launcher, 2, OPTIMIZER | SCHEDULER, "diloco:inner_steps=4,step_factor=auto")
+    seen = [json.loads(line) for line in Path("seen").read_text().splitlines()]
+    assert sorted(example for _, _, example in seen) == list(range(EXAMPLES))
+    steps_alone = EXAMPLES // 4
+    assert Counter(step for step, _, _ in seen) == dict.fromkeys(range(steps_alone), 4)
+    for step, rate, _ in seen:
+        if step > 4:
+            assert rate / RATE * (steps_alone - 4) == pytest.approx(steps_alone - step, abs=1.01)
+    assert set(Path("engine").read_text().split()) == {"1/2"}
+
+
 @pytest.mark.scheduled
 @pytest.mark.timeout(400)
 @pytest.mark.usefixtures("warm_python")
@@ -69,20 +103,9 @@ def launcher() -> Iterator[Path]:
 def test_sites_divide_the_epoch_and_save_one_best_model(
     launcher, tmp_path, monkeypatch, *, stage, config, saved
 ):
-    from transformers import LlamaConfig, LlamaForCausalLM
-
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("SAVED", saved)
-    sizes = {"hidden_size": 8, "intermediate_size": 9, "num_attention_heads": 2}
-    base = LlamaForCausalLM(LlamaConfig(vocab_size=EXAMPLES + 1, num_hidden_layers=1, **sizes))
-    base.save_pretrained("base")
-    zero = {"stage": stage, "reduce_bucket_size": 1000}
-    zero["stage3_gather_16bit_weights_on_model_save"] = True
-    Path("zero.json").write_text(json.dumps(SIZES | config | {"zero_optimization": zero}))
-    Path("train.py").write_text(PROGRAM)
-    words = ["launch", "--workers=2", "--method=diloco:inner_steps=4", "--out=run", "--attach"]
-    assert cli.run([*words, "--restarts=0", "--", str(launcher), "train.py"]) == 0
-
+    train(launcher, stage, config, "diloco:inner_steps=4")
     seen = [json.loads(line) for line in Path("seen").read_text().splitlines()]
     assert sorted(example for _, _, example in seen) == list(range(EXAMPLES))
     steps_alone = EXAMPLES // 4

@@ -190,6 +190,7 @@ def test_without_a_recipe_the_coordinator_uses_each_key_that_it_accepts(tmp_path
         values = {key: value for key, (value, _) in KEYS.items()}
         values |= {"seed": 1, "train.batch_sizes": [2, 1, 1], "train.tokens": 99}
         values["train.data_weights"] = [3, 1, 1]
+        values["train.global_batch"] = "keep"
         changes = [f"{key}={values[key]}" for key in keys]
         recipe, shared = of_user_loops(
             "decoupled_diloco", 3, 2, changes, allowed=program_settings(), base=tmp_path

@@ -31,11 +31,23 @@ def test_the_recipes_and_checkpoints_of_earlier_releases_have_former_rules(tmp_p
         assert former_defaults_in(saved_method(run / "checkpoints"))["began_with"] == "0.6.0"
 
 
-def test_a_run_of_0_7_0_has_no_former_rules() -> None:
+def test_a_run_of_0_7_0_keeps_its_release_and_its_whole_batch(tmp_path: Path) -> None:
     run = STORED / "6e5ac9aa/train-default"
     assert "Format 3." in (run / "config.toml").read_text().splitlines()[0]
-    assert not load_recipe(run / "config.toml").method.former_rules
-    assert not former_defaults_in(saved_method(run / "checkpoints")).get("former_rules")
+    (tmp_path / "again.toml").write_text(dump_recipe(load_recipe(run / "config.toml")))
+    assert load_recipe(tmp_path / "again.toml").method.release == "0.7.0"
+    preset = build_method("recommended", {})
+    resumed = with_former_defaults(preset, saved_method(run / "checkpoints"))
+    assert (resumed.release, resumed.divides_batch, preset.divides_batch) == ("0.7.0", False, True)
+
+
+def test_another_method_with_scaling_is_stored_with_its_release_only_since_0_8_0() -> None:
+    method = build_method("diloco", {"step_factor": "auto"})
+    stored = method.identity()
+    assert stored.pop("began_with") == "0.8.0"
+    resumed = with_former_defaults(method, stored)
+    assert resumed.identity() == stored and not resumed.divides_batch
+    assert "began_with" not in build_method("diloco", {}).identity()
 
 
 @pytest.mark.parametrize("text", ["recommended:codec=int8", "decoupled_diloco:due_steps=1"])

@@ -12,8 +12,9 @@ from gossamer.methods import DecoupledDiLoCo
 from gossamer.sim.compute import Timing
 from gossamer.sim.faults.settings import Faults
 from gossamer.training.optimizers import InnerOptimizer
+from gossamer.training.safe_rates import safe_rate, safe_rate_of_tables
 from gossamer.training.settings import Training
-from gossamer.training.step_factor import safe_rate, safe_rate_of_tables, scaled_rate
+from gossamer.training.step_factor import Scaling
 from harnesses.decoupled_runs import run
 
 RATE = 1e-6
@@ -25,18 +26,19 @@ def matrix(rows, size, *, is_trained=True, dtype=torch.float32):
 
 
 @pytest.mark.parametrize("kind", [float, torch.tensor])
-def test_a_rate_is_raised_by_the_cut_as_far_as_is_safe(kind):
+def test_a_rate_is_raised_by_the_speedup_as_far_as_is_safe(kind):
     safe = safe_rate(nn.ParameterList([matrix(10, 0.02)]))
 
-    def factor(rate, peak, cut=4):
-        return float(scaled_rate(kind(rate), kind(rate), cut=cut, peak=peak, safe=safe)) / rate
+    def factor(rate, peak, speedup=4):
+        used = Scaling(speedup=speedup).rate(kind(rate), kind(rate), peak=peak, safe=safe)
+        return float(used) / rate
 
     assert factor(1e-5, 1e-5) == pytest.approx(4)
     assert factor(5e-5, 5e-5) == pytest.approx(2)
     assert factor(1e-6, 5e-5) == pytest.approx(2)  # the warm-up keeps its length
     assert factor(3e-4, 3e-4) == pytest.approx(1)  # as in published pretraining
     assert factor(3e-4, 1e-6) == pytest.approx(1)  # beyond what the program has declared
-    assert factor(1e-5, 1e-5, cut=0.5) == pytest.approx(1)
+    assert factor(1e-5, 1e-5, speedup=0.5) == pytest.approx(1)
 
 
 @pytest.mark.parametrize("kind", [float, torch.tensor])
@@ -45,7 +47,7 @@ def test_a_rate_is_raised_by_the_cut_as_far_as_is_safe(kind):
 )
 def test_a_rate_without_headroom_decays_as_written_unless_always(kind, peak, safe, auto):
     for always, factor in (False, auto), (True, 4):
-        used = scaled_rate(kind(3e-5), kind(3e-4), cut=4, peak=peak, safe=safe, always=always)
+        used = Scaling(speedup=4, always=always).rate(kind(3e-5), kind(3e-4), peak=peak, safe=safe)
         assert float(used) == pytest.approx(factor * 3e-5)
 
 
@@ -99,7 +101,7 @@ def simulated_factors(monkeypatch, settings, tokens, train=None, **more):
         ({}, None, (1, 1), 1),
     ],
 )
-def test_workers_that_divide_tokens_have_the_cut_of_the_fastest(
+def test_workers_that_divide_tokens_have_the_speedup_of_the_fastest(
     monkeypatch, settings, tokens, speeds, factor
 ):
     factors = simulated_factors(monkeypatch, settings, tokens, timing=Timing(speeds=speeds))

@@ -30,6 +30,7 @@ PER_SITE = {name: Training.model_fields[name].default for name in keys_with(Scop
 Each process records its own, as a replay needs them.
 """
 
+_OWN_TASK = {"name": "own"}  # of a run of programs
 _RECIPE_KEYS = {"deadline_s": "network.deadline", "keepalive_s": "network.keepalive"}
 _KINDS: tuple[type[Settings], ...] = (OuterMethod, *METHODS.values())
 _OF_METHODS = (key for kind in _KINDS for key in keys_with(Scope.CHANGEABLE, kind, "method."))
@@ -90,7 +91,7 @@ def check_changes(
 ) -> None:
     """Raise `ConfigError`, with the setting's name, unless a run can continue with `new`."""
     changes = changes_between(old, new)
-    _check_data_weights(changes, has_recipe=old.get("task") != {"name": "own"})
+    _check_data_weights(changes, has_recipe=old.get("task") != _OWN_TASK)
     for key, (before, after) in changes.items():
         if reason := _obstacle(key, old, new, has_syncers=has_syncers):
             raise ConfigError(f"{key} was {before!r} and is now {after!r}, and {reason}")
@@ -132,6 +133,8 @@ def _obstacle(
             "of the runs with syncers only decoupled_diloco resumes with other workers, and not "
             'with `quorum`, `waits` or syncers_divide = "learners": leave out --workers'
         )
+    if key == "train.global_batch" and old.get("task") != _OWN_TASK:
+        return "a recipe's position in its data depends on that: give the setting to a new run"
     if key == "train.tokens" and None in (old["train"].get("tokens"), new["train"].get("tokens")):
         return "a run ends either by tokens or by rounds, as it began"
     if key == "method.inner_steps" and old["method"].get("name") not in ANY_INNER_STEPS:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
@@ -327,7 +328,8 @@ class Job:
         """Let the task divide its data. Raises `ConfigError`."""
         if isinstance(self.task, Prepares):
             steps = self.training.rounds * self.method.inner_steps
-            self.task.prepare(num_workers=self.training.workers, seed=self.seed, num_steps=steps)
+            batches = math.ceil(steps / self.training.batch_divisor)
+            self.task.prepare(num_workers=self.training.workers, seed=self.seed, num_steps=batches)
 
     def with_stored_task(self, stored: Mapping[str, Any], engine: StepEngine) -> Job:
         """Return the job that continues a run with this `[task]`, and give `engine` its task."""
@@ -378,7 +380,7 @@ def user_configuration(
     method: Method, training: Training, settings: SharedSettings
 ) -> dict[str, Any]:
     """Return, as JSON, what the workers of a run with `gossamer.join` must have in common."""
-    known = {"workers", "rounds", "batch_sizes", "tokens", "data_weights"}
+    known = {"workers", "rounds", "batch_sizes", "global_batch", "tokens", "data_weights"}
     train = training.model_dump(mode="json", include=known, exclude_none=True)
     return _configuration(method, train, dict(USER_TASK), settings)
 

@@ -15,7 +15,7 @@ from gossamer.measure.settings import Measure
 from gossamer.membership.records import ALIVE, MemberRecord, check_none_left_behind
 from gossamer.membership.settings import FoundingSettings
 from gossamer.membership.spec import KEEPALIVE_S, RunSpec, SharedSettings
-from gossamer.methods.auto_outer import is_auto, resolve_outer
+from gossamer.methods.auto_outer import resolve_outer
 from gossamer.migrations.defaults import former_defaults_in, with_former_defaults
 from gossamer.migrations.tasks import task_as_released
 from gossamer.outer.rule import outer_values_in
@@ -49,6 +49,10 @@ def inner_steps_in(configuration: dict[str, Any]) -> int:
     """Return the steps of a round in a run's configuration."""
     method = configuration.get("method")
     return int(method.get("inner_steps", 1)) if isinstance(method, dict) else 1
+
+
+def _batch_divisor_in(method: dict[str, Any]) -> int:
+    return max(1, int(method.get("batch_divisor", 1)))
 
 
 class ClusterSettings(FoundingSettings):
@@ -192,11 +196,20 @@ class CoordinatorSettings(FoundingSettings):
         """Return whether the user has set the rounds, which then decide the run's length."""
         return self.rounds is not None and not self.derives_rounds
 
-    def with_rounds(self, rounds: int, outer: tuple[float, float] | None) -> CoordinatorSettings:
+    @property
+    def batch_divisor(self) -> int:
+        """Return the factor by which the programs' divided batches have lengthened the rounds."""
+        return _batch_divisor_in(self.configuration.get("method", {}))
+
+    def with_rounds(
+        self, rounds: int, outer: tuple[float, float] | None, batch_divisor: int = 1
+    ) -> CoordinatorSettings:
         """Return the settings with derived rounds; `outer`: the run's values, if it has any."""
         train = {**self.configuration["train"], "rounds": rounds}
-        configuration, method = {**self.configuration, "train": train}, self.method
-        if is_auto(method):
+        configuration = {**self.configuration, "train": train}
+        method = self.method
+        if method is not None:
+            method = method.with_batch_divisor(batch_divisor)
             method = resolve_outer(method, self.workers, rounds, outer, most=self.max_workers)
             configuration["method"] = method.identity()
         changed = {"configuration": configuration, "method": method, "rounds": rounds}
@@ -206,7 +219,7 @@ class CoordinatorSettings(FoundingSettings):
         """Return the settings with the rounds of a stored or a received configuration, if any."""
         match configuration:
             case {"train": {"rounds": int(rounds)}, "method": dict(method)} if 0 < rounds < 1 << 53:
-                return self.with_rounds(rounds, outer_values_in(method))
+                return self.with_rounds(rounds, outer_values_in(method), _batch_divisor_in(method))
         return self
 
     def plan(self) -> RunSpec:

@@ -195,6 +195,10 @@ class Context(Outlet, Protocol):
         """Tokens (or samples) of all workers after which the run ends; None: it ends by rounds."""
 
     @property
+    def batch_divisor(self) -> int:
+        """The steps that a worker takes on one batch of a recipe, by `train.global_batch`."""
+
+    @property
     def data_weights(self) -> tuple[float, ...] | None:
         """Each planned worker's share of the objective, with sum 1; None: they share a dataset."""
 

@@ -199,6 +199,7 @@ def _job_of_run(
     shared = {
         "seed": run.seed,
         "train.batch_sizes": run.batch_sizes,
+        "train.global_batch": run.global_batch,
         "train.data_weights": run.data_weights,
         "train.tokens": run.tokens,
         "network.deadline": run.deadline_s,

@@ -28,6 +28,7 @@ from gossamer.integrations.hooks import (
     wrap,
     wrapped,
 )
+from gossamer.integrations.hugging_face_batch import has_offloaded_optimizer, set_arguments
 from gossamer.integrations.hugging_face_engine import hook_engine
 from gossamer.integrations.hugging_face_steps import StepFollower
 from gossamer.integrations.output_folder import read_state
@@ -121,14 +122,25 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         shares_batches = getattr(ranks, "non_data_parallel_size", 1) > 1
         obstacle = "several ranks read the same batch" if shares_batches else None
         plain = plains.get(id(loader), loader)
+        by_epochs = args.max_steps <= 0 and not part.first_step
+        part.data.division.is_offloaded |= has_offloaded_optimizer(trainer)
         if has_rollouts(trainer) and not (
             obstacle or part.data.is_ordered or part.began_before_0_6
         ):
-            prepared = prepare_rollouts(part, trainer, plain)
+            prepared = prepare_rollouts(part, trainer, plain, by_epochs=by_epochs)
         else:  # the run divides a stream over the ranks itself
             is_stream = isinstance(getattr(plain, "dataset", None), IterableDataset)
             given = plain if is_stream else loader
-            prepared = part.data.prepare(given, args.gradient_accumulation_steps, obstacle)
+            # Sizes that a Trainer has derived from its accumulation would no longer fit it.
+            has_derived_sizes = hasattr(args, "generation_batch_size")
+            prepared = part.data.prepare(
+                given,
+                args.gradient_accumulation_steps,
+                obstacle,
+                by_epochs=None if has_derived_sizes else by_epochs,
+            )
+            if prepared is not None:
+                set_arguments(part, trainer, {"gradient_accumulation_steps": prepared.accumulate})
         if prepared is None:
             return loader
         part.hooks.callback(setattr, args, "ignore_data_skip", args.ignore_data_skip)

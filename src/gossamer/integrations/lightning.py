@@ -101,7 +101,7 @@ class LightningCallback:
             adds_sampler = trainer._data_connector._requires_distributed_sampler
             if isinstance(loader, DataLoader) and adds_sampler(loader):
                 part.data.divide_over_ranks()
-            return part.data.prepare(loader, trainer.accumulate_grad_batches, obstacle) or loader
+            return _prepared_with_accumulation(part, trainer, loader, obstacle)
 
         source = trainer.fit_loop._data_source
         part.hooks.enter_context(wrapped(source, "dataloader", prepared))
@@ -277,6 +277,22 @@ class LightningCallback:
                 "or its `ckpt_path` has reached `max_steps` or `max_epochs`",
                 stacklevel=2,
             )
+
+
+def _prepared_with_accumulation(
+    part: TrainerRun, trainer: Any, loader: object, obstacle: str | None
+) -> object:
+    """Return the loader in the run's order, and give the Trainer the accumulation of its site."""
+    accumulate = trainer.accumulate_grad_batches
+    by_epochs = trainer.max_steps < 0 and not part.first_step
+    offload = getattr(trainer.strategy, "cpu_offload", None)  # of FSDP
+    part.data.division.is_offloaded |= bool(getattr(offload, "offload_params", False))
+    prepared = part.data.prepare(loader, accumulate, obstacle, by_epochs=by_epochs)
+    if prepared is None:
+        return loader
+    part.hooks.callback(setattr, trainer, "accumulate_grad_batches", accumulate)
+    trainer.accumulate_grad_batches = prepared.accumulate
+    return prepared
 
 
 def _obstacle(trainer: Any, loader: object, *, is_former: bool) -> str | None:

@@ -11,13 +11,16 @@ import copy
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Any
 
 from torch.utils.data import IterableDataset
 
 from gossamer.cluster.join.loaders import PreparedLoader, SiteLoader
+from gossamer.cluster.join.loaders.batch_division import Lowered
 from gossamer.cluster.join.trainer_run import TrainerRun
 from gossamer.integrations.hooks import wrapped
+from gossamer.integrations.hugging_face_batch import set_arguments
 from gossamer.utils.private import set_private
 
 _OF_PROCESSES = ("num_workers", "persistent_workers", "prefetch_factor", "multiprocessing_context")
@@ -33,17 +36,21 @@ def _is_of_trl(code: Any) -> bool:
     return str(code.__module__).startswith("trl.")
 
 
-def prepare_rollouts(part: TrainerRun, trainer: Any, plain: Any) -> Any:
+def prepare_rollouts(part: TrainerRun, trainer: Any, plain: Any, *, by_epochs: bool) -> Any:
     """Return a loader in the run's order of prompts; None if the Trainer has to keep its own.
 
     Args:
         plain: the Trainer's loader, before Accelerate divides it over the ranks.
+        by_epochs: epochs give the Trainer's length.
     """
-    args, data = trainer.args, getattr(plain, "dataset", plain)
+    args = trainer.args
+    data = getattr(plain, "dataset", plain)
+    sampler = getattr(plain, "sampler", plain)
+    is_stream = isinstance(data, IterableDataset)
     uses = trainer.num_iterations * args.steps_per_generation
     batches = math.lcm(uses, args.gradient_accumulation_steps)  # in a step of the run
+    rollouts = batches // uses
     steps = batches // args.gradient_accumulation_steps
-    is_stream, sampler = isinstance(data, IterableDataset), getattr(plain, "sampler", plain)
     order = type(trainer).get_train_dataloader if is_stream else type(sampler)
     if not _is_of_trl(order):
         return part.data.prepare(plain, obstacle=f"{order.__qualname__} orders the prompts")
@@ -52,15 +59,54 @@ def prepare_rollouts(part: TrainerRun, trainer: Any, plain: Any) -> Any:
     if is_stream:  # the loader's own stream repeats the prompts already
         data = trainer.train_dataset
         data = data.shuffle(seed=args.seed) if trainer.shuffle_dataset else data
-    loader = SiteLoader(
-        data,
-        args.generation_batch_size // trainer.num_generations,
-        shuffle=not is_stream and sampler.shuffle,
-        collate_fn=list,
-        **{name: getattr(plain, name) for name in _OF_PROCESSES},
-    )
-    prompts = part.data.prepare(loader, batches // uses, optimizer_steps=steps)
-    return prompts and _RolloutLoader(part, trainer, plain, prompts, uses)
+
+    def prompt_loader() -> SiteLoader:
+        return SiteLoader(
+            data,
+            args.generation_batch_size // trainer.num_generations,
+            shuffle=not is_stream and sampler.shuffle,
+            collate_fn=list,
+            **{name: getattr(plain, name) for name in _OF_PROCESSES},
+        )
+
+    if part.data.divides_batch(prompt_loader(), by_epochs=by_epochs):
+        _divide_rollouts(part, trainer)
+    prompts = part.data.prepare(prompt_loader(), rollouts, optimizer_steps=steps)
+    return prompts and _RolloutLoader(part, trainer, plain, prompts)
+
+
+def _divide_rollouts(part: TrainerRun, trainer: Any) -> None:
+    """Lower the accumulation and the rollout's size alike, so that steps stay as on-policy.
+
+    A rollout must consist of whole groups of completions, and of whole batches.
+    """
+    args = trainer.args
+    division = part.data.division
+    group = trainer.num_generations
+    accumulate = args.gradient_accumulation_steps
+    micro_batch = args.per_device_train_batch_size
+    rollout = Fraction(args.generation_batch_size)
+
+    def fits(count: int) -> bool:
+        has_whole_batches: bool = args.steps_per_generation * count % accumulate == 0
+        return has_whole_batches and rollout * count / accumulate % group == 0
+
+    site_accumulate = next(filter(fits, range(division.share_of(accumulate), accumulate + 1)))
+    site_rollout = rollout * site_accumulate / accumulate
+    division.micro_batch = Lowered(int(rollout / group), int(site_rollout / group))
+    site_micro_batch = micro_batch
+    if division.setting == "keep":
+        smaller = range(division.share_of(micro_batch), micro_batch + 1)
+        site_micro_batch = next(n for n in smaller if site_rollout * n / micro_batch % group == 0)
+        site_rollout = site_rollout * site_micro_batch / micro_batch
+        division.micro_batch = Lowered(int(rollout / group), int(site_rollout / group))
+    sizes = {
+        "per_device_train_batch_size": site_micro_batch,
+        "gradient_accumulation_steps": site_accumulate,
+        "steps_per_generation": args.steps_per_generation * site_accumulate // accumulate,
+        "generation_batch_size": int(site_rollout),
+    }
+    set_arguments(part, trainer, sizes)
 
 
 @dataclass
@@ -71,7 +117,11 @@ class _RolloutLoader:
     trainer: Any
     plain: Any
     prompts: PreparedLoader
-    uses: int
+
+    @property
+    def uses(self) -> int:
+        count: int = self.trainer.num_iterations * self.trainer.args.steps_per_generation
+        return count
 
     @property
     def dataset(self) -> Any:
@@ -81,7 +131,8 @@ class _RolloutLoader:
         return len(self.prompts) * self.uses
 
     def __iter__(self) -> Iterator[Any]:
-        trainer, size = self.trainer, self.plain.batch_size
+        trainer = self.trainer
+        size = trainer.args.generation_batch_size // trainer.accelerator.num_processes
         first = trainer.accelerator.process_index * size  # a group may span ranks
         numbers = [row // trainer.num_generations for row in range(first, first + size)]
         # TRL picks from its buffer by this count. A callback may have ended a pass in mid-rollout.

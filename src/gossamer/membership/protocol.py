@@ -300,6 +300,12 @@ class SiteData(Message):
     examples: Counter | None = None  # None: unknown
     is_shared: bool = True  # all sites have this dataset
     processes: Counter = 0  # of each rank's loader
+    program_step: Positive | None = None  # see `examples_alone`; None unless the batch is divided
+
+    @property
+    def examples_alone(self) -> int:
+        """The examples in a step of the site's program alone."""
+        return self.program_step or self.batch * self.accumulate
 
     @model_validator(mode="before")
     @classmethod
@@ -328,6 +334,7 @@ class Length(Message):
     epoch_steps: Positive | None = None  # of a Trainer, whose last epoch may be a part of one
     inner_steps: Positive
     pace: Pace = "short_last_round"
+    batch_divisor: Positive = 1  # by which `inner_steps` is multiplied; see `with_batch_divisor`
 
     def __str__(self) -> str:
         steps = f"{self.steps} steps"
@@ -985,6 +992,8 @@ class RunSettings(Message):
     has_given_rounds: bool = True  # False: they follow from the programs' length
     tokens: Annotated[float, Field(ge=1)] | None
     batch_sizes: tuple[Counter, ...] | None
+    global_batch: Literal["auto", "keep", "grow"] | None = None
+    batch_divisor: Positive = 1  # of the programs' `Length`
     data_weights: Literal["size", "equal"] | tuple[float, ...] | None = None
     seed: int
     deadline_s: Seconds

@@ -8,7 +8,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar, Self, TypeVar
 
 from pydantic import ConfigDict, Field, model_validator
 from torch import Tensor
@@ -31,6 +31,7 @@ from gossamer.settings import Scope, Settings
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.replica import Replica
 from gossamer.training.settings import OWN_STEPS, Training, with_own_steps
+from gossamer.training.step_factor import ScalingRule
 
 S = TypeVar("S", bound=MethodState)
 
@@ -484,6 +485,24 @@ class Method(Settings):
     def always_scales(self) -> bool:
         """Return whether rates without headroom get that factor too, as they fall."""
         return False
+
+    @property
+    def scaling_rule(self) -> ScalingRule:
+        """Return the learning-rate scaling that the workers apply."""
+        return ScalingRule(
+            is_on=self.scales_steps,
+            always=self.always_scales,
+            caps_adapters=not self.began_before("0.7.0"),
+        )
+
+    @property
+    def divides_batch(self) -> bool:
+        """Return whether `train.global_batch` is "auto" where it is unset, and not "grow"."""
+        return self.scales_steps and not self.began_before("0.8.0")
+
+    def with_batch_divisor(self, divisor: int) -> Self:
+        """Return the method for sites that take `divisor` steps on one batch of their program."""
+        return self
 
     @property
     def applies_gradients(self) -> bool:

@@ -91,7 +91,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import torch
 from pydantic import Field, model_validator
@@ -144,6 +144,7 @@ class DecoupledDiLoCo(OuterMethod):
     name: ClassVar[str] = "decoupled_diloco"
     since_later: ClassVar[tuple[str, ...]] = (
         *OuterMethod.since_later,
+        "batch_divisor",
         "merge_every",
         "merge_norm",
         "syncers_at",
@@ -173,6 +174,13 @@ class DecoupledDiLoCo(OuterMethod):
     )
     former_rules: bool | None = Field(
         None, description='true: another way to write began_with = "0.6.0"'
+    )
+    batch_divisor: Annotated[int, Scope.CHANGEABLE] = Field(
+        1,
+        ge=1,
+        description='set by a run of programs with merge_every = "auto": the steps that a site '
+        "takes on one batch of its program (train.global_batch), by which the run has multiplied "
+        "`inner_steps`",
     )
     fragmentation: Scheme = Field(
         "balanced",
@@ -405,6 +413,7 @@ class DecoupledDiLoCo(OuterMethod):
             tells_speedup=self.scales_steps,
             tells_rates=(is_frequent or self.scales_steps) and not self.began_before("0.7.0"),
             is_frequent=is_frequent,
+            batch_divisor=max(self.batch_divisor, ctx.batch_divisor),
             release=self.release,
         )
 
@@ -413,6 +422,21 @@ class DecoupledDiLoCo(OuterMethod):
         if self.step_factor == "auto" and not self.began_before("0.7.0"):
             return self.merges_often(self.quorum)
         return super().always_scales
+
+    @property
+    def divides_batch(self) -> bool:
+        if self.merge_every == "auto":
+            return not self.began_before("0.8.0")
+        return super().divides_batch
+
+    def with_batch_divisor(self, divisor: int) -> Self:
+        """Lengthen the rounds, so that they and all that counts in them take as long as before."""
+        if self.merge_every != "auto":  # the user has asked for a merge every `inner_steps`
+            divisor = 1
+        if divisor == self.batch_divisor:
+            return self
+        inner_steps = max(1, self.inner_steps // self.batch_divisor) * divisor
+        return self.model_copy(update={"inner_steps": inner_steps, "batch_divisor": divisor})
 
     def merges_often(self, num_workers: int) -> bool:
         return self._may_merge_often(num_workers) and not self.outer_momentum
@@ -446,8 +470,6 @@ class DecoupledDiLoCo(OuterMethod):
             )
             notify_once("merges_averaged", text, severity="info")
         rule = self._rule(ctx)
-        ctx.replica.always_scales = self.always_scales
-        ctx.replica.caps_adapters = not self.began_before("0.7.0")
         given = ctx, state_of(LearnerState, state), rule, self.cut(ctx.replica.layout)
         if (stepwise := self._stepwise_learner(ctx, rule)) is None:
             await DefaultLearner(*given).run()

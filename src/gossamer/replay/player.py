@@ -303,6 +303,7 @@ class Player:
         self.keep_lent()
         if self.is_worker:
             settle(state, self.replica)
+        self.replica.scaling_rule = method.scaling_rule
         self._ctx.encoding = method.encoding(state)
         self._ctx.recorder = self.recorder
         if self.part.about.get("guards_updates"):

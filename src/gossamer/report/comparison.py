@@ -49,7 +49,15 @@ _NAME_MAX = 200  # of a run's folder; file systems take 255 bytes
 
 ALONE = "alone"  # in place of a written method: one worker alone
 # Sections and keys of a recipe that mean nothing to one worker alone.
-_NOT_ALONE = ("method", "network", "faults", "train.workers", "train.batch_sizes", "train.tokens")
+_NOT_ALONE = (
+    "method",
+    "network",
+    "faults",
+    "train.workers",
+    "train.batch_sizes",
+    "train.global_batch",
+    "train.tokens",
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -191,6 +191,7 @@ class WorkerContext(Outlet, Mail):
         self.replica = replica
         self.norm_ratio_max = norm_ratio_max
         self.tokens = training.tokens
+        self.batch_divisor = training.batch_divisor
         self.data_weights = data_weights
         self.base: Tensor | None = None  # as given to the `train` that is under way
         self.cuts_averages = cuts_averages

@@ -130,6 +130,7 @@ class Worker(Participant):
         self._ctx.encoding = self._method.encoding(state)
         self._ctx.leaves_at = self._leaves_at
         method = self._method
+        self._replica.scaling_rule = method.scaling_rule
         risk = method.codec_risk()
         if risk and self.peer_id in self._log.planned(state.rounds_completed).workers[:1]:
             self._ctx.warn_once("codec_risk", risk)

@@ -60,7 +60,10 @@ class Timing(Settings):
         '`merge_every = "auto"`; if unset: 1',
     )
     step_time: Annotated[Duration, Scope.PLAYED] = Field(
-        default=0.1, gt=0, description="time of an inner step of a worker with speed 1"
+        default=0.1,
+        gt=0,
+        description="time of an inner step of a worker with speed 1, on a whole batch; a "
+        "step on a part of it (train.global_batch) takes that part of the time",
     )
     speeds: tuple[float, ...] | None = Field(
         default=None,
@@ -87,6 +90,10 @@ class Timing(Settings):
                     f"speeds: each is from {_SPEED_MIN:g} to {1 / _SPEED_MIN:g}; got {speed:g}"
                 )
         return self
+
+    def with_batch_divisor(self, divisor: int) -> Self:
+        """Return the timing of workers that take `divisor` steps on each batch."""
+        return self.model_copy(update={"step_time": self.step_time / divisor})
 
     def validate_for(self, num_workers: int) -> None:
         """Raise `ConfigError` unless there is one speed per worker."""

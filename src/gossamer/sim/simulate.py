@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -123,14 +124,14 @@ def simulate(
     """
     check_kinds(method, task, (training, network, timing, faults, measure))
     _check_sizes(task, training or Training())
-    training = training_of(method, _overridden(training or Training(), workers, rounds))
+    training = training_of(method, _overridden(training or Training(), task, workers, rounds))
     settings = SimulationSettings(
         method=method_of_run(method, training, resume),
         num_workers=training.workers,
         num_rounds=training.rounds,
         seed=_checked_seed(seed),
         network=network or Network(),
-        timing=timing or Timing(),
+        timing=(timing or Timing()).with_batch_divisor(training.batch_divisor),
         faults=faults or Faults(),
         measure=measure or Measure(),
         checkpoint_every=checkpoint_every,
@@ -169,10 +170,15 @@ def simulate(
     return _run(simulation, is_alone=not isinstance(batched, JointPass), resumes=resume is not None)
 
 
-def _overridden(training: Training, workers: int | None, rounds: int | None) -> Training:
-    """Return the training settings with the numbers of workers and rounds that are given."""
-    given = {k: v for k, v in (("workers", workers), ("rounds", rounds)) if v is not None}
-    return Training(**{**training.model_dump(exclude_unset=True), **given})
+def _overridden(
+    training: Training, task: Task, workers: int | None, rounds: int | None
+) -> Training:
+    """Return the training settings with the given numbers, and the batch that "keep" divides."""
+    given = {"workers": workers, "rounds": rounds}
+    if training.global_batch == "keep":
+        given["batch_size"] = getattr(task, "batch_size", None)
+    changes = {name: value for name, value in given.items() if value is not None}
+    return Training(**{**training.model_dump(exclude_unset=True), **changes})
 
 
 def method_of_run(method: Method, training: Training, resume: Path | str | None) -> Method:
@@ -202,9 +208,10 @@ def _run(simulation: Simulation, *, is_alone: bool, resumes: bool) -> Simulation
     run = simulation.state
     about = Start(method=run.method.name, workers=run.num_workers, seed=run.seed)
     is_new = run.engine.real and not resumes
-    notes = [outer_note(run.method, run.num_workers, run.num_rounds)]
-    if run.method.scales_steps:
-        notes.append(run.engine.factor_note(always=run.method.always_scales))
+    notes = [
+        outer_note(run.method, run.num_workers, run.num_rounds),
+        run.engine.opening_note(run.method.scaling_rule),
+    ]
     if is_new and any(notes):
         about["note"] = "; ".join(filter(None, notes))
     run.emit("start", dict(about))
@@ -243,7 +250,8 @@ def prepare_engine(
     """Prepare the task for the run, and build its model. Raises `ConfigError`."""
     total_steps = training.rounds * method.inner_steps
     if isinstance(task, Prepares):
-        task.prepare(num_workers=training.workers, seed=seed, num_steps=total_steps)
+        num_batches = math.ceil(total_steps / training.batch_divisor)
+        task.prepare(num_workers=training.workers, seed=seed, num_steps=num_batches)
     engine = build(task, training, seed=seed, total_steps=total_steps)
     engine.weigh_sites()
     if engine.real:  # else this would show after the first rounds, or the last

@@ -67,6 +67,22 @@ class Release02:
         tokens = training.local_batch_size * training.seq_len
         return Parts(trainer, trainer, self.config.checkpoint, tokens)
 
+    def batch(self, num_ranks: int) -> tuple[int, int]:
+        """Return the sequences in a rank's micro-batch, and the micro-batches in a step.
+
+        Args:
+            num_ranks: the data-parallel ones.
+        """
+        training = self.config.training
+        accumulate = training.global_batch_size // (training.local_batch_size * num_ranks)
+        return training.local_batch_size, max(1, accumulate)  # -1 stands for one
+
+    def set_batch(self, sequences: int, accumulate: int, num_ranks: int) -> None:
+        """Change what `batch` returns, before the Trainer is built."""
+        training = self.config.training
+        training.local_batch_size = sequences
+        training.global_batch_size = sequences * accumulate * num_ranks
+
     def set_step(self, trainer: Any, steps_completed: int) -> None:
         """Set the count by which torchtitan logs, validates and saves."""
         trainer.step = steps_completed
@@ -104,6 +120,20 @@ class Release04(Release03):
         optim = trainer.engine.optim
         tokens = self.config.training.num_tokens_per_microbatch_per_dp_rank
         return Parts(trainer.engine, optim, self.config.checkpointer, tokens, optim.ema)
+
+    def batch(self, num_ranks: int) -> tuple[int, int]:
+        training = self.config.training
+        tokens = training.num_tokens_per_microbatch_per_dp_rank
+        accumulate = training.num_tokens_per_train_step // (tokens * num_ranks)
+        sequences, rest = divmod(tokens, training.max_context_length)
+        return 1 if rest else sequences, max(1, accumulate)  # only whole sequences can be divided
+
+    def set_batch(self, sequences: int, accumulate: int, num_ranks: int) -> None:
+        training = self.config.training
+        before, _ = self.batch(num_ranks)
+        tokens = training.num_tokens_per_microbatch_per_dp_rank // before * sequences
+        training.num_tokens_per_microbatch_per_dp_rank = tokens
+        training.num_tokens_per_train_step = tokens * accumulate * num_ranks
 
     def set_step(self, trainer: Any, steps_completed: int) -> None:
         trainer.engine.num_completed_steps = steps_completed

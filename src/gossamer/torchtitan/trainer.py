@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from gossamer.cluster.join.joining import join
+from gossamer.cluster.join.loaders.batch_division import BatchDivision
 from gossamer.cluster.join.ranks.site import local_part
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.trainer_run import TrainerRun
@@ -41,6 +42,18 @@ def check_config(config: object) -> None:
         given = reduce(lambda part, name: getattr(part, name, None), path.split("."), config)
         if given not in (None, allowed):
             raise ConfigError(f"{path}: must be {allowed}, got {given}: {why}")
+
+
+def divide_batch(job: Release02, division: BatchDivision, world_size: int) -> None:
+    """Give a job its site's share of the batch, if `train.global_batch` asks for that."""
+    if not division.divides(has_divided_epochs=False):
+        return
+    parallelism = job.config.parallelism
+    ranks_per_batch = parallelism.tensor_parallel_degree * parallelism.context_parallel_degree
+    num_ranks = world_size // ranks_per_batch
+    sequences, accumulate = job.batch(num_ranks)
+    accumulate = division.lower_accumulation(accumulate, has_divided_epochs=False)
+    job.set_batch(division.lower_micro_batch(sequences), accumulate, num_ranks)
 
 
 class SiteTrainer:
@@ -83,6 +96,7 @@ class SiteTrainer:
         if self._part.given_steps not in (None, training.steps):
             self._note(f"training.steps is the run's {run.num_steps}, in place of {training.steps}")
             training.steps = run.num_steps
+        divide_batch(self._job, self._part.data.division, dist.get_world_size())
         return result
 
     def _build_loader(self, build: partial[Any]) -> Any:

@@ -97,6 +97,14 @@ def length_of(batch: Any) -> int | None:
     return lengths[0] if len(lengths) == 1 else None
 
 
+def part_of(batch: Any, index: int, count: int) -> Any:
+    """Return one of `count` equal parts of a batch. Raises `ConfigError` if it has no such."""
+    if count == 1:
+        return batch
+    size = _slice_length(batch, count, 'train.global_batch = "keep"')
+    return _mapped(batch, _slicing(index * size, (index + 1) * size))
+
+
 def shrunk(batch: Any, present: int, slices: int) -> Any:
     """Return the first `present` of `slices` equal slices of a batch.
 
@@ -104,15 +112,20 @@ def shrunk(batch: Any, present: int, slices: int) -> Any:
     """
     if present == slices:
         return batch
+    size = _slice_length(batch, slices, "train.batch_sizes or faults.chaos.slices")
+    return _mapped(batch, _slicing(0, size * present))
+
+
+def _slice_length(batch: Any, slices: int, setting: str) -> int:
+    """Return the length of a batch's equal slices. Raises `ConfigError` if it has no such."""
     lengths = _lengths(batch)
     if len(lengths) != 1 or lengths[0] % slices:
         raise ConfigError(
-            f"train.batch_sizes or faults.chaos.slices: the task's batch cannot be divided into "
-            f"{slices} equal slices: that needs tensors of one length, a multiple of {slices}, in "
-            f"their first dimension; got "
+            f"{setting}: the task's batch cannot be divided into {slices} equal slices: that needs "
+            f"tensors of one length, a multiple of {slices}, in their first dimension; got "
             f"{', '.join(map(str, lengths)) or 'none'}"
         )
-    return _mapped(batch, _slicing(0, lengths[0] // slices * present))
+    return lengths[0] // slices
 
 
 def _lengths(batch: Any) -> list[int]:

@@ -25,7 +25,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.errors import ConfigError, NonFiniteError
-from gossamer.training.batches import cut, cut_to, moved, shrunk
+from gossamer.training.batches import cut, cut_to, moved, part_of, shrunk
 from gossamer.training.buffers import BufferLayout
 from gossamer.training.data_shares import shares_of
 from gossamer.training.devices import (
@@ -44,15 +44,11 @@ from gossamer.training.norm_statistics import NormStatistics
 from gossamer.training.optimizers import InnerOptimizer, hidden_matrices, learning_rate_at
 from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
+from gossamer.training.safe_rates import safe_rate
 from gossamer.training.settings import Training
 from gossamer.training.shared_module import SharedModuleCheck, check_viewable
-from gossamer.training.step_factor import (
-    describe_factor,
-    outer_gain_max,
-    safe_rate,
-    scaled_rate,
-    share_of_largest,
-)
+from gossamer.training.step_factor import Scaling, ScalingRule
+from gossamer.training.step_plan import StepPlan
 from gossamer.training.task import (
     Batch,
     Counts,
@@ -74,16 +70,24 @@ ROW_ALIGNMENT_BYTES = 16  # compiled code expects this of each replica, if it fo
 
 _BUILT: WeakSet[nn.Module] = WeakSet()  # models that engines of this process have taken over
 
+_NO_SCALING = Scaling()
+
 Number = float | Tensor
 """A number, or a scalar that a device has yet to compute."""
 
 
 def _units_of(task: Task, training: Training) -> tuple[str, int]:
-    """Return the unit in which training is counted, and how many a whole batch has."""
+    """Return the unit in which training is counted, and how many the largest step has."""
+    divisor = training.batch_divisor
     if isinstance(task, Counts):
-        return task.unit, task.units_per_batch
+        return task.unit, max(1, task.units_per_batch // divisor)
     if training.batch_sizes is not None:  # merges weight workers by these counts
-        return "samples", training.batch_size
+        return "samples", training.batch_size // divisor
+    if training.tokens and divisor > 1:
+        raise ConfigError(
+            f"train.tokens counts whole batches of {type(task).__name__}, which global_batch = "
+            f'"keep" divides; give the task `unit` and `units_per_batch`, or set train.rounds'
+        )
     return "batches", 1
 
 
@@ -139,7 +143,8 @@ class Engine:
         self.model = self._build()
         self._is_initial = True  # it has the weights that it was built with
         self.layout = ParameterLayout.of(self.model)
-        has_headroom = real and training.tokens and training.optimizer in ("adamw", "muon")
+        may_scale = training.tokens or training.batch_divisor > 1
+        has_headroom = real and may_scale and training.optimizer in ("adamw", "muon")
         self._safe_rates = {
             caps: safe_rate(self.model, caps_adapters=caps) if has_headroom else 0.0
             for caps in (False, True)
@@ -154,6 +159,9 @@ class Engine:
         self.unit, self.units_per_batch = _units_of(task, training)
         if training.tokens is not None:
             self.total_steps = training.steps_for_tokens(self.units_per_batch)
+        self.plan = StepPlan.of_recipe(training, self.total_steps)
+        self._batch_divisor = training.batch_divisor
+        self._micro_batches = training.micro_batches
         self._parameters = dict(self.model.named_parameters())
         self._hidden = hidden_matrices(self.model) if training.optimizer == "muon" else frozenset()
         self._gradient = self._new(self.layout.numel if trains else 0).zero_()
@@ -397,9 +405,12 @@ class Engine:
         return max(1, self.units_per_batch * present // slices)
 
     def _share_of(self, replica: Replica) -> tuple[int, int]:
-        """Return (n, m): the replica trains on n of m equal slices of the task's batch."""
-        is_whole = replica.slices[0] == replica.slices[1]
-        return self.training.share_of_batch(replica.worker) if is_whole else replica.slices
+        """Return (n, m): the replica trains on n of m equal slices of the largest step's batch."""
+        present, slices = replica.slices
+        if present != slices or self.training.batch_sizes is None:
+            return present, slices
+        size, largest = self.training.share_of_batch(replica.worker)
+        return size // self._batch_divisor, largest // self._batch_divisor
 
     def check_slices(self, slices: int) -> None:
         """Raise `ConfigError` unless batches can be divided among so many slices of a worker."""
@@ -436,16 +447,17 @@ class Engine:
         """Seed the generators for the replica's next step, and return its batch."""
         step = replica.steps_completed + replica.skipped_steps
         self.generators.seed(derive_seed(self.seed, "step", replica.worker, step))
-        batch = self.task.train_batch(replica.worker, step)
+        number, part = divmod(step, self._batch_divisor)
+        batch = part_of(self.task.train_batch(replica.worker, number), part, self._batch_divisor)
         self._last_worker = replica.worker
         return moved(shrunk(batch, *self._share_of(replica)), self.device)
 
     def _forward_backward(self, replica: Replica, batch: Batch, flat: Tensor) -> Number:
         """Accumulate a batch's gradient in `flat`, and return the mean loss."""
         total: Number = 0.0
-        if self.training.accumulate > 1 and not self._parts_are_checked:
+        if self._micro_batches > 1 and not self._parts_are_checked:
             self._check_parts(batch)
-        for part, share in cut(batch, self.training.accumulate):
+        for part, share in cut(batch, self._micro_batches):
             for slot in self._cast:
                 self._parameters[slot.name].grad = None
             with self._rounding():
@@ -478,7 +490,7 @@ class Engine:
         drawn = self.generators.states()
         self.model.eval()  # where parts do not see each other, as in batch normalisation
         with torch.no_grad(), self._rounding():
-            check_parts(self.task, self.model, batch, self.training.accumulate)
+            check_parts(self.task, self.model, batch, self._micro_batches)
         self.model.train()
         self.generators.restore(drawn)
         self._parts_are_checked = True
@@ -506,34 +518,48 @@ class Engine:
         self._count(replica, 1, float("nan"))
 
     def learning_rate(self, replica: Replica) -> float:
-        """Return the next inner step's rate with the step factor, and set `outer_gain_max`."""
-        share, step = replica.share_of_run, replica.steps_completed
-        if share is not None:
-            step = int(share * self.total_steps)
-        rate = learning_rate_at(step, self.training, self.total_steps + self.step_offset)
-        if (cut := self._cut(replica.speedup)) <= 1:
+        """Return the next inner step's rate with its scaling, and set `outer_gain_max`."""
+        training = self.training
+        step = replica.steps_completed
+        if replica.share_of_run is not None:
+            step = int(replica.share_of_run * self.total_steps)
+        rate = learning_rate_at(step, training, self.total_steps + self.step_offset)
+        # Only a token budget ends sooner with more workers.
+        scaling = self._scaling(replica.scaling_rule, replica.speedup if training.tokens else None)
+        if scaling.is_neutral:
             replica.outer_gain_max = float("inf")
             return rate
-        peak, safe = self.training.learning_rate, self._safe_rates[replica.caps_adapters]
-        highest = rate if step < self.training.warmup_steps else peak
-        always = replica.always_scales
-        used = scaled_rate(rate, highest, cut=cut, peak=peak, safe=safe, always=always)
-        factor = used / rate if rate else cut
-        replica.outer_gain_max = outer_gain_max(cut=cut, factor=factor, peak=peak, safe=safe)
+        peak = training.learning_rate
+        safe = self._safe_rates[replica.scaling_rule.caps_adapters]
+        highest = rate if step < training.warmup_steps else peak
+        used = scaling.rate(rate, highest, peak=peak, safe=safe)
+        factor = used / rate if rate else scaling.factor_max
+        replica.outer_gain_max = scaling.outer_gain_max(factor, peak=peak, safe=safe)
         return used
 
-    def _cut(self, speedup: float) -> float:
-        """Return the steps of one worker alone for each of the fastest's; rounds cut none."""
-        training = self.training
-        return speedup * share_of_largest(training.batch_sizes or [1]) if training.tokens else 1.0
+    def _scaling(self, rule: ScalingRule, active_sites: float | None) -> Scaling:
+        if not rule.is_on:
+            return _NO_SCALING
+        speedup = self.plan.speedup(active_sites)
+        return Scaling(speedup=speedup, batch_divisor=self._batch_divisor, always=rule.always)
 
-    def factor_note(self, *, always: bool) -> str:
-        """Return the line about the step factor, for a method that has it."""
-        if (cut := self._cut(self.training.workers)) <= 1:
-            return "no learning-rate scaling, which applies only to workers that share train.tokens"
-        return describe_factor(
-            cut=cut, peak=self.training.learning_rate, safe=self._safe_rates[True], always=always
-        )
+    def opening_note(self, rule: ScalingRule) -> str:
+        """Return the line about a divided batch and the learning-rate scaling; may be empty."""
+        parts = []
+        if self.training.global_batch == "keep":
+            parts.append(self.plan.describe())
+        elif self.training.global_batch == "auto":
+            parts.append('train.global_batch = "auto" leaves a recipe\'s batch whole; see "keep"')
+        scaling = self._scaling(rule, None)
+        if not scaling.is_neutral:
+            safe = self._safe_rates[rule.caps_adapters]
+            parts.append(scaling.describe(peak=self.training.learning_rate, safe=safe))
+        elif rule.is_on:
+            parts.append(
+                "no learning-rate scaling, which applies only to workers that share train.tokens, "
+                'or with train.global_batch = "keep"'
+            )
+        return "; ".join(parts)
 
     def _check_finite(self, what: str, value: Number, replica: Replica) -> None:
         """Raise `NonFiniteError` unless a number is finite, now or when `_deferred_checks` ends."""

@@ -11,6 +11,7 @@ from torch import Tensor
 
 from gossamer.errors import ConfigError
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.step_factor import ScalingRule
 
 EARLY_STEPS = 16
 
@@ -46,11 +47,10 @@ class Replica:
         samples_completed: tokens or samples trained on so far.
         learning_rate: the learning rate of the latest inner step.
         rate_sum: the sum of the learning rates of this round's steps; the update guard resets it.
-        step_factor: by which a program's latest step was longer than its `learning_rate` says.
+        step_factor: by which scaling multiplied `learning_rate` in a program's latest step.
         speedup: all learners' steps for each step of the fastest; 1 unless the method scales steps.
-        always_scales: see `Method.always_scales`.
-        caps_adapters: see `safe_rate`; false in a run that was begun before 0.7.0.
-        outer_gain_max: see `gossamer.training.step_factor.outer_gain_max`; of the latest step.
+        scaling_rule: the learning-rate scaling of the method that runs.
+        outer_gain_max: see `Scaling.outer_gain_max`; of the latest step.
         update_scale: how many times as long as usual an update may be, as merges are late.
         slices: (working slices, all slices); batches shrink in that proportion.
         share_of_run: position in the schedule, from 0 to 1, where all learners share the run's
@@ -105,8 +105,7 @@ class Replica:
     rate_sum: float = 0.0
     step_factor: float = 1.0
     speedup: float = 1.0
-    always_scales: bool = False
-    caps_adapters: bool = field(default=True, kw_only=True)
+    scaling_rule: ScalingRule = field(default_factory=ScalingRule)
     outer_gain_max: float = field(default=float("inf"), kw_only=True)
     update_scale: float = 1.0
     rounds_passed: int | None = None

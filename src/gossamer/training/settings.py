@@ -27,8 +27,17 @@ _READ_BY = {
 }
 _PER_HOST = ("device", "compile")  # workers of one run may differ in them
 # Part of a run's identity where they are set.
-_IN_IDENTITY_IF_SET = ("precision", "accumulate", "tokens", "batch_sizes", "data_weights")
+_IN_IDENTITY_IF_SET = (
+    "precision",
+    "accumulate",
+    "tokens",
+    "batch_sizes",
+    "global_batch",
+    "data_weights",
+)
 MUON_MOMENTUM = 0.95  # unless it is set
+
+GlobalBatch = Literal["auto", "keep", "grow"]
 
 
 class Training(Settings):
@@ -60,6 +69,16 @@ class Training(Settings):
         "a slower one gets a smaller batch, so that no worker waits for it, and less weight in "
         "averages",
         examples=[[16, 16, 8, 8]],
+    )
+    global_batch: Annotated[GlobalBatch | None, Scope.PROGRAMS | Scope.CHANGEABLE] = Field(
+        None,
+        description='the batch of all workers together. "grow": each takes the whole batch of the '
+        'program or recipe; "auto": workers that divide a program\'s epochs lower its gradient '
+        'accumulation, and so keep more of its optimizer steps; "keep": they also divide '
+        "micro-batches, and the batches of a recipe or of a program that counts steps, which then "
+        'train on less data; if unset: "auto" with `method.step_factor` or frequent merges, as in '
+        'the default method, and otherwise "grow"',
+        examples=["keep"],
     )
     data_weights: Annotated[DataWeights | None, Scope.PROGRAMS | Scope.CHANGEABLE] = Field(
         None,
@@ -209,6 +228,19 @@ class Training(Settings):
         except ConfigError as error:
             raise ValueError(f"{name}: {error}") from None
         return self
+
+    @property
+    def batch_divisor(self) -> int:
+        """The steps that a recipe's worker takes on each batch of its task, in equal parts."""
+        if self.global_batch != "keep":
+            return 1
+        common = math.gcd(*self.batch_sizes or [self.batch_size])
+        return max(count for count in range(1, self.workers + 1) if common % count == 0)
+
+    @property
+    def micro_batches(self) -> int:
+        """The micro-batches in a worker's step: `accumulate`, less what a smaller batch saves."""
+        return math.ceil(self.accumulate / self.batch_divisor)
 
     def steps_for_tokens(self, units_per_batch: int) -> int:
         """Return the steps of each of the planned workers on `tokens`, if no others join."""

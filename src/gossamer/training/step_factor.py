@@ -1,162 +1,136 @@
-"""The factor on inner steps that makes up for the updates that a run takes away.
+"""Learning-rate scaling, which makes up for what a run takes from its program's optimizer steps.
 
-Sites that divide a program's data take fewer steps than the program alone, by a ratio called the
-*cut*, and their mean moves about as far as one of them. So each group of parameters steps with
+A run gets through the data `speedup` times as fast as its program alone, but the sites' mean moves
+only about as far as one of them. If they divide the batch by d, they take d times as many steps,
+each with more noise. So a group of parameters steps with
 
-    min(cut * rate, headroom * highest rate so far),   headroom = max(1, safe rate / peak rate)
+    min(speedup / sqrt(d) * rate, headroom * highest rate so far)
+    headroom = max(1, safe rate / peak rate)
 
-Adam moves a weight by about its rate, so the *safe rate* is a small share of a typical weight.
-A group at that rate or above has no headroom, nor has one whose steps depend on the gradient's
-size, as with SGD. It gets a factor only with `always`: the formula then delays its decay.
+The *safe rate* is that of `gossamer.training.safe_rates`. A group at that rate or above has no
+headroom. It gets a factor only with `always`: the formula then delays its decay.
+
+An optimizer without a safe rate, such as SGD, takes longer steps on noisier gradients, and at its
+best rate does not bear a smaller batch. It gets the rate for a whole batch, divided by sqrt(d).
 `benchmarks/same_model` has the evidence.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import accumulate
-from typing import Any, TypeVar
+from dataclasses import dataclass
+from typing import TypeVar
 
-import torch
-from torch import Tensor, nn
-
-from gossamer.training.layout import embeddings_of
-from gossamer.training.tensor_kinds import dense_parts
-from gossamer.training.weight_points import is_ordinary
+from torch import Tensor
 
 Rate = TypeVar("Rate", float, Tensor)
 
-_SAFE_SHARE = 0.005  # of a typical weight
-_ADAPTER_GAIN_MAX = 10.0  # a model bears longer steps where few of its weights take them
-_ADAPTER_RATE_MAX = 5e-4  # published sweeps of LoRA are mostly best below this
-_ADAM_RMS = 0.2  # of an update at rate 1, to which Muon's are usually matched
-_USUAL_WEIGHT = 0.02
-_SAMPLED = 1 << 16  # values of a matrix
 
-
-def scaled_rate(
-    rate: Rate, highest: Rate, *, cut: float, peak: float, safe: float, always: bool = False
-) -> Rate:
-    """Return the rate to step with; tensors are not read, as that would wait for their device.
+@dataclass(frozen=True, kw_only=True)
+class ScalingRule:
+    """A method's choice of learning-rate scaling.
 
     Args:
-        highest: the program's highest rate so far, with this one.
-        peak: the highest that it has declared; it may go beyond that. 0: `highest` counts.
-        safe: from `safe_rate`; 0 if the optimizer has none.
+        always: scale also rates without headroom, as they fall.
+        caps_adapters: see `safe_rate`.
     """
-    least: Any = torch.clamp_max if isinstance(rate, Tensor) else min
-    most: Any = torch.clamp_min if isinstance(rate, Tensor) else max
-    raised = least(highest * (safe / peak), safe) if peak else safe
-    applies = always or (peak < safe and highest < safe)
-    scaled: Rate = least(rate + rate * applies * max(0.0, cut - 1), most(highest, raised))
-    return scaled
+
+    is_on: bool = False
+    always: bool = False
+    caps_adapters: bool = True
 
 
-def outer_gain_max(*, cut: float, factor: float, peak: float, safe: float) -> float:
-    """Return the most by which the outer step may multiply inner steps that have this factor.
+@dataclass(frozen=True, kw_only=True)
+class Scaling:
+    """The learning-rate scaling of one step; see the module's formula, and `StepPlan`."""
 
-    With a raised peak, as in fine-tuning, both together move no further than one machine does.
-    """
-    return max(1.0, cut / factor) if cut > 1 and peak < safe else math.inf
+    speedup: float = 1.0
+    batch_divisor: float = 1.0
+    always: bool = False
 
+    @property
+    def is_neutral(self) -> bool:
+        """True if all learning rates stay as the program has them."""
+        return self.speedup <= 1 and self.batch_divisor == 1
 
-def share_of_largest(batch_sizes: Sequence[int]) -> float:
-    """Return the cut for each site that trains: the program alone has the largest batch."""
-    return sum(batch_sizes) / (len(batch_sizes) * max(batch_sizes))
+    @property
+    def factor_max(self) -> float:
+        """The most by which a learning rate is multiplied."""
+        return max(1.0, self.speedup / math.sqrt(self.batch_divisor))
 
+    def rate(self, rate: Rate, highest: Rate, *, peak: float, safe: float) -> Rate:
+        """Return the rate to step with. Tensors are not read, as that would wait for their device.
 
-def safe_rate(model: nn.Module, *, caps_adapters: bool = True) -> float:
-    """Return the rate up to which Adam's may be raised, from a model's weights at the start."""
-    embeddings = embeddings_of(model)
-    matrices = [own for own in model.parameters() if own.ndim > 1 and own not in embeddings]
-    trained = sum(own.numel() for own in matrices if own.requires_grad)
-    if not trained:
-        return 0.0
-    # Embeddings are rarely quantised, and stand in for the matrices that are.
-    assumed = min([_USUAL_WEIGHT, *(_magnitude(own, _USUAL_WEIGHT) for own in embeddings)])
-    if_all_train = _SAFE_SHARE * _typical_weight(matrices, assumed)
-    gain = min(_ADAPTER_GAIN_MAX, math.sqrt(sum(map(_num_weights, matrices)) / trained))
-    most = max(if_all_train, _ADAPTER_RATE_MAX) if caps_adapters else math.inf
-    return _rounded(min(if_all_train * gain, most))
+        Args:
+            highest: the program's highest rate so far, with this one.
+            peak: the highest that it has declared; it may go beyond that. 0: `highest` counts.
+            safe: the group's safe rate; 0 if its optimizer has none.
+        """
+        if not safe:
+            for_whole_batch = self._raised(rate, highest, self.speedup, peak=peak, safe=safe)
+            return for_whole_batch / math.sqrt(self.batch_divisor)
+        return self._raised(rate, highest, self.factor_max, peak=peak, safe=safe)
 
+    def _raised(
+        self, rate: Rate, highest: Rate, factor: float, *, peak: float, safe: float
+    ) -> Rate:
+        increase = rate * max(0.0, factor - 1)
+        if not self.always:
+            increase = _only_if(increase, peak < safe and highest < safe)
+        if peak:
+            cap = _at_least(highest, _at_most(highest * (safe / peak), safe))
+        else:
+            cap = _at_least(highest, safe)
+        return _at_most(rate + increase, cap)
 
-def safe_rate_of_tables(model: nn.Module) -> float:
-    """Return the safe rate for the trained embeddings, whose weights are often far larger."""
-    tables = [table for table in _tables_of(model) if table.requires_grad]
-    return _rounded(_SAFE_SHARE * _typical_weight(tables, _USUAL_WEIGHT)) if tables else 0.0
+    def outer_gain_max(self, factor: float, *, peak: float, safe: float) -> float:
+        """Return the most by which the outer step may multiply inner steps that have this factor.
 
+        With a raised peak, as in fine-tuning, both together stay within `factor_max`.
+        """
+        if self.is_neutral or peak >= safe:
+            return math.inf
+        return max(1.0, self.factor_max / factor)
 
-def _tables_of(model: nn.Module) -> Iterable[Tensor]:
-    kinds = nn.Embedding, nn.EmbeddingBag
-    return (module.weight for module in model.modules() if isinstance(module, kinds))
+    def describe(self, *, peak: float | None, safe: float) -> str:
+        """Return the scaling of a group in words.
 
-
-def is_of_adam(group: Mapping[str, Any]) -> bool:
-    """Return whether a parameter group has the settings of Adam's family."""
-    return "betas" in group and "eps" in group
-
-
-def safe_rate_in(group: Mapping[str, Any], of_adam: float) -> float:
-    """Return the rate at which a group's optimizer steps as far as Adam does; 0 if unknown.
-
-    Settings tell the optimizer, as each has several implementations.
-    """
-    if "beta2_decay" in group or group.get("scale_parameter"):  # Adafactor, relative to the weights
-        return _SAFE_SHARE
-    if "scale_parameter" in group or is_of_adam(group):
-        return of_adam
-    if "centered" in group:  # RMSprop, whose momentum is a sum
-        return of_adam * (1 - float(group.get("momentum", 0)))
-    if group.get("adjust_lr_fn") == "match_rms_adamw":  # Muon
-        return of_adam
-    if "adjust_lr_fn" in group:  # Muon as published: an update's RMS is 1 / sqrt(columns)
-        columns = min((matrix.shape[-1] for matrix in group["params"]), default=0)
-        return _rounded(of_adam * _ADAM_RMS * math.sqrt(columns))
-    return 0.0
-
-
-def _rounded(rate: float) -> float:
-    return float(f"{rate:.2g}")  # so that devices and shards rarely make a difference
-
-
-def _typical_weight(matrices: Sequence[Tensor], assumed: float) -> float:
-    """Return the median over all weights of their matrices' RMS."""
-    sizes = sorted((_magnitude(matrix, assumed), _num_weights(matrix)) for matrix in matrices)
-    counts = list(accumulate(count for _, count in sizes))
-    return next(size for (size, _), n in zip(sizes, counts, strict=True) if 2 * n >= counts[-1])
-
-
-def _num_weights(matrix: Tensor) -> int:
-    """Return a matrix's size; bitsandbytes packs several weights into an element."""
-    return math.prod(getattr(getattr(matrix, "quant_state", None), "shape", None) or matrix.shape)
-
-
-def _magnitude(matrix: Tensor, assumed: float) -> float:
-    """Return the RMS of some of this process's rows; `assumed` if they cannot be read."""
-    is_packed = matrix.element_size() == 1 or hasattr(matrix, "quant_state")
-    if is_packed or matrix.is_meta or not (matrix.is_floating_point() and is_ordinary(matrix)):
-        return assumed
-    (local,) = dense_parts(matrix.detach())
-    size = float(local[:: 1 + local.numel() // _SAMPLED].float().square().mean().sqrt())
-    return size if math.isfinite(size) else assumed
+        Args:
+            peak: the schedule's. None without a scheduler, as the loop may then set any rate.
+        """
+        most = self.factor_max
+        as_it_decays = f"up to x{most:.3g} as the rate decays"
+        if not safe and self.batch_divisor > 1:
+            how = f"x{1 / math.sqrt(self.batch_divisor):.3g} for the smaller batch"
+            if self.always:
+                how += f", and {as_it_decays}"
+        elif peak is None and safe:
+            how = f"up to x{most:.3g} below lr={safe:g}"
+            if self.always:
+                how += ", or as the rate decays"
+        elif peak is not None and peak < safe:
+            at_peak = min(most, safe / peak) if peak else most
+            how = f"x{at_peak:.3g}"
+            if at_peak < 0.99 * most:
+                how += f" at the peak, and {as_it_decays}"
+        elif self.always:
+            how = as_it_decays
+        else:
+            scope = f"applies only below lr={safe:g} for" if safe else "does not apply to"
+            return f"no learning-rate scaling, which {scope} this model and optimizer"
+        return f"learning-rate scaling: {how} (method.step_factor=off disables it)"
 
 
-def describe_factor(*, cut: float, peak: float | None, safe: float, always: bool) -> str:
-    """Return the learning-rate scaling in words.
+def _only_if(value: Rate, condition: Tensor | bool) -> Rate:
+    """Return `value` or 0; a condition in a tensor is not read."""
+    if isinstance(value, Tensor):
+        return value * condition
+    return value if condition else 0.0
 
-    Args:
-        peak: the schedule's. None without a scheduler, as the loop may then set any rate.
-    """
-    if peak is None and safe:
-        how = f"up to x{cut:.3g} below lr={safe:g}" + ", or as the rate decays" * always
-    elif peak is not None and peak < safe:
-        factor = min(cut, safe / peak) if peak else cut
-        later = f" at the peak, and up to x{cut:.3g} as the rate decays" * (factor < 0.99 * cut)
-        how = f"x{factor:.3g}{later}"
-    elif always:
-        how = f"up to x{cut:.3g} as the rate decays"
-    else:
-        scope = f"applies only below lr={safe:g} for" if safe else "does not apply to"
-        return f"no learning-rate scaling, which {scope} this model and optimizer"
-    return f"learning-rate scaling: {how} (method.step_factor=off disables it)"
+
+def _at_most(value: Rate, bound: Rate | float) -> Rate:
+    return value.clamp_max(bound) if isinstance(value, Tensor) else min(value, bound)
+
+
+def _at_least(value: Rate, bound: Rate | float) -> Rate:
+    return value.clamp_min(bound) if isinstance(value, Tensor) else max(value, bound)

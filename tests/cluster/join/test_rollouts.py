@@ -29,7 +29,7 @@ def folder(tmp_path):
     return tmp_path
 
 
-def together(folder, fails_at=(None, None), watch_vllm=None, **options):
+def together(folder, fails_at=(None, None), watch_vllm=None, global_batch=None, **options):
     """Train two sites in threads, which may fail at one of their batches."""
 
     def train(worker):
@@ -52,7 +52,9 @@ def together(folder, fails_at=(None, None), watch_vllm=None, **options):
     building, built = threading.Lock(), threading.Barrier(2, timeout=PATIENCE_S)
     (store := folder / f"store-{len(list(folder.iterdir()))}").mkdir()
     with (
-        coordinator_and_syncers(store, METHOD, workers=2, rounds=None) as address,
+        coordinator_and_syncers(
+            store, METHOD, workers=2, rounds=None, global_batch=global_batch
+        ) as address,
         ThreadPoolExecutor(2) as threads,
     ):
         return list(threads.map(train, range(2), timeout=PATIENCE_S))
@@ -98,6 +100,36 @@ def test_an_epoch_rolls_out_each_prompt_once(folder, kind, iterations, per_gener
         assert values(notes, "rate")[::accumulate] == pytest.approx(rates)
         assert values(trainer.state.log_history, "step")[:-1] == list(range(1, alone // 2 + 1))
         assert trainer.state.epoch == 1
+
+
+@pytest.mark.parametrize(
+    ("global_batch", "sizes", "site_sizes"),
+    [
+        ("auto", (2, 4, 4), (2, 2, 2)),
+        ("auto", (2, 6, 6), (2, 4, 4)),  # three batches would be a group and a half
+        *scheduled(("auto", (4, 4, 2), (4, 2, 1)), ("keep", (8, 1, 1), (4, 1, 1))),
+    ],
+)
+def test_sites_divide_the_accumulation_and_the_rollout_alike(
+    folder, global_batch, sizes, site_sizes
+):
+    names = "per_device_train_batch_size", "gradient_accumulation_steps", "steps_per_generation"
+    seen = set()
+
+    def watch(trainer):
+        seen.add(tuple(getattr(trainer.args, name) for name in names))
+
+    options = dict(zip(names, sizes, strict=True))
+    together(folder, watch_vllm=watch, global_batch=global_batch, prompts=12, **options)
+    assert seen == {site_sizes}
+    assert groups_used(folder, 1) == dict.fromkeys(range(12), 1)
+    micro_batch, accumulate, per_generation = site_sizes
+    for notes in notes_in(folder).values():
+        assert {len(rows) for rows in values(notes, "rolled")} == {micro_batch * per_generation}
+        rates = values(notes, "rate")[::accumulate]
+        steps_alone = 12 * GROUP // (sizes[0] * sizes[1])
+        passed = [step * steps_alone // len(rates) for step in range(len(rates))]
+        assert rates == pytest.approx([RATE * (1 - step / steps_alone) for step in passed])
 
 
 def test_a_lost_sites_prompts_are_taken_over_while_the_step_repeats(folder):

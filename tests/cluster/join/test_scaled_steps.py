@@ -18,6 +18,7 @@ from gossamer.cluster.join.schedule.scaled_steps import ScaledSteps
 from gossamer.cluster.storage.selection import read_label
 from gossamer.methods import RECOMMENDED, build_method
 from gossamer.order.queue import StepQueue
+from gossamer.training.step_factor import Scaling
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import worker_folder
 from harnesses.joining import PATIENCE_S, coordinator_and_syncers
@@ -39,9 +40,10 @@ def factor_of(step, own):
     return round(float((before - own.detach()).mean()) / RATE, 2)
 
 
-def scaled(*optimizers, cut=3.0):
+def scaled(*optimizers, speedup=3.0):
     steps = ScaledSteps(optimizers)
-    steps.cut, steps.safe = cut, 5 * RATE
+    steps.scaling = Scaling(speedup=speedup)
+    steps.safe = 5 * RATE
     steps.begin()
     return steps
 
@@ -58,7 +60,7 @@ def test_only_the_step_itself_sees_the_factor(kind):
     adam.register_step_post_hook(look)
     steps = scaled(sgd, adam)
     assert factor_of(lambda: adam.step(look), a) == 3
-    steps.cut = 8.0
+    steps.scaling = Scaling(speedup=8.0)
     assert factor_of(lambda: adam.step(closure=look), b) == 5
     assert factor_of(sgd.step, c) == 1
     assert [own is rate for own in seen] == [True] * 4 and float(rate) == pytest.approx(RATE)
@@ -102,12 +104,12 @@ def muon(parameters, rate, **settings):
 )
 def test_optimizers_whose_steps_have_a_known_length_get_a_factor(build, factor):
     distances = []
-    for cut in 1.0, 8.0:
+    for speedup in 1.0, 8.0:
         parameter = weight()
         if build is torch.optim.SparseAdam:
             parameter.grad = parameter.grad.to_sparse()
         optimizer = build([parameter], RATE)
-        steps = scaled(optimizer, cut=cut)
+        steps = scaled(optimizer, speedup=speedup)
         steps.safe, steps.safe_of_tables = 4 * RATE, 7 * RATE
         distances.append(factor_of(optimizer.step, parameter))
     assert distances[1] / distances[0] == pytest.approx(factor, rel=0.05)
@@ -123,16 +125,16 @@ def test_a_stored_run_raises_only_adams_rate():
 
 def test_the_opening_line_names_the_groups_whose_peak_stays():
     adam = torch.optim.Adam([{"params": [weight()]}, {"params": [weight()], "lr": 1.0}], RATE)
-    line = scaled(adam, torch.optim.SGD([weight()], RATE)).describe(3.0)
+    line = scaled(adam, torch.optim.SGD([weight()], RATE)).describe(Scaling(speedup=3.0))
     assert line.endswith(f"stays as it is for Adam group 1 at lr=1, SGD group 0 at lr={RATE:g}")
 
 
 def test_the_opening_line_names_a_factor_only_for_a_schedulers_peak():
     adam = torch.optim.Adam([weight()], RATE)
     by_hand = scaled(adam)
-    assert f"scaling: up to x3 below lr={by_hand.safe:g}" in by_hand.describe(3.0)
+    assert f"scaling: up to x3 below lr={by_hand.safe:g}" in by_hand.describe(Scaling(speedup=3.0))
     torch.optim.lr_scheduler.LinearLR(adam)
-    assert "scaling: x3 (" in scaled(adam).describe(3.0)
+    assert "scaling: x3 (" in scaled(adam).describe(Scaling(speedup=3.0))
 
 
 def test_a_base_rate_that_a_scheduler_never_reaches_does_not_count():
@@ -148,7 +150,7 @@ def test_a_base_rate_that_a_scheduler_never_reaches_does_not_count():
 def test_a_joiner_has_the_factor_of_a_site_that_has_seen_the_peak():
     owns = weight(), weight()
     first, second = (torch.optim.Adam([own], 2 * RATE) for own in owns)
-    steps, joiner = scaled(first, cut=8.0), scaled(second, cut=8.0)
+    steps, joiner = scaled(first, speedup=8.0), scaled(second, speedup=8.0)
     first.step()
     joiner.safe = 0.0
     joiner.load(steps.state())
@@ -160,7 +162,7 @@ def test_it_applies_once_under_accelerate_and_a_gradient_scaler():
     accelerate = pytest.importorskip("accelerate")
     own, scaler = weight(), torch.amp.GradScaler("cpu", init_scale=2.0)
     optimizer = accelerate.Accelerator(cpu=True).prepare(torch.optim.Adam([own], RATE))
-    scaled(optimizer, cut=2.0)
+    scaled(optimizer, speedup=2.0)
     for value, factor in (float("inf"), 0), (1.0, 2):
         optimizer.zero_grad()
         scaler.scale(own.sum() * value).backward()
@@ -171,12 +173,12 @@ def test_it_applies_once_under_accelerate_and_a_gradient_scaler():
 
 @pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:`torch.jit.script_method`")
-def test_a_compiled_step_with_a_tensor_follows_the_cut_without_compiling_again():
+def test_a_compiled_step_with_a_tensor_follows_the_speedup_without_compiling_again():
     own = weight()
     optimizer = torch.optim.Adam([own], torch.tensor(RATE))
     steps, step = scaled(optimizer), torch.compile(optimizer.step, backend="eager")
     assert factor_of(step, own) == factor_of(step, own) == 3
-    steps.cut = 2.0
+    steps.scaling = Scaling(speedup=2.0)
     with torch.compiler.set_stance("fail_on_recompile"):
         assert factor_of(step, own) == 2
 
@@ -245,7 +247,7 @@ def test_sites_that_divide_an_epoch_double_their_steps_until_one_is_lost(tmp_pat
     ("method", "given"),
     [(DILOCO, {"steps": 10}), (DILOCO, {"shard": False}), (gm.DiLoCo(inner_steps=H), {})],
 )
-def test_no_factor_without_a_cut_or_the_setting(tmp_path, notices, method, given):
+def test_no_factor_without_a_speedup_or_the_setting(tmp_path, notices, method, given):
     assert set(factors_of(tmp_path, method, examples=80, **given)[0]) == {1}
     assert "no learning-rate scaling" in notices.texts("steps_and_batch")[0]
 
@@ -260,7 +262,7 @@ def test_a_falling_rate_of_sgd_is_held_only_on_request(tmp_path, setting, later)
 @pytest.mark.extended
 def test_the_guard_expects_the_longer_updates_of_a_run_that_grows(tmp_path, monkeypatch):
     monkeypatch.setattr(StepQueue, "stride", property(lambda own: 20 if own.step >= 3 * H else 1))
-    monkeypatch.setattr("gossamer.cluster.join.schedule.step_cut.safe_rate", lambda _: 1.0)
+    monkeypatch.setattr("gossamer.cluster.join.schedule.loop_scaling.safe_rate", lambda _: 1.0)
     assert factors_of(tmp_path, DILOCO)[0][-1] == 40
     journal = "".join(path.read_text() for path in tmp_path.glob("run/worker-*/*.jsonl"))
     assert journal and "updates_jumped" not in journal and "update_rejected" not in journal

@@ -254,13 +254,20 @@ def _sites(
     first = min(known)
     if earlier is not None and len(earlier.sites) == settings.workers:
         own, old = known[first], earlier.sites[first % settings.workers]
-        unknown = {"accumulate"} if ready[first].stage == Stage.BATCH else set()
+        unknown = {"accumulate", "program_step"} if ready[first].stage == Stage.BATCH else set()
         ignored = {"ranks", "processes", *unknown, *(() if own.is_shared else ["examples"])}
         if own.model_dump(exclude=ignored) == old.model_dump(exclude=ignored):
             return tuple(known.get(site, data) for site, data in enumerate(earlier.sites))
     sizes = settings.configuration.get("train", {}).get("batch_sizes") or [1] * settings.workers
-    scale = known[first].batch / sizes[first % len(sizes)]
+    first_size = sizes[first % len(sizes)]
     return tuple(
-        known.get(site) or known[first].model_copy(update={"batch": max(1, round(scale * size))})
+        known.get(site) or _scaled(known[first], size / first_size)
         for site, size in enumerate(sizes)
     )
+
+
+def _scaled(data: SiteData, scale: float) -> SiteData:
+    """Return the data of a site whose batches are `scale` times as large."""
+    batch = max(1, round(scale * data.batch))
+    program_step = data.program_step and round(data.program_step * batch / data.batch)
+    return data.model_copy(update={"batch": batch, "program_step": program_step})

@@ -41,6 +41,8 @@ def settings_to_share(
         has_given_rounds=settings.has_given_rounds,
         tokens=train.get("tokens"),
         batch_sizes=tuple(train.get("batch_sizes") or ()) or None,
+        global_batch=train.get("global_batch"),
+        batch_divisor=settings.batch_divisor,
         data_weights=tuple(weights) if isinstance(weights, list) else weights,
         seed=configuration.get("seed", 0),
         deadline_s=settings.deadline,

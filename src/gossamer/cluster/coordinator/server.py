@@ -849,8 +849,10 @@ class Coordinator:
         agreement = declarations.answer(request, self.membership, self.settings)
         is_finished = request.program is not None and self._admit_program(request, agreement.rounds)
         if request.stage == Stage.START:
-            if not self.settings.has_given_rounds and agreement.rounds != self.settings.rounds:
-                self._derive_rounds(agreement.rounds)
+            derived = agreement.rounds, agreement.length.batch_divisor if agreement.length else 1
+            present = self.settings.rounds, self.settings.batch_divisor
+            if not self.settings.has_given_rounds and derived != present:
+                self._derive_rounds(*derived)
             self._has_length = True
             self.membership.absent = set(declarations.absent)
             if agreement != declarations.agreed:
@@ -889,7 +891,7 @@ class Coordinator:
         self.history.add("program", fields, run.generation)
         return is_finished
 
-    def _derive_rounds(self, rounds: int) -> None:
+    def _derive_rounds(self, rounds: int, batch_divisor: int) -> None:
         """Give the run the rounds that its programs need. Raises `EventRefused`."""
         if not rounds or any(r.alive and not r.settling for r in self.membership.seats):
             text = (
@@ -904,7 +906,8 @@ class Coordinator:
                 self.settings = self.settings.model_copy(update={"method": method})
             if note := outer_note(method, self.settings.workers, rounds, self.settings.max_workers):
                 notify("auto_outer", note, severity="info")
-        self._replan(self.settings.with_rounds(rounds, reached.outer if reached else None))
+        outer = reached.outer if reached else None
+        self._replan(self.settings.with_rounds(rounds, outer, batch_divisor))
         notify(
             "rounds_derived",
             f"the programs' training loops take {rounds} rounds",

@@ -55,7 +55,13 @@ def length_of(steps: int, epochs: float | None, method: Method, num_workers: int
     pace: Pace = "long_last_round" if method.makes_own_steps else "short_last_round"
     if method.is_asynchronous(num_workers):
         pace = "asynchronous"
-    return Length(steps=steps, epochs=epochs, inner_steps=method.inner_steps, pace=pace)
+    return Length(
+        steps=steps,
+        epochs=epochs,
+        inner_steps=method.inner_steps,
+        pace=pace,
+        batch_divisor=getattr(method, "batch_divisor", 1),
+    )
 
 
 def declare(declaration: Declaration, options: Options, site: Site) -> Declared:

@@ -14,6 +14,7 @@ from numbers import Real
 from typing import Any, TypeVar, overload
 
 from gossamer.cluster.join.loaders import LoaderRun, PreparedLoader, prepared_loader
+from gossamer.cluster.join.loaders.batch_division import BatchDivision
 from gossamer.cluster.join.loop_exit import ExitHandler, Loop
 from gossamer.cluster.join.schedule.program_schedules import ProgramSchedules
 from gossamer.cluster.join.schedule.scheduler_kinds import is_scheduler
@@ -119,6 +120,59 @@ class Loops(ABC):
     def _schedules(self) -> ProgramSchedules:
         return ProgramSchedules()
 
+    @cached_property
+    def _division(self) -> BatchDivision:
+        return BatchDivision()
+
+    def accumulation(self, count: int, *, by_epochs: bool = True) -> int:
+        """Return this site's gradient accumulation, for a program that accumulates `count` batches.
+
+        M sites that divide the program's epochs each get ceil(count / M), and so keep the program's
+        batch and its optimizer steps (`train.global_batch`). Without other sites it is `count`.
+
+        Use the result wherever the program has `count`, as in dividing the loss; `epochs` and
+        `steps` know it. A DeepSpeed engine that the run has is set to it. Call it before `prepare`.
+
+        Args:
+            by_epochs: False if the sites do not divide the program's epochs: it loops over `steps`,
+                or prepares its loader with `shard=False`. Then only `train.global_batch = "keep"`
+                lowers the accumulation.
+        """
+        self._check_new()
+        count = _count("run.accumulation", count)
+        has_own_data = self._has_data_weights
+        if self._loader is not None:
+            has_own_data = not self._loader.site_data.is_shared
+        has_divided_epochs = by_epochs and not has_own_data
+        lowered = self._division.lower_accumulation(count, has_divided_epochs=has_divided_epochs)
+        if self._loader is not None:
+            self._loader.accumulate = lowered
+        return lowered
+
+    def _settle_accumulation(self, given: int | None) -> None:
+        """Tell the loader how many batches the loop draws for each step. Raises `ConfigError`."""
+        asked = self._division.accumulation
+        if given is None:
+            accumulate = 1 if asked is None else asked.site
+        else:
+            accumulate = _count("accumulate", given)
+        if asked is not None and accumulate != asked.site:
+            raise ConfigError(
+                f"accumulate: got {accumulate}, but `run.accumulation({asked.program})` has given "
+                f"this site {asked.site}; accumulate that many batches, and leave `accumulate=` out"
+            )
+        if self._loader is not None:
+            self._loader.accumulate = accumulate
+
+    def _check_whole_batch(self, call: str) -> None:
+        """Raise `ConfigError` if the batch is divided for epochs that the sites do not divide."""
+        if self._division.needs_divided_epochs:
+            raise ConfigError(
+                f"{call}: `run.accumulation` has divided the batch for sites that divide the "
+                f"program's epochs, and would now change what it trains; give that call "
+                f"`by_epochs=False`"
+            )
+
     @overload
     def prepare(self, loader: Iterable[Any], *, shard: bool | None = None) -> PreparedLoader: ...
 
@@ -177,6 +231,8 @@ class Loops(ABC):
             )
         self._implies_size = shard is False
         shard = not self._has_data_weights if shard is None else shard
+        if shard is False:
+            self._check_whole_batch("run.prepare with `shard=False`")
         rank, ranks = self._data_rank()
         run = LoaderRun(
             seed=self.seed,
@@ -191,12 +247,14 @@ class Loops(ABC):
             of_all_ranks=self._of_all_ranks,
             compares_ranks=self._compares_ranks,
             began_before_0_7=ranks > 1 and self._began_before_0_7(),
+            division=self._division,
             is_alone=self.is_alone,
         )
         self._loader = prepared_loader(loader, run, shard=shard)
+        self._settle_accumulation(None)
         return self._loader
 
-    def epochs(self, count: int, *, accumulate: int = 1) -> Iterator[int]:
+    def epochs(self, count: int, *, accumulate: int | None = None) -> Iterator[int]:
         """Start the run, yield the index of each remaining epoch, and then finish the run.
 
         An epoch is one pass of all sites together over the prepared loader's dataset. Between
@@ -204,7 +262,8 @@ class Loops(ABC):
         Decoupled DiLoCo a site that falls behind gets as little as one step of an epoch.
 
         Args:
-            accumulate: batches that the loop draws for each `step`.
+            accumulate: batches that the loop draws for each `step`; default: the result of
+                `accumulation`, or else 1.
         """
         count = _count("run.epochs", count)
         if self._loader is None:
@@ -212,11 +271,13 @@ class Loops(ABC):
                 "run.epochs: the run does not know the dataset; call `loader = "
                 "run.prepare(loader)` first, or use `run.steps(n)`"
             )
-        self._loader.accumulate = _count("accumulate", accumulate)
+        self._settle_accumulation(accumulate)
         self._loader.use_epochs()
         return Loop(self._epochs(self._loader, count), self._at_exit)
 
-    def steps(self, count: int, *, accumulate: int = 1, inclusive: bool = False) -> Iterator[int]:
+    def steps(
+        self, count: int, *, accumulate: int | None = None, inclusive: bool = False
+    ) -> Iterator[int]:
         """Start the run, yield the run's step number before each training step, and then finish it.
 
         The number measures the progress of all sites together. So a site that makes up for a
@@ -225,13 +286,14 @@ class Loops(ABC):
 
         Args:
             count: training steps for each planned site.
-            accumulate: batches that the loop draws from a prepared loader for each `step`.
+            accumulate: batches that the loop draws from a prepared loader for each `step`; default:
+                the result of `accumulation`, or else 1.
             inclusive: yield `count` too, once the model is final, for a last evaluation or save. If
                 the loop trains in that iteration, sites undo the step.
         """
-        count, accumulate = _count("run.steps", count), _count("accumulate", accumulate)
-        if self._loader is not None:
-            self._loader.accumulate = accumulate
+        count = _count("run.steps", count)
+        self._check_whole_batch("run.steps")
+        self._settle_accumulation(accumulate)
         return Loop(self._steps(count, inclusive=inclusive), self._at_exit)
 
     def enumerate(self, loader: Iterable[T]) -> Iterator[tuple[int, T]]:

@@ -88,6 +88,7 @@ class Options(LinkOptions):
             rounds=run.rounds,
             tokens=run.tokens,
             batch_sizes=sizes,
+            global_batch=run.global_batch,
             data_weights=run.data_weights,
         )
 

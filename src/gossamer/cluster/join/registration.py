@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from fractions import Fraction
 from typing import Any
 
 from torch import nn
@@ -17,6 +18,7 @@ from gossamer.cluster.coordinator.client import Client
 from gossamer.cluster.coordinator.reservations import reserve_index
 from gossamer.cluster.join import declaring, own_data
 from gossamer.cluster.join.engine.engine import Optimizers, Schedulers
+from gossamer.cluster.join.loaders.batch_division import BatchDivision
 from gossamer.cluster.join.options import (
     Options,
     ask_coordinator,
@@ -27,7 +29,10 @@ from gossamer.cluster.join.ranks.site import Site, notify_of_site
 from gossamer.cluster.join.ranks.tensor_parallel import data_rank
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.schedule.loop_rates import LoopRates, has_former_schedule
+from gossamer.cluster.join.schedule.program_plan import batch_divisor_of, plan_of_program
 from gossamer.cluster.join.schedule.schedules import check_pace
+from gossamer.cluster.join.state.offloading import is_offloaded
+from gossamer.cluster.join.state.zero_engines import set_accumulation
 from gossamer.cluster.net.certs import Credentials, own_credentials
 from gossamer.cluster.process.position import ENDLESS, DataPlan, has_former_division
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE
@@ -48,9 +53,20 @@ from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.migrations.defaults import with_former_defaults
 from gossamer.migrations.outside_parameters import lacks_outside
+from gossamer.migrations.releases import is_before, release_in
 from gossamer.order.division import Batching
+from gossamer.training.step_plan import StepPlan
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import worker_folder
+
+
+def _keeps_whole_batch(label: Mapping[str, Any]) -> bool:
+    """Return whether a checkpoint's metadata is of a run that began before batches were divided."""
+    settings = label.get("settings")
+    if not settings:  # up to 0.3.0
+        return True
+    release = release_in(settings.get("method", {}))
+    return release is not None and is_before(release, "0.8.0")
 
 
 class Registration(Run):
@@ -70,6 +86,7 @@ class Registration(Run):
     _settings: RunSettings  # the run's settings, fetched with the reservation
     _wanted: tuple[int, float | None] | None = None  # the program's steps, and epochs if it has any
     _agreed: Length | None = None  # the sites' length, unless --rounds has overruled it
+    _made_division: BatchDivision | None = None
     _yields_to_rounds = False  # see `Declaration`
     _declared_data: SiteData | None = None
     _unprepared: object = None  # a Trainer's loader that the run does not divide among sites
@@ -107,6 +124,55 @@ class Registration(Run):
     @property
     def _has_given_rounds(self) -> bool:
         return self._run_settings().has_given_rounds
+
+    # No `cached_property`: in Python 3.11 all instances share its lock, and this waits for ranks.
+    @property
+    def _division(self) -> BatchDivision:
+        if self._made_division is None:
+            run = self._run_settings()
+            self._made_division = BatchDivision(
+                run.global_batch,
+                self._planned_sites(),
+                by_default=self._divides_by_default(),
+                has_given_length=run.has_given_rounds or run.tokens is not None,
+            )
+        return self._made_division
+
+    def _divides_by_default(self) -> bool:
+        """Return whether the method divides batches, with the rules of the run's first release."""
+        method = with_former_defaults(self._method, self._run_settings().former_defaults)
+        return method.divides_batch and not self._began_before(_keeps_whole_batch, default=False)
+
+    def accumulation(self, count: int, *, by_epochs: bool = True) -> int:
+        model, optimizers, _ = self._given
+        self._division.is_offloaded |= is_offloaded(model, optimizers)
+        lowered = super().accumulation(count, by_epochs=by_epochs)
+        set_accumulation(model, lowered)
+        return lowered
+
+    @property
+    def _batch_divisor(self) -> Fraction:
+        """The batch of the program alone divided by a site's; see `StepPlan`."""
+        if self._loader is None:
+            return self._division.divisor
+        return batch_divisor_of(self._loader.all_sites)
+
+    def _step_plan(self, data: DataPlan) -> StepPlan:
+        """Return the run's steps and batch, beside those of the program alone."""
+        is_shared = None if self._declared_data is None else self._declared_data.is_shared
+        return plan_of_program(data, self._batch_divisor, is_shared=is_shared)
+
+    def _warn_of_whole_batch(self) -> None:
+        """Warn if "keep" has found no size to lower."""
+        division = self._division
+        if division.setting == "keep" and division.divisor == 1 and self._planned_sites() > 1:
+            notify_of_site(
+                self._site,
+                "batch_not_divided",
+                'train.global_batch = "keep" has no effect, as this program has no accumulation or '
+                "batch size that the run can lower. Prepare a DataLoader with a `batch_size` above "
+                "1, or accumulate `run.accumulation(k)` batches",
+            )
 
     @property
     def _has_data_weights(self) -> bool:
@@ -168,12 +234,16 @@ class Registration(Run):
         return self._began_before_0_6(has_former_division) or self._keeps_former_schedule()
 
     def _began_before_0_6(self, shows: Callable[[Mapping[str, Any]], bool]) -> bool:
+        return self._began_before(shows, default=self._run_settings().began_before_0_6)
+
+    def _began_before(self, shows: Callable[[Mapping[str, Any]], bool], *, default: bool) -> bool:
         """Return True if an earlier release began this run, as `shows` finds in a checkpoint.
 
-        `shows` gets the checkpoint's metadata. The coordinator's flag counts only if there is no
-        checkpoint, as a resume clears the coordinator's store.
+        `shows` gets the checkpoint's metadata. The coordinator's knowledge, `default`, counts only
+        if there is no checkpoint, as a resume clears the coordinator's store.
         """
-        folder, worker, settings = self._options.folder, self.worker, self._run_settings()
+        folder = self._options.folder
+        worker = self.worker
 
         def look() -> dict[str, bool]:
             homes = (
@@ -181,7 +251,7 @@ class Registration(Run):
             )
             saved = (checkpoint for home in homes for checkpoint in complete(home).values())
             label = next(filter(None, map(read_label, saved)), None)
-            return {"is_old": shows(label) if label else settings.began_before_0_6}
+            return {"is_old": shows(label) if label else default}
 
         return bool(self._site.broadcast(look)["is_old"])
 
@@ -233,6 +303,7 @@ class Registration(Run):
             self._loader.batching()  # which declares the data
         length = None
         if self._wanted is not None:
+            self._lengthen_rounds()
             length = declaring.length_of(*self._wanted, self._method, self._planned_sites())
         if length and length.epochs and length.epochs % 1 and self._loader is not None:
             length = length.model_copy(update={"epoch_steps": self._loader.batching().epoch_steps})
@@ -250,6 +321,17 @@ class Registration(Run):
             notify_of_site(self._site, "length_overruled", text)
         if not self._has_given_rounds and length is not None:
             check_pace(self._schedules.unprepared, self._site.size, lambda: length.steps)
+
+    def _lengthen_rounds(self) -> None:
+        """Give rounds that follow from the program's length as many examples as with whole batches.
+
+        All sites must get the same factor, and without loaders they do not know each other's sizes.
+        """
+        if self._has_given_rounds:
+            return
+        is_kept = self._division.setting == "keep" and self._loader is None
+        divisor = self._planned_sites() if is_kept else round(self._batch_divisor)
+        self._method = self._method.with_batch_divisor(divisor)
 
     def _fit_schedules(self, rates: LoopRates) -> None:
         """Set the pace at which the run advances the program's learning-rate schedulers."""

@@ -71,6 +71,7 @@ from gossamer.notices import notify
 from gossamer.order.queue import StepQueue
 from gossamer.training.devices import own_stream
 from gossamer.training.norm_statistics import STALE, gathers_statistics
+from gossamer.training.step_plan import StepPlan
 from gossamer.utils.forks import forget_loop, note_loop
 
 _of_thread = threading.local()  # `runs`: weak references to the runs that the thread has joined
@@ -295,11 +296,16 @@ class SiteRun(Registration):
             if self._loader is not None and self._options.folder is not None:
                 has_cursor = self._loader.cursor or self._began_before_0_6(reads_by_cursor)
                 self._state.add(self._loader.saved_objects() if has_cursor else {})
-            self._engine.position = Position(
-                self._data_plan(), self._site.broadcast, self._site.gather
-            )
+            data = self._data_plan()
+            self._engine.position = Position(data, self._site.broadcast, self._site.gather)
+            plan = self._step_plan(data)
         else:
             self._declare_program()
+            plan = StepPlan(sites=self._planned_sites(), batch_divisor=self._batch_divisor)
+        accumulate = 1 if self._loader is None else self._loader.accumulate
+        self._engine.plan = plan
+        self._engine.batch_note = self._division.note(plan, accumulate)
+        self._warn_of_whole_batch()
 
     def __enter__(self) -> Self:
         self._check_new()
@@ -314,8 +320,6 @@ class SiteRun(Registration):
         self._declare_start()
         self._engine.rates.is_of_trainer = self._concludes
         self._fit_schedules(self._engine.rates)
-        data = self._declared_data
-        self._engine.has_whole_data = None if data is None else data.is_shared
         self._engine.own_data = self._own_data(self._state.loaders())
         self._watchdog = RankWatchdog(self._engine)
         self._phase = _Phase.INSIDE
@@ -838,9 +842,6 @@ class SiteRun(Registration):
             self._engine.on_changes = partial(self._loop.call_soon_threadsafe, announce)
             progress = self._process.progress
             self._engine.shared_model = self._process.shared_model
-            # On a resume the process's job may take the settings of the checkpoint.
-            self._engine.scales_steps = lambda: process.job.method.scales_steps
-            self._engine.always_scales = lambda: process.job.method.always_scales
             self._engine.count_rounds = lambda: progress.rounds_completed
             self._engine.copying = partial(progress.working, "copying its model", is_awaited=True)
             return await self._process.run()

@@ -16,6 +16,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from gossamer.cluster.join.declaring import declare
+from gossamer.cluster.join.loaders.batch_division import BatchDivision
 from gossamer.cluster.join.loaders.comparison import sample_of, sample_of_loader
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
@@ -41,6 +42,7 @@ class TrainerData:
         self._run, self._shard = run, shard
         if shard is False:
             run._declares_own_data = True
+        self._is_shared: bool | None = None  # the result of comparing the sites' data
         self.epoch_steps: int | None = None
         self.epoch: int | None = None
         self.optimizer_steps, self.uncounted = 1, 0
@@ -51,6 +53,8 @@ class TrainerData:
         accumulate: int = 1,
         obstacle: str | None = None,
         optimizer_steps: int = 1,
+        *,
+        by_epochs: bool | None = None,
     ) -> Any:
         """Return a loader of this rank's part of the data; None if the Trainer must keep `loader`.
 
@@ -58,6 +62,8 @@ class TrainerData:
             obstacle: describes a setting of the Trainer that keeps the run from dividing the data.
             optimizer_steps: the number of optimizer steps that reuse the same `accumulate` batches,
                 and count as one step of the run.
+            by_epochs: whether epochs give the Trainer's length. If it is given, the run may lower
+                the accumulation, and the Trainer must adopt the returned loader's `accumulate`.
         """
         run = self._run
         if run._loader is None:  # otherwise the program has prepared it
@@ -80,8 +86,12 @@ class TrainerData:
                 self.warn_of_own_order(obstacle)
                 return None
             is_declared = self._shard is not None or run._has_data_weights
-            run.prepare(loader, shard=self._shard if is_declared else is_shared(run, user_loader))
+            shard = self._shard if is_declared else self._has_shared(user_loader)
+            accumulate = self._lowered(accumulate, by_epochs, is_shared=shard is not False)
+            run.prepare(loader, shard=shard)
             run._implies_size &= is_declared  # data that merely differ may be one dataset's shards
+        else:
+            accumulate = self._lowered(accumulate, by_epochs, is_shared=True)
         prepared = run._loader
         assert prepared is not None
         prepared.accumulate = accumulate
@@ -89,6 +99,32 @@ class TrainerData:
         steps = prepared.batching().epoch_steps * optimizer_steps
         self.epoch_steps = None if length_of(prepared) is None else steps
         return prepared
+
+    def _has_shared(self, user_loader: UserLoader) -> bool:
+        """Return whether all sites have this dataset; they compare it once."""
+        if self._is_shared is None:
+            assert is_site(self._run)
+            self._is_shared = is_shared(self._run, user_loader)
+        return self._is_shared
+
+    def _lowered(self, accumulate: int, by_epochs: bool | None, *, is_shared: bool) -> int:
+        """Return the site's accumulation, unless the Trainer cannot change its own, or has."""
+        asked = self.division.accumulation
+        if by_epochs is None or (asked is not None and asked.site == accumulate):
+            return accumulate
+        return self._run.accumulation(accumulate, by_epochs=by_epochs and is_shared)
+
+    @property
+    def division(self) -> BatchDivision:
+        """The sizes of the program's batch that this site lowers."""
+        return self._run._division
+
+    def divides_batch(self, loader: Any, *, by_epochs: bool) -> bool:
+        """Return whether a Trainer that lowers its own sizes should, before it calls `prepare`."""
+        if self.is_per_site or self._shard is False:
+            return self.division.divides(has_divided_epochs=False)
+        has_shared = self._shard or self._has_shared(UserLoader(loader))
+        return self.division.divides(has_divided_epochs=by_epochs and has_shared)
 
     def divide_over_ranks(self) -> None:
         """Make `prepare` shard the loader over the ranks without comparing the ranks' data.

@@ -405,7 +405,7 @@ class TrainerSchedule:
         loader, schedules = self._part.run._loader, self._part.run._schedules
         if loader is None or not self._part.data.epoch_steps or not loader._is_shared:
             return None
-        batches, rest = divmod(loader.batching().examples, loader.site_batch)
+        batches, rest = divmod(loader.batching().examples, loader.program_batch)
         schedules.batches = batches + (rest > 0 and not loader._drops_last)
         return schedules.batches
 
@@ -416,7 +416,7 @@ class TrainerSchedule:
         """
         if (loader := self._part.run._loader) is None or not (batches := self.batches_alone()):
             return None
-        return math.ceil(batches / loader.accumulate) * loader.optimizer_steps
+        return math.ceil(batches / loader.program_accumulate) * loader.optimizer_steps
 
     def length_alone(self) -> AbstractContextManager[None]:
         """Return a context in which the prepared loader's `len` is that of the undivided loader."""

@@ -86,18 +86,20 @@ class UserSyncerProcess(SyncerProcess):
     async def _open(self, stack: AsyncExitStack) -> None:
         """Wait until the coordinator knows the run's number of rounds, then listen for peers.
 
-        The outer optimizer's settings depend on that number too.
+        The outer optimizer's settings and the length of a round are settled with that number.
         """
-        if not (rounds := (await self._client.settings()).rounds):
+        run = await self._client.settings()
+        if not run.rounds:
             text = "this syncer waits until the programs have said how long they train"
             notify("waits_for_length", text, severity="detail")  # the coordinator shows this wait
-        while not rounds:
+        while not run.rounds:
             await asyncio.sleep(ASK_EVERY_S)
-            rounds = (await self._client.settings()).rounds
+            run = await self._client.settings()
         job = self._given_job
         if isinstance(job, UserSyncerJob) and job.takes_rounds:
-            training = job.training.model_copy(update={"rounds": rounds})
-            self._given_job = replace(job, training=training)
+            training = job.training.model_copy(update={"rounds": run.rounds})
+            method = job.method.with_batch_divisor(run.batch_divisor)
+            self._given_job = replace(job, method=method, training=training)
         await super()._open(stack)
 
     def _limits(self) -> Limits:

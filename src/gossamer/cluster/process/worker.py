@@ -386,9 +386,10 @@ class WorkerProcess(Process, Worker):
         rollbacks = self._source.rollbacks
         self._replica.skipped_steps = rollbacks[-1].skipped_steps if rollbacks else 0
         is_first = entry.start == "seed" and self.index == 0
-        if is_first and self.job.method.scales_steps and isinstance(self._engine, Engine):
-            note = self._engine.factor_note(always=self.job.method.always_scales)
-            self._emit(*NoticeRecord("step_factor", note, "info").event())  # launchers print events
+        if is_first and isinstance(self._engine, Engine):
+            note = self._engine.opening_note(self.job.method.scaling_rule)
+            if note:  # launchers print events
+                self._emit(*NoticeRecord("step_factor", note, "info").event())
         return entry
 
     # ---------------------------------------------------------------------------------- coordinator
@@ -741,7 +742,7 @@ class WorkerProcess(Process, Worker):
             **progress.totals(),  # type: ignore[typeddict-item]  # `delay_s` comes later
         )
         metrics = {
-            "learning_rate": float(self._replica.learning_rate),
+            "learning_rate": float(self._replica.used_rate),
             "update_norm": self._judge.round_norm,
         }
         self._report_boundary({**fields, **metrics})

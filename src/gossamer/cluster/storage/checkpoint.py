@@ -58,7 +58,7 @@ from gossamer.membership.protocol import Rollback
 from gossamer.membership.records import Offer
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.migrations.checkpoints import is_unsealed
-from gossamer.migrations.defaults import is_decoupled
+from gossamer.migrations.releases import BEGAN_WITH, is_decoupled
 from gossamer.migrations.schedules import CALLS
 from gossamer.migrations.states import upgrade_state
 from gossamer.notices import notify
@@ -91,7 +91,8 @@ MERGES_VERSION = 7  # of a syncer's with kinds of merges, and of a worker's with
 _SINCE_MERGES = {"buffers_sent", "stale_steps", "speedup_percent", "step_factor"}
 CALLS_VERSION = 8  # of a worker's with its schedulers' calls, or a data order that has a version
 SPLIT_VERSION = 8  # of Decoupled DiLoCo, which may split tensors and keep rounding errors
-VERSIONS = tuple(range(SCHEMA_VERSION, CALLS_VERSION + 1))
+BATCH_VERSION = 9  # of a run whose settings name its release, or train.global_batch
+VERSIONS = tuple(range(SCHEMA_VERSION, BATCH_VERSION + 1))
 ORDER = "order"  # the key of that account in `Replica.schedule`, which joiners get too
 ANCHORED = "anchored"  # in `state.json`: it has the tensors of `gossamer.mixing.final_model`
 SHARED_MODEL = "shared_model"  # in `state.json`: the tensor that is exported as the parameters
@@ -369,8 +370,11 @@ class Checkpoints:
             **({"data_weights": list(self.data_weights)} if self.data_weights else {}),
             **document,
         }
-        if is_decoupled(self.settings.get("method", {})):
+        method = self.settings.get("method", {})
+        if is_decoupled(method):
             document["schema_version"] = SPLIT_VERSION
+        if BEGAN_WITH in method or "global_batch" in self.settings.get("train", {}):
+            document["schema_version"] = BATCH_VERSION
         try:
             with written_atomically(folder) as temporary:
                 known = {self.file: write_tensors(temporary / self.file, tensors)}
@@ -564,7 +568,14 @@ class SyncerCheckpoints(Checkpoints):
     digits = 9
     file = "syncer.safetensors"
     kept = 2
-    versions = (SCHEMA_VERSION, SHARE_VERSION, CODEC_VERSION, MERGES_VERSION, SPLIT_VERSION)
+    versions = (
+        SCHEMA_VERSION,
+        SHARE_VERSION,
+        CODEC_VERSION,
+        MERGES_VERSION,
+        SPLIT_VERSION,
+        BATCH_VERSION,
+    )
     remainder: Remainder | None = None  # the newest, which is saved with each merge
 
     def save(

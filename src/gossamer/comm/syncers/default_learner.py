@@ -307,7 +307,7 @@ class DefaultLearner(Learner):
     def _with_rates(self, report: Report) -> Report:
         """Return `report` with the limits on the outer step that the inner learning rate sets."""
         replica, state = self.ctx.replica, self.state
-        state.highest_rate = max(state.highest_rate, float(replica.learning_rate))
+        state.highest_rate = max(state.highest_rate, float(replica.used_rate))
         share = replica.used_rate / state.highest_rate if state.highest_rate else 1.0
         gain = replica.outer_gain_max
         return replace(

@@ -23,6 +23,7 @@ class MergeRule:
         tells_speedup: pulls carry `Replica.speedup`, for learning-rate scaling.
         tells_rates: reports carry the limits that the inner learning rate sets on the outer step.
         has_data_weights: each learner has a fixed share in a merge, however slow it is.
+        batch_divisor: the steps that a learner takes on one batch of its program.
         release: the one with which the run began.
     """
 
@@ -37,6 +38,7 @@ class MergeRule:
     tells_speedup: bool = False
     tells_rates: bool = False
     has_data_weights: bool = False
+    batch_divisor: int = 1
     release: Release = NEWEST
 
     def answer_part(self, fragment: int, learner: int = 0) -> int:

@@ -36,8 +36,8 @@ from gossamer.cluster.join.ranks.commands import SiteCommand
 from gossamer.cluster.join.ranks.site import ALONE, Site, described, notify_of_site, raisable
 from gossamer.cluster.join.ranks.tensor_parallel import ranks_per_batch
 from gossamer.cluster.join.schedule.loop_rates import LoopRates
+from gossamer.cluster.join.schedule.loop_scaling import LoopScaling
 from gossamer.cluster.join.schedule.run_length import RunLength, TokenCheck
-from gossamer.cluster.join.schedule.step_cut import StepCut
 from gossamer.cluster.join.state.copies import CopyCheck
 from gossamer.cluster.join.state.ema import Ema
 from gossamer.cluster.join.state.generators import GlobalGenerators
@@ -67,6 +67,7 @@ from gossamer.training.devices import to_device, to_host
 from gossamer.training.layout import new_like
 from gossamer.training.probes import log_probabilities
 from gossamer.training.replica import Replica, TrainReport
+from gossamer.training.step_plan import StepPlan
 from gossamer.utils.streams import finish_queued
 from gossamer.utils.tensors import is_finite
 
@@ -110,8 +111,10 @@ class UserEngine:
 
     None unless the program has given its length or loader.
     """
-    has_whole_data: bool | None = None
-    """True if the program alone would read all sites' data; None without a prepared loader."""
+    plan = StepPlan()
+    """The run's steps and batch, beside the program's; set on all ranks before `begin`."""
+    batch_note = ""
+    """The opening line's remark on the batch."""
     share_of_run: float | None = None
     """The fraction of the token budget used when this turn began; None without a budget."""
     step_offset: int | None = None
@@ -162,7 +165,7 @@ class UserEngine:
         self._own_schedule = self.replica.schedule
         self._own_kept = self.replica.kept
         self._kept: KeptState | None = None  # from `begin` on
-        self._cut = StepCut(model, None, site, None, has_whole_data=None)  # replaced in `begin`
+        self._scaling = LoopScaling(model, None, site, None, self.plan)  # replaced in `begin`
         self._frozen, self._zeros = FrozenCheck(), ZeroMasks()
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
@@ -178,8 +181,6 @@ class UserEngine:
         """The worker's summary or error once it has ended; set on all ranks at the same step."""
         self.rounds_completed = 0
         self.count_rounds: Callable[[], int] = lambda: 0  # set on a site's rank 0
-        self.scales_steps: Callable[[], bool] = lambda: False  # likewise
-        self.always_scales: Callable[[], bool] = lambda: False  # likewise
         self.shared_model: Callable[[bool], Tensor | None] = lambda _: None
         """Returns the agreed weights to evaluate instead of the site's, or None; set on rank 0."""
         self.copying: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -401,8 +402,14 @@ class UserEngine:
         if not self.lacks_outside:
             settings[FOLDERS] = json.dumps(list(models_by_folder(self.values.model)))
         self.replica.kept_numel_max = self._kept.numel_max
-        given = self.values.model, self.optimizer, self.site, self.position
-        self._cut = StepCut(*given, has_whole_data=self.has_whole_data)
+        self._scaling = LoopScaling(
+            self.values.model,
+            self.optimizer,
+            self.site,
+            self.position,
+            self.plan,
+            batch_note=self.batch_note,
+        )
         sees_overflows = self.optimizer is not None and self.optimizer.steps_on_overflow
         self._steps = StepCheck(self.values.model, sees_overflows=sees_overflows)
         if self.optimizer is not None:
@@ -419,7 +426,7 @@ class UserEngine:
             self.user_state.generators.close()
         if self._steps is not None:
             self._steps.end()
-            self._cut.close()
+            self._scaling.close()
 
     def is_over(self) -> bool:
         """Return whether the run is over; warn if a loop keeps asking without doing a step."""
@@ -498,7 +505,7 @@ class UserEngine:
         if self.optimizer is not None:
             # A scheduler has set the next step's rate by now.
             rate = replica.learning_rate or self.optimizer.learning_rate
-            replica.step_factor, replica.outer_gain_max = self._cut.stepped()
+            replica.step_factor, replica.outer_gain_max = self._scaling.stepped()
             replica.rate_sum += rate * replica.step_factor
             replica.learning_rate = self.optimizer.learning_rate
             self.optimizer.stepped()
@@ -573,11 +580,12 @@ class UserEngine:
         else:
             self._turn_goes_on = self.position.advance()
             self.position.show_in(self.replica)
-            self.ema.keep_horizon(self.replica.steps_completed, self._cut.steps_alone, self.site)
+            step_ratio = float(self.plan.step_ratio)
+            self.ema.keep_horizon(self.replica.steps_completed, step_ratio, self.site)
             if self.share_of_run is None:
                 self.rates.move_to(self.replica.steps_completed)
             if self._turn_goes_on:
-                self._cut.prepare_step()
+                self._scaling.prepare_step()
 
     def wait(self) -> bool:
         """Serve the network thread's requests until it asks for steps; False if the run is over."""
@@ -705,8 +713,8 @@ class UserEngine:
             command,
             steps_completed=replica.steps_completed,
             share_of_run=replica.share_of_run,
-            speedup=replica.speedup if self.scales_steps() else None,
-            always_scales=self.always_scales(),
+            speedup=replica.speedup if replica.scaling_rule.is_on else None,
+            always_scales=replica.scaling_rule.always,
             schedule=replica.schedule if has_new_schedule else None,
             entry=None if self.position is None else self.position.take_entry(),
             worker=replica.worker,
@@ -747,7 +755,7 @@ class UserEngine:
         if command.schedule is not None:
             self._own_schedule = self.replica.schedule
         changes = self.rates.follow(command, self.length, self.replica.learning_rate)
-        self._cut.follow(command)
+        self._scaling.follow(command)
         if changes and command.what == "train" and self.on_changes is not None:
             self.on_changes(changes)
 
@@ -773,7 +781,7 @@ class UserEngine:
         if self.position is not None:
             self._turn_goes_on = self.position.begin_turn(command.num_steps, self.rounds_completed)
             self.position.show_in(self.replica)
-            self._cut.prepare_step()
+            self._scaling.prepare_step()
         if command.schedule is not None and self._turn_goes_on:
             self.rates.catch_up()
         self._in_parts = command.in_parts
@@ -851,7 +859,7 @@ class UserEngine:
         if slots is None and self._kept is not None:
             self.replica.kept = self._own_kept = self._kept.take()
         if slots is None and self.optimizer is not None:
-            state = self.rates.state(self.replica.worker) | self._cut.state()
+            state = self.rates.state(self.replica.worker) | self._scaling.state()
             self.replica.schedule = self._own_schedule = state
 
     def _watch(self, slots: set[int]) -> None:

@@ -10,6 +10,7 @@ in the code). A prepared loader turns these positions into the user's batches.
 - `stream_loader` reads a fixed part of a stream (`streams`).
 - `iterable_loader` reads any other iterable in full, and picks its items by number (`numbered`).
 - `user_loader` unwraps and copies the user's `DataLoader`.
+- `batch_division` lowers a site's accumulation and micro-batch.
 - `rank_parts` detects data that the program has already divided over its ranks.
 """
 
@@ -19,6 +20,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 
+from torch.utils.data import BatchSampler
+
 from gossamer.cluster.join.loaders.iterable_loader import (
     BatchesLoader,
     IteratorLoader,
@@ -27,7 +30,7 @@ from gossamer.cluster.join.loaders.iterable_loader import (
 from gossamer.cluster.join.loaders.map_loader import MapLoader
 from gossamer.cluster.join.loaders.prepared import LoaderRun, PreparedLoader
 from gossamer.cluster.join.loaders.rank_parts import with_rank_parts
-from gossamer.cluster.join.loaders.sampling import EndlessSampler, replicas_of
+from gossamer.cluster.join.loaders.sampling import EndlessSampler, replicas_of, stock_name
 from gossamer.cluster.join.loaders.shard_loader import ShardLoader, group_shards
 from gossamer.cluster.join.loaders.shard_readers import shards_in
 from gossamer.cluster.join.loaders.stream_loader import StreamLoader
@@ -48,7 +51,10 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
     if not isinstance(shard, bool):
         raise ConfigError(f"run.prepare: `shard` is True or False; got {shard!r:.60}")
     user = UserLoader(loader)
-    run = replace(run, rank=0, ranks=1) if isinstance(loader, SiteLoader) else run
+    if isinstance(loader, SiteLoader):  # whose maker has divided its batch too
+        run = replace(run, rank=0, ranks=1)
+    elif stock_name(user.keys) == BatchSampler.__name__ and user.of_library is None:
+        user.batch = run.division.lower_micro_batch(user.batch)
     # A loader that divides its data over more than the site's ranks has the data of all sites.
     if max(replicas_of(user.keys), nodes_of(user.dataset)) > run.ranks:
         shard = True

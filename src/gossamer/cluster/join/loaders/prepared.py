@@ -12,11 +12,12 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch.utils.data import DataLoader
 
+from gossamer.cluster.join.loaders.batch_division import BatchDivision
 from gossamer.cluster.join.loaders.user_loader import SiteLoader, UserLoader
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
@@ -42,6 +43,7 @@ class LoaderRun:
         on_draw: called with False for each batch, and with True when an iteration has ended.
         busy: announces a long read to the other sites.
         of_all_ranks: all-gathers a JSON value over the site's processes.
+        division: what the site has lowered of the program's batch.
         has_rank_parts: each rank's loader yields that rank's own part of the data, which is
             therefore divided over the sites only.
         part, num_parts: the first rank that has this rank's part; the number of different parts.
@@ -59,6 +61,7 @@ class LoaderRun:
     on_draw: Callable[[bool], None] = lambda has_ended: None
     busy: Callable[[str], AbstractContextManager[object]] = nullcontext
     of_all_ranks: Callable[[Any], list[Any]] = lambda value: [value]
+    division: BatchDivision = field(default_factory=BatchDivision)
     is_alone: bool = False
     has_rank_parts: bool = False
     part: int = 0
@@ -168,8 +171,26 @@ class PreparedLoader(DataLoader[Any], ABC):
             )
 
     @property
+    def program_batch(self) -> int:
+        """The value that `site_batch` has in the program alone."""
+        return round(self.site_batch * self._run.division.micro_batch.divisor)
+
+    @property
+    def program_accumulate(self) -> int:
+        """The value that `accumulate` has in the program alone."""
+        asked = self._run.division.accumulation
+        return self.accumulate if asked is None else asked.program
+
+    @property
+    def all_sites(self) -> tuple[SiteData, ...]:
+        """The descriptions of all planned sites' loaders, after exchanging them."""
+        self.batching()
+        return self._sites[True]
+
+    @property
     def site_data(self) -> SiteData:
         """The description of this loader for the other sites."""
+        is_divided = self._run.division.divisor > 1
         return SiteData(
             batch=self.site_batch,
             ranks=self._run.ranks,
@@ -177,6 +198,7 @@ class PreparedLoader(DataLoader[Any], ABC):
             examples=self._examples,
             is_shared=self._is_shared,
             processes=self._user.loader.num_workers,
+            program_step=self.program_batch * self.program_accumulate if is_divided else None,
         )
 
     def sample(self) -> DataSample | None:

@@ -2,7 +2,8 @@
 
 A schedule is written for the *standalone* program (`alone` in the code), but a site takes fewer
 steps, may skip or repeat some, and may restart. `loop_rates` therefore keeps the schedulers at the
-run's global step, converted by the `schedule_clock` that `program_schedules` chooses. `step_cut`
-and `scaled_steps` raise the learning rate to make up for the fewer steps. `hyperparameters` applies
-the edits of a program that is resumed.
+run's global step, converted by the `schedule_clock` that `program_schedules` chooses.
+`program_plan` compares the run's steps and batch with the program's, and `loop_scaling` and
+`scaled_steps` scale the learning rate by that. `hyperparameters` applies the edits of a program
+that is resumed.
 """

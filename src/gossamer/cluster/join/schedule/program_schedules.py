@@ -95,8 +95,9 @@ class ProgramSchedules:
             batching=loader.batching(),
             epochs=epochs,
             batches=self.batches,
-            accumulate=loader.accumulate,
-            size=loader.site_batch * loader.accumulate,
+            accumulate=loader.program_accumulate,
+            site_accumulate=loader.accumulate,
+            size=loader.program_batch * loader.program_accumulate,
             calls=calls * loader.optimizer_steps,
             knows_share=self.knows_share,
         )

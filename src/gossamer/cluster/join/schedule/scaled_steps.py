@@ -1,8 +1,7 @@
-"""Raises an optimizer's learning rates without disturbing the program's own schedule.
+"""Scales an optimizer's learning rates without disturbing the program's own schedule.
 
-Sites that divide the data take fewer steps than the standalone program, and make up for that with a
-higher learning rate (`gossamer.training.step_factor`). Hooks replace each group's learning rate
-only during `optimizer.step()`, so schedulers, closures and checkpoints see the program's own.
+`gossamer.training.step_factor` has the rule. Hooks replace each group's learning rate only during
+`optimizer.step()`, so schedulers, closures and checkpoints see the program's own.
 """
 
 from __future__ import annotations
@@ -18,13 +17,8 @@ from torch import Tensor
 from torch.cuda import is_current_stream_capturing, is_initialized
 
 from gossamer.training.optimizer_state import layers_of
-from gossamer.training.step_factor import (
-    describe_factor,
-    is_of_adam,
-    outer_gain_max,
-    safe_rate_in,
-    scaled_rate,
-)
+from gossamer.training.safe_rates import is_of_adam, safe_rate_in
+from gossamer.training.step_factor import Scaling
 
 _NAMES_MAX = 4  # layer-wise rates give dozens of groups
 
@@ -40,13 +34,13 @@ class _Group:
     used: Any = None
     safe: float = 0.0
 
-    def factor(self, cut: float) -> float:
+    def factor(self, scaling: Scaling) -> float:
         """Return the latest step's scaled learning rate divided by the unscaled one.
 
-        A learning rate in a tensor is not read; the result is then its upper bound, `cut`.
+        A learning rate in a tensor is not read; the result is then its upper bound.
         """
         if isinstance(self.unscaled, Tensor):
-            return cut
+            return scaling.factor_max
         return float(self.used / self.unscaled) if self.unscaled else 1.0
 
     @property
@@ -63,21 +57,19 @@ def _rates_of(group: Mapping[str, Any]) -> _Group:
 
 
 class ScaledSteps:
-    """Optimizer hooks that raise each group's learning rate for the duration of a step.
+    """Optimizer hooks that scale each group's learning rate for the duration of a step.
 
     Attributes:
-        cut: the speed-up: the standalone program's steps for each step of this site.
-        safe: the learning rate up to which Adam's may be raised; see `scaled_rate`.
-        always: scale also groups whose peak learning rate is already at or above that cap.
+        scaling: that of the next step.
+        safe: the learning rate up to which Adam's may be raised; see `safe_rate`.
         safe_of_tables: the cap for SparseAdam, and for a model that trains only embeddings. None
             in a run that was begun before 0.7.0, where only Adam's family has such a cap.
         has_stepped: the hooks have run in at least one step.
     """
 
-    cut = 1.0
+    scaling = Scaling()
     safe = 0.0
     safe_of_tables: float | None = 0.0
-    always = False
     has_stepped = False
 
     def __init__(self, optimizers: Sequence[Any]) -> None:
@@ -111,11 +103,11 @@ class ScaledSteps:
 
     @property
     def factor(self) -> float:
-        """The largest factor by which the latest step scaled a learning rate; at least 1.
+        """The largest factor by which the latest step scaled a learning rate.
 
         For a learning rate in a tensor, its upper bound counts.
         """
-        return max([1.0, *(group.factor(self.cut) for groups in self._groups for group in groups)])
+        return max((group.factor(self.scaling) for group in self._used_groups()), default=1.0)
 
     @property
     def outer_gain_max(self) -> float:
@@ -123,13 +115,16 @@ class ScaledSteps:
 
         It is the lowest of the parameter groups' limits in the latest step.
         """
+        scaling = self.scaling
         limits = (
-            outer_gain_max(cut=self.cut, factor=g.factor(self.cut), peak=g.known_peak, safe=g.safe)
-            for groups in self._groups
-            for g in groups
-            if g.known_peak
+            scaling.outer_gain_max(group.factor(scaling), peak=group.known_peak, safe=group.safe)
+            for group in self._used_groups()
         )
         return min(limits, default=math.inf)
+
+    def _used_groups(self) -> list[_Group]:
+        """Return the parameter groups, except those whose learning rate has only ever been 0."""
+        return [group for groups in self._groups for group in groups if group.known_peak]
 
     def _limits(self) -> list[tuple[str, float, float]]:
         """Return each parameter group's name, its schedule's peak `lr`, and the cap on scaling."""
@@ -142,24 +137,33 @@ class ScaledSteps:
 
     @property
     def has_effect(self) -> bool:
-        """Return whether scaling would raise the learning rate of any parameter group."""
-        return any(self.always or peak < safe for _, peak, safe in self._limits())
+        """Return whether scaling would change the learning rate of any parameter group."""
+        if self.scaling.always:
+            return bool(self._limits())
+        return any(_has_other_peak(self.scaling, peak, safe) for _, peak, safe in self._limits())
 
-    def describe(self, cut: float) -> str:
-        """Return a sentence for the user on the learning-rate scaling at the speed-up `cut`.
+    def describe(self, scaling: Scaling) -> str:
+        """Return a sentence for the user on what a scaling does to these optimizers.
 
-        It gives the largest factor, and names the groups whose peak learning rate is not raised.
+        It gives the largest factor, and names the groups whose peak learning rate stays.
         """
-        if not (limits := self._limits()):
+        limits = self._limits()
+        if not limits:
             return "no learning-rate scaling, which needs a PyTorch `optimizer=` with an `lr`"
         _, peak, safe = max(limits, key=lambda limit: limit[1] and limit[2] / limit[1])
         is_known = all(group.is_scheduled for groups in self._groups for group in groups)
-        known_peak = peak if is_known else None
-        text = describe_factor(cut=cut, peak=known_peak, safe=safe, always=self.always)
-        if not (names := [f"{name} at lr={peak:g}" for name, peak, safe in limits if peak >= safe]):
+        text = scaling.describe(peak=peak if is_known else None, safe=safe)
+        names = [
+            f"{name} at lr={peak:g}"
+            for name, peak, safe in limits
+            if not _has_other_peak(scaling, peak, safe)
+        ]
+        if not names:
             return text
-        more = f" and {len(names) - _NAMES_MAX} more" * (len(names) > _NAMES_MAX)
-        return f"{text}; the peak stays as it is for {', '.join(names[:_NAMES_MAX])}{more}"
+        text += f"; the peak stays as it is for {', '.join(names[:_NAMES_MAX])}"
+        if len(names) > _NAMES_MAX:
+            text += f" and {len(names) - _NAMES_MAX} more"
+        return text
 
     def state(self) -> dict[str, Any]:
         """Return the state of the learning-rate scaling as JSON, for checkpoints and new workers.
@@ -230,18 +234,24 @@ class ScaledSteps:
                 unscaled.clamp_min(rates.highest) if is_tensor else max(unscaled, rates.highest)
             )
             rates.is_scheduled &= is_tensor or unscaled >= rates.highest
-            peak, safe = rates.peak if rates.is_scheduled else 0.0, self._safe_for(index, group)
-            used = scaled_rate(
-                unscaled, rates.highest, cut=self.cut, peak=peak, safe=safe, always=self.always
-            )
+            peak = rates.peak if rates.is_scheduled else 0.0
+            rates.safe = self._safe_for(index, group)
+            used = self.scaling.rate(unscaled, rates.highest, peak=peak, safe=rates.safe)
             if is_tensor and isinstance(rates.used, Tensor):  # compiled code has its address
                 used = rates.used.copy_(used)
-            rates.unscaled, rates.used, rates.safe, group["lr"] = unscaled, used, safe, used
+            rates.unscaled = unscaled
+            rates.used = used
+            group["lr"] = used
 
     def _restore(self, index: int, *_: object) -> None:
         for group, rates in self._paired(index):
             if rates.unscaled is not None and group["lr"] is rates.used:
                 group["lr"] = rates.unscaled
+
+
+def _has_other_peak(scaling: Scaling, peak: float, safe: float) -> bool:
+    """Return whether a scaling raises a group's peak learning rate, or lowers it."""
+    return peak < safe or (not safe and scaling.batch_divisor > 1)
 
 
 def _hook(call: Callable[..., Any], *, has_tensors: bool) -> Callable[..., Any]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, replace
 from fractions import Fraction
@@ -46,7 +46,8 @@ class EpochPlan:
 
     Args:
         batches: the batches in an epoch of the standalone program.
-        size: the examples in one of the site's steps.
+        accumulate, site_accumulate: the batches in one of its steps, and in one of the site's.
+        size: the examples in one of its steps.
         calls: the scheduler steps for each of the program's calls; see `ScheduleClock`.
         knows_share: the schedulers may have been sized by the prepared loader's length, which is a
             site's share of an epoch.
@@ -56,6 +57,7 @@ class EpochPlan:
     epochs: float
     batches: int
     accumulate: int
+    site_accumulate: int
     size: int
     calls: int = 1
     knows_share: bool = False
@@ -72,28 +74,42 @@ class EpochPlan:
         lengths = [length for member in schedulers_in(given) if (length := stated_length(member))]
         if made_for != "alone" and any(map(self._fits_run, lengths)):
             return None
-        clock = ScheduleClock(self.batching, Fraction(self._steps_alone), self.size, self.calls)
-        fitted = (
-            candidate for length in lengths for candidate in self._clocks_of_length(clock, length)
-        )
-        return next(fitted, None if made_for == "run unless stated" else clock)
+        # A schedule may also be stepped in every batch, or be sized by the site's accumulation.
+        site_size = self.size // self.accumulate * self.site_accumulate
+        as_site = replace(self, accumulate=self.site_accumulate, size=site_size)
+        for length in lengths:
+            per_step = self._clock_of_length(length, self.calls)
+            per_site_step = as_site._clock_of_length(length, self.calls)
+            per_batch = as_site._clock_of_length(length, self.calls * self.site_accumulate)
+            if clock := per_step or per_site_step or per_batch:
+                return clock
+        return None if made_for == "run unless stated" else self._clock
+
+    @property
+    def _clock(self) -> ScheduleClock:
+        return ScheduleClock(self.batching, Fraction(self._steps_alone), self.size, self.calls)
 
     def _fits_run(self, length: int) -> bool:
         """Return whether a schedule of `length` steps was sized for the run's number of steps."""
-        paces = (1, self.calls, self.accumulate) if self.knows_share else (self.calls,)
+        paces = (1, self.calls, self.site_accumulate) if self.knows_share else (self.calls,)
         return any(length == math.ceil(self.epochs * self.batching.epoch_steps) * n for n in paces)
 
-    def _clocks_of_length(self, clock: ScheduleClock, length: int) -> Iterator[ScheduleClock]:
-        """Yield the variants of `clock` under which a schedule of `length` ends with the run."""
-        for calls in (self.calls, self.accumulate * self.calls):
-            steps = Fraction(length, calls) / Fraction(self.epochs)
-            if self.batches // self.accumulate <= steps < clock.epoch_steps:
-                yield replace(clock, epoch_steps=steps)
-            elif abs(steps - clock.epoch_steps) * self.epochs <= 1:
-                yield clock
-            for size in self.batching.sizes:  # one number for sites with unequal batches
-                if abs(steps - Fraction(self.batching.examples, size)) < 1:
-                    yield replace(clock, epoch_steps=steps, size=size)
+    def _clock_of_length(self, length: int, calls: int) -> ScheduleClock | None:
+        """Return a clock under which a schedule of `length` ends with the run, if there is one.
+
+        Args:
+            calls: the scheduler steps in each step of the clock.
+        """
+        clock = self._clock
+        steps = Fraction(length, calls) / Fraction(self.epochs)
+        if self.batches // self.accumulate <= steps < clock.epoch_steps:
+            return replace(clock, epoch_steps=steps)
+        if abs(steps - clock.epoch_steps) * self.epochs <= 1:
+            return clock
+        for size in self.batching.sizes:  # one number for sites with unequal batches
+            if abs(steps - Fraction(self.batching.examples, size)) < 1:
+                return replace(clock, epoch_steps=steps, size=size)
+        return None
 
     def warning(self, scheduler: Any, calls: int, *, has_clock: bool) -> str | None:
         """Return a warning if a schedule with `calls` in each step ends far from the run's end."""

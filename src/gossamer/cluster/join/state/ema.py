@@ -108,31 +108,31 @@ class Ema:
                 if self.shapes[name] == weights[original].shape:
                     site.write(tensors[name], site.read(weights[original]))
 
-    def keep_horizon(self, run_step: int, steps_alone: float, site: Site) -> None:
+    def keep_horizon(self, run_step: int, step_ratio: float, site: Site) -> None:
         """Adjust the EMAs' decays so that they average over as many examples as on a single site.
 
         Call it after each training step. If a decay cannot be set, tell the user the value to use.
 
         Args:
             run_step: the global step of the run.
-            steps_alone: the steps that the program would take on its own for each global step.
+            step_ratio: see `StepPlan`.
         """
         if self._run_step is not None:
             self._stride += (max(0, run_step - self._run_step) - self._stride) / _SMOOTHING_STEPS
         self._run_step = run_step
         for name, decay in list(self._decays.items()):
             stride = max(1.0, self._stride) if name in self._of_trainer else self._stride
-            if decay is not None and decay.raise_to(steps_alone * stride):
+            if decay is not None and decay.raise_to(step_ratio * stride):
                 continue
             if decay := self._decays.pop(name):
                 decay.restore()
-            if steps_alone > 1:
+            if step_ratio > 1:
                 notify_of_site(
                     site,
                     "ema_decay",
-                    f"an EMA averages over {steps_alone:.3g} times as many examples as on one "
+                    f"an EMA averages over {step_ratio:.3g} times as many examples as on one "
                     f"machine, and the run cannot set its decay; use `decay ** "
-                    f"{steps_alone:.3g}`, such as {0.999**steps_alone:.4f} for 0.999",
+                    f"{step_ratio:.3g}`, such as {0.999**step_ratio:.4f} for 0.999",
                 )
 
     def restore_decays(self) -> None:

@@ -23,6 +23,13 @@ def group_of(model: Any) -> ProcessGroup | None:
     return model.seq_data_parallel_group if is_engine(model) else None
 
 
+def set_accumulation(model: Any, count: int) -> None:
+    """Make a DeepSpeed engine that has not stepped yet accumulate `count` micro-batches."""
+    if is_engine(model):
+        micro_batches = model.train_micro_batch_size_per_gpu() * model.dp_world_size
+        model.set_train_batch_size(count * micro_batches)
+
+
 def optimizer_and_scheduler(model: Any, optimizer: Any, scheduler: Any) -> tuple[Any, Any]:
     """Return the optimizer and scheduler to use: a DeepSpeed engine's own, or else those given.
 

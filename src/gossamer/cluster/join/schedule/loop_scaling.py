@@ -1,0 +1,160 @@
+"""Keeps a site's learning-rate scaling right while other sites fail, join or slow down.
+
+The run's `StepPlan` gives the speed-up with all planned sites. This module follows the present one,
+and `ScaledSteps` applies the resulting `Scaling` to the program's optimizers.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from torch import nn
+
+from gossamer.cluster.join.ranks.commands import SiteCommand
+from gossamer.cluster.join.ranks.site import Site, notify_of_site
+from gossamer.cluster.join.schedule.scaled_steps import ScaledSteps
+from gossamer.cluster.join.state.optimizer import UserOptimizer
+from gossamer.cluster.outcome import is_launched
+from gossamer.cluster.process.position import Position
+from gossamer.notices import notify
+from gossamer.training.safe_rates import safe_rate, safe_rate_of_tables
+from gossamer.training.step_factor import Scaling
+from gossamer.training.step_plan import StepPlan
+
+STORED = "step_factor"  # the key in `Replica.schedule`
+_UNSEEN_STEPS_MAX = 30  # a `GradScaler` skips fewer at the start
+
+
+class LoopScaling:
+    """Keeps a site's learning-rate scaling (`ScaledSteps`) at the run's current speed-up.
+
+    All ranks compute the same scaling, as they have the same commands and queues.
+
+    Args:
+        batch_note: the opening line's remark on the batch; may be empty.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: UserOptimizer | None,
+        site: Site,
+        position: Position | None,
+        plan: StepPlan,
+        *,
+        batch_note: str = "",
+    ) -> None:
+        self._model = model
+        self._site = site
+        self._position = position
+        self._plan = plan
+        self._batch_note = batch_note
+        self._steps = ScaledSteps(() if optimizer is None else optimizer.stepping())
+        has_reason = plan.steps is not None or plan.batch_divisor > 1
+        self._may_scale = optimizer is not None and has_reason
+        self._active_sites: float | None = None  # None: no learning-rate scaling
+        self._always = False
+        self._has_begun = False
+        self._knows_safe = False
+        self._num_scaled_steps = 0
+
+    def follow(self, command: SiteCommand) -> None:
+        """Adopt the sites' throughput and any saved scaling state from a command of rank 0.
+
+        The first command to train also installs the optimizer hooks and tells the user. The model
+        must have the run's weights by then, as they determine the cap on raised learning rates.
+        """
+        self._active_sites = command.speedup if self._may_scale else None
+        self._always = command.always_scales
+        if command.schedule and STORED in command.schedule:
+            self._steps.load(command.schedule[STORED])
+            self._knows_safe = True
+        if self._has_begun or command.what != "train":
+            return
+        self._has_begun = True
+        if self._active_sites is not None:
+            self._find_safe_rates()
+            self._steps.scaling = self._scaling(None)
+            self._steps.begin()
+        self._announce(command)
+
+    def _find_safe_rates(self) -> None:
+        if self._knows_safe:
+            return
+        model = self._model
+        found = self._site.broadcast(
+            lambda: {"safe": safe_rate(model), "of_tables": safe_rate_of_tables(model)}
+        )
+        self._steps.safe = found["safe"]
+        self._steps.safe_of_tables = found["of_tables"]
+        self._knows_safe = True
+
+    def prepare_step(self) -> None:
+        """Set the scaling of the next step's learning rate, once that step is queued."""
+        position = self._position
+        if self._active_sites is None or self._plan.steps is None:
+            return  # without a length the run does not end sooner with more sites
+        if position is None or position.queue is None:
+            return
+        active_sites = self._active_sites
+        if not position.data_plan.is_asynchronous:
+            active_sites = self._plan.sites * position.queue.stride
+        self._steps.scaling = self._scaling(active_sites)
+
+    def _scaling(self, active_sites: float | None) -> Scaling:
+        return Scaling(
+            speedup=self._plan.speedup(active_sites),
+            batch_divisor=float(self._plan.batch_divisor),
+            always=self._always,
+        )
+
+    def stepped(self) -> tuple[float, float]:
+        """Count a step; return its learning-rate factor and the limit on the outer step's gain.
+
+        Warns once if the hooks never run, as with a compiled optimizer step.
+        """
+        if self._active_sites is None or self._steps.scaling.is_neutral:
+            return 1.0, math.inf
+        self._num_scaled_steps += 1
+        is_unseen = self._num_scaled_steps == _UNSEEN_STEPS_MAX and not self._steps.has_stepped
+        if is_unseen and self._steps.has_effect:
+            notify_of_site(
+                self._site,
+                "steps_not_scaled",
+                "the learning rate is not scaled, as `optimizer.step` is compiled or in a CUDA "
+                "graph. Give a compiled optimizer `lr=torch.tensor(...)`; or scale the learning "
+                "rate yourself, and set method.step_factor=off",
+            )
+        return self._steps.factor, self._steps.outer_gain_max
+
+    def state(self) -> dict[str, Any]:
+        """Return the learning-rate scaling's state for checkpoints; {} if scaling is not in use."""
+        return {STORED: self._steps.state()} if self._knows_safe else {}
+
+    def close(self) -> None:
+        """Remove the learning-rate scaling hooks from the optimizers."""
+        self._steps.close()
+
+    def _announce(self, command: SiteCommand) -> None:
+        """Tell the user the run's steps, batch and learning-rate scaling."""
+        parts = [
+            "" if self._plan.steps is None else self._plan.describe(),
+            self._describe_scaling(is_on=command.speedup is not None),
+            self._batch_note,
+        ]
+        if self._site.is_leader and any(parts):
+            is_repeat = is_launched() and command.worker > 0  # all sites have one console
+            text = "; ".join(filter(None, parts))
+            notify("steps_and_batch", text, severity="detail" if is_repeat else "info")
+
+    def _describe_scaling(self, *, is_on: bool) -> str:
+        has_length = self._plan.steps is not None
+        if not is_on:
+            return "no learning-rate scaling" if has_length else ""
+        planned = self._scaling(None)
+        if not planned.is_neutral:
+            return self._steps.describe(planned)
+        if has_length:
+            return "no learning-rate scaling, as each site takes all of the program's steps"
+        return "no learning-rate scaling, as --rounds or train.tokens give the run's length"

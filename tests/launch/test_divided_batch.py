@@ -1,0 +1,63 @@
+"""The default method divides a program's batch between real processes, also after a resume."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from gossamer import cli
+from gossamer.cluster.storage.folder_settings import configurations_in
+
+EXAMPLES = 1800
+PROGRAM = f"""
+import json, os, signal, time, torch, gossamer as gm
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.Adam(model.parameters(), 1e-6)
+scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, {EXAMPLES} // 6)
+run = gm.join(model=model, optimizer=optimizer)
+accumulate = run.accumulation(6)
+loader, scheduler = run.prepare(torch.utils.data.DataLoader(range({EXAMPLES})), scheduler)
+seen = open(f"seen-{{run.num_workers}}", "a", buffering=1)
+for _ in run.epochs(1):
+    for number, example in enumerate(loader, 1):
+        model(example.float()).sum().backward()
+        share = optimizer.param_groups[0]["lr"] / 1e-6
+        print(json.dumps([int(example), accumulate, run.progress, share]), file=seen)
+        if number % accumulate == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+            scheduler.step()
+            time.sleep(0.01)
+            run.step(1.0 + run.worker)
+        if run.num_workers == 2 and run.progress > 0.7:
+            os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def seen_by(sites: int) -> list[list[float]]:
+    return [json.loads(line) for line in Path(f"seen-{sites}").read_text().splitlines()]
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("warm_python")
+def test_a_killed_run_resumes_on_more_sites(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(PROGRAM)
+    words = ["--workers=2", "--out=run", "--restarts=0", "--set=cluster.checkpoint_every=1"]
+    assert cli.run(["launch", *words, "--", sys.executable, "train.py"]) != 0
+    assert next(configurations_in(Path("run")))["method"]["inner_steps"] == 2 * 30
+    assert cli.run(["launch", "--resume", "run", "--workers=3"]) == 0
+
+    stored = next(configurations_in(Path("run")))
+    assert (stored["method"]["inner_steps"], stored["train"]["workers"]) == (3 * 30, 3)
+    first, later = seen_by(2), seen_by(3)
+    assert ({row[1] for row in first}, {row[1] for row in later}) == ({3}, {2})
+    assert {row[0] for row in first + later} == set(range(EXAMPLES))
+    assert len(later) < 0.9 * EXAMPLES
+    assert max(Counter(row[0] for row in later).values()) <= 2  # a last step may be filled up
+    for _, _, progress, share in first + later:
+        assert share == pytest.approx(1 - progress, abs=0.02)
