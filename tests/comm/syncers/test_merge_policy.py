@@ -18,7 +18,7 @@ from gossamer.comm.syncers.merge_policy import (
 )
 from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.outer_step import MergeKind
-from gossamer.comm.syncers.reports import Joined
+from gossamer.comm.syncers.reports import Joined, Left
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.mixing.schedule import Schedule
 
@@ -72,6 +72,34 @@ def test_a_pull_is_closed_with_its_reason(
         report(policy, step := step + 1, [H] * reporters)
     assert [close.missing for close in actions] == [{1: reason}]
     assert step == H + waited + JITTER + 1
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_an_open_pull_does_not_await_a_learner_that_has_restarted(
+    policy: MergePolicy, has_left: bool
+) -> None:
+    """The pull went to its previous process, so the new one reports, but will never answer."""
+    (pull,) = report(policy, H)
+    assert pull.learners == (0, 1)
+    assert not policy.handle(AnswersSeen(0, [], arrived=[0]))
+    if has_left:
+        policy.handle(Left(1))
+    policy.handle(Joined(1))
+    report(policy, H + 1)
+    (close,) = policy.handle(AnswersSeen(0, [], arrived=[0]))
+    assert (close.step, close.learners, close.missing) == (H, (0,), {})
+
+
+def test_the_ages_of_a_pull_are_stored_under_their_released_keys(policy: MergePolicy) -> None:
+    report(policy, H)
+    for age, arrived in ((1, [0]), (4, [0, 1])):
+        report(policy, H + age)
+        policy.handle(AnswersSeen(0, [], arrived))
+    policy.handle(AnswersRead(0, {0: H, 1: H}, []))
+    (stored,) = policy.saved()["exchanges"]
+    assert [stored[key] for key in ("half_took", "most_took", "last_took", "took")] == [1, 4, 4, 4]
+    restored = MergePolicy(RULE, [100], policy.saved(), Rules(), (1, 1))
+    assert restored.saved()["exchanges"] == [stored]
 
 
 def test_a_last_merge_is_pulled_at_once(policy: MergePolicy) -> None:

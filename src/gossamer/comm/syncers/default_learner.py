@@ -423,7 +423,7 @@ class DefaultLearner(Learner):
     def _codec_for(self, answer: PendingAnswer) -> str:
         """Return an answer's codec: the run's own, or one with more bits for a special merge.
 
-        Only the learner's last merge, or one that is long overdue, may need more bits.
+        Only the learner's last merge, or one that is overdue, may need more bits.
         """
         ctx, pull, period = self.ctx, answer.pull, self.rule.schedule.period
         usual = self.state.merge_gaps.get(str(pull.part), 0)

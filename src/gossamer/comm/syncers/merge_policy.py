@@ -17,8 +17,8 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
 - A learner that is too slow for that is a straggler. No merge waits for it until it has answered
   within a round. It gets ever fewer updates, as each would replace the one that is still under way.
 - With data weights the quorum is all learners, so no learner that reports is a straggler.
-- A learner that ends asks for a last merge, which makes a fragment due at once. That merge, and one
-  of far more steps than usual, as after an outage, is a plain average.
+- A learner that ends asks for a last merge, which makes a fragment due at once. That merge is a
+  plain average, and so is an *overdue* one (`precision.overdue_after`), as after an outage.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from typing import Any, NamedTuple
 from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.messages import LastMergeRequest, Report
 from gossamer.comm.syncers.outer_step import MergeKind, Occasion
+from gossamer.comm.syncers.precision import overdue_after
 from gossamer.comm.syncers.reports import Joined, Left
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.migrations.releases import NEWEST, Release, is_before
@@ -46,9 +47,14 @@ _ROUNDS_MOVING_MAX = 4  # that timeout's limit, if earlier answers were slow
 _ROUNDS_SILENT = 0.5  # timeout in rounds for a report, or for an answer to begin
 _JITTER_S = 1.0  # a healthy process or connection may stall for so long
 _JITTER_STEPS = 3
-_OVERDUE_RATIO = 2  # a merge with over this many times the usual steps is overdue
 _STRAGGLER_MISSES = 2  # missed merges in a row; a single miss may be a lost message
 _UPDATE_EVERY_MAX = 16  # a straggler is included at least once in this many merges
+_STORED_KEYS = {  # of the fields of `_Exchange` that a checkpoint has under another name
+    "age_at_half": "half_took",
+    "age_at_majority": "most_took",
+    "age_at_newest": "last_took",
+    "previous_duration": "took",
+}
 
 
 def open_values_max(
@@ -172,10 +178,10 @@ class _Exchange:
         pulled: when the open pull was sent; None if there is none.
         asked: the learners that it was sent to.
         answers: how many of them have answered.
-        half_took, last_took: the time from the pull until half of the answers had come, and the
-            newest.
-        most_took: the same for more than half of them, or for the newest if fewer have come.
-        took: `last_took` of the previous merge.
+        age_at_half: the pull's age when half of the answers had come; None until then.
+        age_at_majority: its age when more than half had come, or at the newest if fewer have.
+        age_at_newest: its age when the newest answer came.
+        previous_duration: `age_at_newest` of the previous merge.
         usual_delay: the steps for which all learners may hold their answers back after so long a
             merge.
         timeouts: pulls in a row that fewer than half have answered.
@@ -189,10 +195,10 @@ class _Exchange:
     pulled: int | None = None
     asked: tuple[int, ...] = ()
     answers: int = 0
-    half_took: int | None = None
-    last_took: int = 0
-    most_took: int = 0
-    took: int = 0
+    age_at_half: int | None = None
+    age_at_newest: int = 0
+    age_at_majority: int = 0
+    previous_duration: int = 0
     usual_delay: int = 0
     timeouts: int = 0
     misses: dict[str, int] = field(default_factory=dict)
@@ -208,7 +214,13 @@ class _Exchange:
         self.misses.pop(str(learner), None)
 
     def saved(self) -> dict[str, Any]:
-        return vars(self) | {"asked": list(self.asked), "misses": dict(self.misses)}
+        values = vars(self) | {"asked": list(self.asked), "misses": dict(self.misses)}
+        return {_STORED_KEYS.get(name, name): value for name, value in values.items()}
+
+    @classmethod
+    def from_saved(cls, saved: Mapping[str, Any]) -> _Exchange:
+        names = {key: name for name, key in _STORED_KEYS.items()}
+        return cls(**{names.get(key, key): value for key, value in saved.items()})
 
 
 class MergePolicy:
@@ -249,7 +261,8 @@ class MergePolicy:
         self._gap_ended: int = saved.get("gap_ended", 0)  # end of the last gap in all reports
         self._due: list[int] = list(saved.get("due", ()))  # fragments, the longest due first
         self._is_requested = False  # a last merge has fallen due since the last `Tick`
-        self._exchanges = [_Exchange(**e) for e in saved.get("exchanges", [{}] * len(sizes))]
+        exchanges = saved.get("exchanges", [{}] * len(sizes))
+        self._exchanges = [_Exchange.from_saved(exchange) for exchange in exchanges]
 
     def saved(self) -> dict[str, Any]:
         """Return the policy's state for a checkpoint, except the keys that `Reports.saved` has."""
@@ -396,7 +409,9 @@ class MergePolicy:
                 break
             self._due.remove(p)
             exchange = self._exchanges[p]
-            exchange.pulled, exchange.answers, exchange.half_took = self._now, 0, None
+            exchange.pulled = self._now
+            exchange.answers = 0
+            exchange.age_at_half = None
             exchange.asked = tuple(m for m in self.learners() if not self.skips(m, p))
             # Without a limit, a learner with a late update would delay its answer past the merge.
             delay_max = self._round_steps // 4 + exchange.usual_delay
@@ -434,7 +449,8 @@ class MergePolicy:
             # A pull waits for the end of the slowest learner's step, even on the fastest link.
             target = (max(step_s) + _JITTER_S) / min(step_s) + _TRANSFER_STEPS
             # Not the last answer's time: with fewer pulls one slow link would set the pace of all.
-            change = max(-1, 1 - self._exchanges[read.fragment].most_took / target) / 2
+            age = self._exchanges[read.fragment].age_at_majority
+            change = max(-1, 1 - age / target) / 2
             self._window = max(_WINDOW_LEAST, min(self._window + change, 2 * len(self._sizes)))
 
     # -------------------------------------------------------------------------------- closing pulls
@@ -447,8 +463,9 @@ class MergePolicy:
         answered = [m for m in exchange.asked if m in seen.arrived]
         if len(answered) > exchange.answers:
             if 2 * exchange.answers <= len(exchange.asked):
-                exchange.most_took = age
-            exchange.answers, exchange.last_took = len(answered), age
+                exchange.age_at_majority = age
+            exchange.answers = len(answered)
+            exchange.age_at_newest = age
         has_quorum = len(answered) >= max(1, min(self._rule.quorum, len(self._connected)))
         unasked = self._reached.keys() - exchange.asked
         missing = {m: Reason.STRAGGLER for m in unasked if exchange.missed(m)}
@@ -460,10 +477,10 @@ class MergePolicy:
                 missing[learner] = Reason.STRAGGLER
             else:
                 awaited.append(learner)
-        if exchange.half_took is None and has_quorum:
+        if exchange.age_at_half is None and has_quorum:
             # An answer from the syncer's own site says nothing about the links.
             num_remote = sum(m not in seen.local for m in answered)
-            exchange.half_took = age if num_remote >= len(awaited) else None
+            exchange.age_at_half = age if num_remote >= len(awaited) else None
         begin_timeout, end_timeout = self._timeouts(exchange)
         for learner in awaited:
             late = age - self._jitter(learner)
@@ -475,27 +492,30 @@ class MergePolicy:
     def _timeouts(self, exchange: _Exchange) -> tuple[float, float]:
         """Return two timeouts, in steps since a pull: for an answer to begin, and to complete."""
         round_steps = self._round_steps
-        to_begin = _ROUNDS_SILENT * round_steps + 3 * exchange.took
-        if exchange.half_took is None:
+        to_begin = _ROUNDS_SILENT * round_steps + 3 * exchange.previous_duration
+        if exchange.age_at_half is None:
             # Each timeout sends the update anew, so a slow one would never arrive without doubling.
             return (round_steps + to_begin) * 2**exchange.timeouts, math.inf
         # A slow link that has delivered before now has the update to carry as well.
-        measured = min(3 * max(e.took for e in self._exchanges), _ROUNDS_MOVING_MAX * round_steps)
-        to_end: float = max(_ROUNDS_MOVING * round_steps, 2 * exchange.half_took, measured)
-        is_overdue = (exchange.pulled or 0) - exchange.answered > self._overdue_steps(exchange)
+        longest = max(other.previous_duration for other in self._exchanges)
+        measured = min(3 * longest, _ROUNDS_MOVING_MAX * round_steps)
+        to_end: float = max(_ROUNDS_MOVING * round_steps, 2 * exchange.age_at_half, measured)
+        unmerged_steps = (exchange.pulled or 0) - exchange.answered
+        is_overdue = unmerged_steps > self._overdue_after(exchange)
         # The answer may be precise, or follow a precise update.
         if is_overdue or exchange.is_last or exchange.was_special:
             to_end *= self._precise_width / self._usual_width
-        return exchange.half_took + min(to_begin, to_end), exchange.half_took + to_end
+        return exchange.age_at_half + min(to_begin, to_end), exchange.age_at_half + to_end
 
     def _count_misses(self, read: AnswersRead) -> None:
         """Finish a fragment's pull: record its duration, and count each learner's missed merges."""
         exchange, answered = self._exchanges[read.fragment], read.steps
         assert exchange.pulled is not None
-        exchange.usual_delay = max(exchange.half_took or 0, (self._now - exchange.pulled) // 2)
+        exchange.usual_delay = max(exchange.age_at_half or 0, (self._now - exchange.pulled) // 2)
         exchange.answered = exchange.pulled if answered else exchange.answered
-        exchange.pulled, exchange.took = None, exchange.last_took
-        has_timed_out = exchange.half_took is None
+        exchange.pulled = None
+        exchange.previous_duration = exchange.age_at_newest
+        has_timed_out = exchange.age_at_half is None
         if self._rule.has_data_weights:  # a silent learner must not lengthen later waits
             has_timed_out = any(m not in answered and self._is_reporting(m) for m in exchange.asked)
         exchange.timeouts = exchange.timeouts + 1 if has_timed_out else 0
@@ -514,19 +534,24 @@ class MergePolicy:
             if 2 * size >= self._sizes[fragment]:
                 exchange.misses[str(learner)] = max(exchange.missed(learner), _STRAGGLER_MISSES)
 
-    def _overdue_steps(self, exchange: _Exchange) -> int:
-        return _OVERDUE_RATIO * max(self._round_steps, exchange.usual_steps, _JITTER_STEPS)
+    def _overdue_after(self, exchange: _Exchange) -> int:
+        usual_steps = max(exchange.usual_steps, _JITTER_STEPS)  # jitter alone is never unusual
+        return overdue_after(usual_steps=usual_steps, round_steps=self._round_steps)
 
     def _occasion(self, read: AnswersRead) -> Occasion:
-        exchange, steps = self._exchanges[read.fragment], max(read.steps.values(), default=0)
-        overdue_steps = self._overdue_steps(exchange)
+        exchange = self._exchanges[read.fragment]
+        steps = max(read.steps.values(), default=0)
+        overdue_steps = self._overdue_after(exchange)
         # By doubling, so that overloaded links become usual, and a second outage does not.
         exchange.usual_steps = min(steps, overdue_steps) or exchange.usual_steps
-        is_last, exchange.is_last = exchange.is_last, False
+        is_last = exchange.is_last
+        exchange.is_last = False
         # Answers from before a pause get no momentum: the learners have already moved that far.
         paused = self._gap_ended - (exchange.pulled or 0) if self._rules.averages_after_pause else 0
         is_overdue = max(steps, paused) > overdue_steps
         exchange.was_special = is_overdue or is_last
-        kind = MergeKind.OVERDUE if is_overdue else MergeKind.LAST if is_last else MergeKind.USUAL
+        kind = MergeKind.LAST if is_last else MergeKind.USUAL
+        if is_overdue:
+            kind = MergeKind.OVERDUE
         _, progress, rate_percent, gain_percent_max = self._pace_of_all()
         return Occasion(int(kind), steps, progress, rate_percent, gain_percent_max)

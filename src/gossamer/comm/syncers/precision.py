@@ -22,12 +22,15 @@ _LARGE_SHARE = 0.1  # of a run's steps; the rounding error of fewer hardly chang
 _LONGER_RATIO = 2  # from which an interval is clearly longer than another
 
 
-def is_overdue(steps: int, *, usual_steps: int, round_steps: int) -> bool:
-    """Return whether a merge has over twice the `steps` of both a round and the usual merge.
+def overdue_after(*, usual_steps: int, round_steps: int) -> int:
+    """Return the steps beyond which a merge is *overdue*: twice a round's and the usual merge's."""
+    return _LONGER_RATIO * max(round_steps, usual_steps)
 
-    False if `usual_steps` is 0, which means unknown.
-    """
-    return usual_steps > 0 and steps > _LONGER_RATIO * max(round_steps, usual_steps)
+
+def is_overdue(steps: int, *, usual_steps: int, round_steps: int) -> bool:
+    """Return whether a merge is known to be overdue; `usual_steps` of 0 means unknown."""
+    is_known = usual_steps > 0
+    return is_known and steps > overdue_after(usual_steps=usual_steps, round_steps=round_steps)
 
 
 def deserves_precision(steps: int, *, usual_steps: int, wanted_steps: int, run_steps: int) -> bool:
