@@ -37,21 +37,23 @@ def family() -> list[int]:
     return [os.getpid(), *(child.pid for child in psutil.Process().children(recursive=True))]
 
 
-def await_signal(run: Any) -> None:
-    while not run._process._saves_and_ends:
-        time.sleep(0.01)
-
-
 def interrupt(run: Any, batches: Any) -> None:
-    """Send Ctrl-C once rank 0 reports unsaved rounds from `await_signal`.
-
-    An earlier heartbeat may be of rounds that have been saved since.
-    """
-    code, heard = await_signal.__code__, run._watchdog._beats.heard
-    lines = {f"{code.co_filename}:{number}" for *_, number in code.co_lines()}
-    while not (heard[0].position.line in lines and heard[0].is_unsaved):
+    while not run._watchdog._is_unsaved():  # known to other ranks after a heartbeat
         time.sleep(0.01)
     subprocess.run(f"kill -INT {' '.join(map(str, family()))}", shell=True, check=True)
+
+
+def interrupt_together(run: Any, batches: Any) -> None:
+    dist.barrier()
+    signal.raise_signal(signal.SIGINT)
+    while run._process and not run._process._saves_and_ends:
+        time.sleep(0.01)
+
+
+def await_saving(run: Any) -> None:
+    """Wait until rank 0's newest heartbeat says that all rounds are saved."""
+    while run._watchdog._beats.await_news(60) and run._watchdog._is_unsaved():
+        pass
 
 
 def interrupt_twice(run: Any, batches: Any) -> None:
@@ -115,11 +117,14 @@ def main(site: dict[str, Any], attempt: int) -> None:
                 loss = model(next(batches)).square().mean()
                 loss.backward()
                 optimizer.step()
+                if run.steps_completed == site.get("saved_at") and dist.get_rank():
+                    await_saving(run)
                 if run.steps_completed == site["step"]:
                     if dist.get_rank() in site["ranks"]:
                         globals()[site["event"]](run, batches)
-                    if site["event"] in ("terminate", "interrupt") and run._process:
-                        await_signal(run)
+                    awaits_signal = site["event"] in ("terminate", "interrupt") and run._process
+                    while awaits_signal and not run._process._saves_and_ends:
+                        time.sleep(0.01)
                 run.step(loss, num_samples=2)
     except Interrupted:
         os._exit(130)

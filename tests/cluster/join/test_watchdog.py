@@ -95,6 +95,18 @@ def test_ctrl_c_saves_unless_repeated_and_names_the_round_on_disk(
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize(("step", "kept"), [(8, 5), (7, 3)], ids=["unsaved", "saved"])
+def test_ctrl_c_at_another_rank_does_not_go_by_an_old_heartbeat(
+    tmp_path: Path, step: int, kept: int
+) -> None:
+    """Round 3 is saved at step 7, and round 4 ends a moment later."""
+    with served(tmp_path) as address:
+        site = {"event": "interrupt_together", "ranks": [0, 1], "saved_at": 7, "step": step}
+        codes, saved, said = run_site(tmp_path, address, **site)
+    assert (codes, saved) == (2 * [ending_site.KEYBOARD_INTERRUPT], kept), said
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(("size", "step"), [(2, 8), (1, 6)], ids=["too long", "nothing unsaved"])
 def test_who_leaves_within_a_round_says_so_and_what_it_keeps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, step: int

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from typing import NamedTuple
@@ -18,6 +19,7 @@ from gossamer.sharding.channels import Channel
 BEAT_S = 0.25
 _BEATS_MAX = 32  # heartbeats of rank 0 per `BEAT_S`; a site with more ranks beats less often
 _PAUSE_MAX_S = 2.0
+_POLL_S = 0.01
 
 
 class Heartbeat(NamedTuple):
@@ -46,6 +48,7 @@ class Heartbeats:
 
     Args:
         on_end: called with the exit code and message when rank 0 tells all ranks to exit.
+        is_unsaved: gives that field of rank 0's heartbeats, at the moment when each is sent.
 
     Attributes:
         sent: the heartbeat that this rank sends.
@@ -54,8 +57,13 @@ class Heartbeats:
     """
 
     def __init__(
-        self, channels: Mapping[int, Channel], on_end: Callable[[int, str], object]
+        self,
+        channels: Mapping[int, Channel],
+        on_end: Callable[[int, str], object],
+        is_unsaved: Callable[[], bool] = bool,
     ) -> None:
+        self._is_unsaved = is_unsaved
+        self._num_heard = dict.fromkeys(channels, 0)
         self._on_end = on_end
         self.sent = Heartbeat()
         self.heard = dict.fromkeys(channels, Heartbeat())
@@ -78,6 +86,20 @@ class Heartbeats:
         for rank in self.silent_s:
             self.silent_s[rank] += passed_s
 
+    def await_news(self, timeout_s: float) -> bool:
+        """Wait for a heartbeat that rank 0 sends after this call; return whether one has come.
+
+        It takes no lock, so a signal handler may call it.
+        """
+        # The next heartbeat may be under way already. The one after it follows this rank's answer.
+        wanted = self._num_heard[0] + 2
+        until_s = time.monotonic() + timeout_s
+        while self._num_heard[0] < wanted:
+            if self.left or self.dead or time.monotonic() > until_s:
+                return False
+            time.sleep(_POLL_S)
+        return True
+
     def close(self, timeout_s: float | None = None) -> None:
         """Send a last heartbeat and join the threads, as a thread in gloo aborts Python's exit."""
         self._closing.set()
@@ -99,7 +121,8 @@ class Heartbeats:
     def _tell(self, channel: Channel) -> bool:
         """Send this rank's heartbeat; return False if it is the last one."""
         stays = not self._closing.is_set()
-        channel.send(json.dumps([stays, *self.sent]).encode())
+        beat = self.sent._replace(is_unsaved=self._is_unsaved())
+        channel.send(json.dumps([stays, *beat]).encode())
         return stays
 
     def _hear(self, rank: int, channel: Channel) -> bool:
@@ -107,6 +130,7 @@ class Heartbeats:
         stays, number, position, *rest = json.loads(channel.receive())
         self.heard[rank] = Heartbeat(number, StackSample(*position), *rest)
         self.silent_s[rank] = 0.0
+        self._num_heard[rank] += 1
         if end := self.heard[rank].end:
             self._on_end(*end)
         return bool(stays)

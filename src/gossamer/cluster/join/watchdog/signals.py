@@ -27,6 +27,7 @@ class CaughtSignals:
 
     Args:
         defers_interrupt: returns True if a first Ctrl-C is to set `is_interrupted`, and not raise.
+            It may take a moment.
     """
 
     active: ClassVar[CaughtSignals | None] = None
@@ -36,7 +37,9 @@ class CaughtSignals:
         self.taken = [n for n in _ENDING if is_main and signal.getsignal(n) == signal.SIG_DFL]
         self._received = 0
         self._defers_interrupt = defers_interrupt
-        self.is_interrupted = self._was_told_to_stop = False
+        self.is_interrupted = False
+        self._is_deciding = False
+        self._was_told_to_stop = False
         if not self.taken:
             return
         CaughtSignals.active = self
@@ -87,9 +90,15 @@ class CaughtSignals:
         self._received = self._received or number
 
     def _handle_interrupt(self, number: int, frame: FrameType | None) -> None:
-        if self.is_interrupted or not self._defers_interrupt():
+        if self.is_interrupted or self._is_deciding:  # a second Ctrl-C
             raise KeyboardInterrupt
-        self.is_interrupted = True
+        self._is_deciding = True
+        try:
+            self.is_interrupted = self._defers_interrupt()
+        finally:
+            self._is_deciding = False
+        if not self.is_interrupted:
+            raise KeyboardInterrupt
 
 
 def die_by(number: int) -> NoReturn:

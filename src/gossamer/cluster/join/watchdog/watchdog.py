@@ -81,7 +81,7 @@ class RankWatchdog:
         self._closed = threading.Event()
         self._beats = Heartbeats({}, self._exit)
         self._follows_interrupt = False
-        self._signals = CaughtSignals(self._is_unsaved)
+        self._signals = CaughtSignals(self._defers_interrupt)
         follow_relay()
         self._thread = threading.Thread(
             target=copy_context().run, args=[self._watch], name="gossamer-watchdog", daemon=True
@@ -90,7 +90,7 @@ class RankWatchdog:
 
     def watch_ranks(self) -> None:
         """Start the heartbeats between the site's ranks, once all of them have entered the run."""
-        self._beats = Heartbeats(self._engine.site.heartbeat_channels, self._exit)
+        self._beats = Heartbeats(self._engine.site.heartbeat_channels, self._exit, self._is_unsaved)
 
     def watch_worker(self, network: NetworkThread) -> None:
         """Register rank 0's worker, so that the watchdog can make it save or stop."""
@@ -122,11 +122,7 @@ class RankWatchdog:
                 beats.count(BEAT_S)
                 position = position_of(self.loop_thread, self._engine.steps_here)
                 beats.sent = Heartbeat(
-                    number,
-                    position,
-                    self._allowed_s(),
-                    is_unsaved=self._is_unsaved(),
-                    is_interrupted=self.is_interrupted,
+                    number, position, self._allowed_s(), is_interrupted=self.is_interrupted
                 )
                 if hang := self._missing_heartbeats() or self._standstill():
                     print_stacks()
@@ -178,10 +174,22 @@ class RankWatchdog:
         others = self._beats.heard.values()
         return any(beat.is_interrupted for beat in others) or self._signals.is_interrupted
 
+    def _defers_interrupt(self) -> bool:
+        """Return whether a Ctrl-C must wait until the site has saved; runs in the signal handler.
+
+        Only rank 0 knows that, and its last heartbeat may be older than the end of a round. So the
+        other ranks wait for a new one. If rank 0 is only silent, they leave the decision to it.
+        """
+        beats = self._beats
+        if 0 in beats.heard and self._trains and not beats.await_news(ANSWER_S):
+            return not (beats.left or beats.dead)
+        return self._is_unsaved()
+
     def _is_unsaved(self) -> bool:
-        if self._network is None:
+        network = self._network  # which `close` may drop meanwhile
+        if network is None:
             return self._trains and self._beats.heard.get(0, Heartbeat()).is_unsaved
-        return self._trains and self._network.process.shutdown.is_unsaved
+        return self._trains and network.process.shutdown.is_unsaved
 
     def _save_at_interrupt(self, process: UserWorkerProcess) -> None:
         if process.end_after_round():
