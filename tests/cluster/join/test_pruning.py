@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ import gossamer as gm
 from gossamer.cluster.join.ranks.site import ALONE
 from gossamer.cluster.join.state.master_weights import OverwriteCheck
 from gossamer.cluster.join.state.zero_masks import ZeroMasks
+from gossamer.comm import held_zeros
 
 WIDTH = 12
 DILOCO = gm.DiLoCo(inner_steps=6)
@@ -82,3 +84,32 @@ def test_layers_that_are_pruned_later_in_the_run_are_found() -> None:
         masks.renew(weights, step)
     found = {slot: mask.tolist() for slot, mask in masks.collect(weights, ALONE).items()}
     assert found == {0: [0, 1, 0, 0], 1: [0, 0, 1, 0]}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("batch_weights", "num_votes"), [(1 << 20, 2), (5 * WIDTH**2, 5)])
+def test_the_masks_of_many_tensors_are_compared_together_as_bits(
+    batch_weights: int, num_votes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An exchange for each tensor kept all sites waiting after their last step."""
+    num_layers = 20
+    gather = AsyncMock(wraps=held_zeros.all_gather_until_agreed)
+    monkeypatch.setattr(held_zeros, "all_gather_until_agreed", gather)
+    monkeypatch.setattr(held_zeros, "_BATCH_WEIGHTS", batch_weights)
+
+    def program(join, worker):
+        model = torch.nn.Sequential(*(layer(seed, WIDTH) for seed in range(num_layers)))
+        optimizer = torch.optim.SGD(model.parameters(), 1e-4)
+        with join(model=model, optimizer=optimizer) as run:
+            while not run.over:
+                optimizer.step()
+                for index, each in enumerate(model):  # through numpy, where no projection is seen
+                    each.weight.detach().numpy()[[index % 10, 10 + worker]] = 0
+                run.step(1.0)
+        return [(each.weight == 0).all(dim=1).nonzero().view(-1).tolist() for each in model]
+
+    expected = [[index % 10] for index in range(num_layers)]
+    assert at_two_sites(tmp_path, DILOCO, program, rounds=2) == [expected, expected]
+    assert gather.call_count == 2 * num_votes
+    sent_bytes = sum(call.args[3].nbytes for call in gather.call_args_list) / 2
+    assert sent_bytes < num_layers * WIDTH**2 / 4
