@@ -83,3 +83,9 @@ def test_without_a_syncer_the_sites_merge_the_last_steps(faults: Any, syncers: A
     result, healthy = run(**faults), run().parameters[0]
     assert result.summary["time_s"] < 100
     assert torch.dist(result.parameters[0], healthy) < torch.dist(syncers[0].point, healthy)
+
+
+def test_the_default_method_s_lost_messages_are_failed_transfers() -> None:
+    outage = {"worker": 1, "start": 3.0, "duration": 4.0}
+    assert run().summary["failed_transfers"] == 0
+    assert run(outages=[outage]).summary["failed_transfers"] > 0

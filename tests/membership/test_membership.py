@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.cluster.net.channels import CONNECT_KEEPALIVES
+from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
 from gossamer.errors import ConfigError
 from gossamer.membership.drain import drain, is_drained
 from gossamer.membership.member_log import MemberLog

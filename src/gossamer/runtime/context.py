@@ -404,7 +404,7 @@ class WorkerContext(Outlet, Mail):
                 work = self._received(src, tag, wait_s)
                 payload = await self._taped_wait(("recv", src, tag), work)
             except CommError as error:
-                progress.failed_transfers += 1
+                progress.count_failed_transfer()
                 self._note_cause(src, tag, error)
                 if asks:  # a method may catch the error, and note no exchange
                     self._advise(tag.kind, src, error)

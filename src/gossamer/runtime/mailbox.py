@@ -379,6 +379,10 @@ class Mailbox(Generic[P]):
         self._finished.add(worker)
         self._wake_left_behind(worker)
 
+    def has_finished(self, worker: int) -> bool:
+        """Return whether the worker is known to have done its last round."""
+        return worker in self._finished
+
     def is_lost(self, worker: int) -> bool:
         """Return whether the worker is known to be gone."""
         return worker in self._lost

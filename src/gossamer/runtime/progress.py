@@ -130,6 +130,10 @@ class Progress(Activity):
         self._aside_before_s = 0.0  # at the last boundary
         self._discarded_before_s = self.discarded_s()  # in a resumed simulation
 
+    def count_failed_transfer(self) -> None:
+        """Count a message that was awaited in vain, or a letter that was lost on its way."""
+        self.failed_transfers += 1
+
     def end_round(self) -> dict[str, Any] | None:
         sent = list(self.sent_to.values())
         times = super().end_round()

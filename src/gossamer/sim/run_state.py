@@ -178,7 +178,9 @@ class RunState:
         self.ledger = Ledger()
         self.trace = Trace(num_peers, header, self.loop.time_ns)
         self.messages = SimMessages(self.loop, self.network, num_peers)
-        self.letters = SimLetters(self.network, num_peers, self.messages.is_alive)
+        self.letters = SimLetters(
+            self.network, num_peers, self.messages.is_alive, self._count_lost_letter
+        )
         self.endpoints = [self._new_endpoint(peer_id) for peer_id in range(num_peers)]
         rows, self.replicas = engine.new_replicas(num_peers)
         prepare_kernels(self.method, rows, self.replicas[0].layout.numel)
@@ -245,6 +247,9 @@ class RunState:
             hosts=hosts,
             num_rounds=self.num_rounds,
         )
+
+    def _count_lost_letter(self, receiver: int) -> None:
+        self.stats[receiver].count_failed_transfer()
 
     def _new_endpoint(self, peer_id: int) -> SimEndpoint:
         return SimEndpoint(

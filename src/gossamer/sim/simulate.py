@@ -477,7 +477,7 @@ def _summary(run: RunState) -> dict[str, Any]:
         "bytes_sent_total": total,
         "bytes_by_kind": run.ledger.by_kind(),
         **{name: last.get(name) for name in DISAGREEMENTS},
-        "failed_transfers": sum(s.failed_transfers for s in stats),
+        "failed_transfers": sum(s.failed_transfers for s in run.stats),
         "retries": int(max(retries)),
         "failed_exchanges": sum(s.of_failures()["failed_exchanges"] for s in stats),
         "records": _records(run),

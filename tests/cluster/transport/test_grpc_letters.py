@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -15,6 +16,7 @@ from gossamer.cluster.transport.receiver import Receiver
 from gossamer.cluster.transport.sender import Sending
 from gossamer.comm.syncers.letters import NOTHING, Letter
 from gossamer.comm.traffic import CONTROL
+from harnesses.ports import reserve_address
 from harnesses.transports import RUN, connected
 
 PATIENCE_S = 20.0
@@ -142,3 +144,24 @@ async def test_what_lies_untaken_is_bounded() -> None:
         assert len(arrived) == there.counters.taken_in
         here.post(1, "a", torch.ones(2500), step=2, part=19)
         assert (await taken(there, 0, 19)).step == 2
+
+
+@pytest.mark.parametrize(("has_finished", "expected"), [(False, 1), (True, 0)])
+async def test_a_lost_letter_is_counted_unless_its_receiver_has_finished(
+    has_finished: bool, expected: int
+) -> None:
+    lost = Mock()
+    limits = Limits(keepalive=0.1)
+    here = GrpcTransport(
+        0, RUN, listen="127.0.0.1:0", credentials=None, limits=limits, on_lost_letter=lost
+    )
+    here.set_peer(1, reserve_address())  # where nobody listens
+    if has_finished:
+        here.peer_finished(1)
+    for step in (1, 2):  # the first is replaced, and not lost
+        here.post(1, "a", torch.ones(9), step=step)
+    async with asyncio.timeout(PATIENCE_S):
+        while here.letter_outbox._sendings:
+            await asyncio.sleep(0.01)
+    await here.close(0.0)
+    assert lost.call_count == expected

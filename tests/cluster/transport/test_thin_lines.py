@@ -16,6 +16,7 @@ import pytest
 import torch
 
 from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.net.marked_sockets import can_read_sockets
 from gossamer.cluster.net.sockets import dial_tcp
 from gossamer.cluster.transport.endpoint import GrpcTransport
 from gossamer.cluster.transport.limits import Limits
@@ -24,6 +25,7 @@ from gossamer.errors import LinkFailed
 from gossamer.testing.harness import numbers, same_bits
 from gossamer.testing.loopback import CuttableLink
 from harnesses.coordinators import RECIPE, running
+from harnesses.notices import Notices
 from harnesses.transports import connected
 
 pytestmark = pytest.mark.extended
@@ -31,6 +33,8 @@ pytestmark = pytest.mark.extended
 KEEPALIVE_S = 1.0
 PATIENCE_S = 100.0
 TAG = Tag("mix1", 0)
+
+needs_sockets = pytest.mark.skipif(not can_read_sockets(), reason="needs Linux's TCP_INFO")
 
 
 class ThinLine(CuttableLink):
@@ -175,6 +179,62 @@ async def test_the_connection_to_the_coordinator_outlasts_a_deep_queue(tmp_path:
         line.delay_s = 0.0
         await client.status()
         assert line.connections == connections
+        await client.close()
+        await line.close()
+
+
+@needs_sockets
+async def test_the_keepalive_of_the_coordinator_s_connection_grows_with_a_queue(
+    tmp_path: Path,
+) -> None:
+    """Pings take longer than one and a half keepalives, at both ends."""
+    keepalive_s = 3 * KEEPALIVE_S
+    configuration = {**RECIPE, "keepalive_s": keepalive_s}
+    async with running(tmp_path, configuration=configuration) as (_, address):
+        line = ThinLine(address)
+        client = Client(await line.open(), keepalive_s=keepalive_s)
+        await client.status()
+        connections = line.connections
+        line.delay_s = 0.85 * keepalive_s
+        await asyncio.sleep(2.5 * keepalive_s)
+        await client.status()
+        assert line.connections == connections and client.calls["Status"] == 2
+        await client.close()
+        await line.close()
+
+
+@needs_sockets
+async def test_a_transfer_outlasts_a_round_trip_of_several_keepalives() -> None:
+    keepalive_s = 2 * KEEPALIVE_S
+    async with thin(keepalive_s) as (ends, lines):
+        for end in ends:
+            end.routes[0].answers()  # opens the connection whose pings measure the delay
+        await asyncio.sleep(keepalive_s / 2)
+        for step, keepalives in enumerate((0.8, 1.6)):  # the queue fills
+            for line in lines:
+                line.delay_s = keepalives * keepalive_s
+            await asyncio.sleep(keepalive_s)
+            await ends[0].send(1, TAG._replace(step=step), numbers(10_000)).delivered()
+        assert ends[0].counters.retries == 0 and not ends[0].unreached
+
+
+@needs_sockets
+async def test_a_dead_coordinator_on_a_quiet_link_gets_no_more_time(
+    tmp_path: Path, notices: Notices
+) -> None:
+    async with running(tmp_path) as (_, address):  # whose own keepalive is longer
+        line = ThinLine(address)
+        client = Client(await line.open(), keepalive_s=KEEPALIVE_S)
+        await client.status()
+        line.cut()
+        asking = asyncio.create_task(client.status())
+        while client.connected:
+            await asyncio.sleep(0.05)
+        assert client._keepalive.seconds == KEEPALIVE_S
+        assert "out of reach (no answer for" in notices.problems[0]
+        line.restore()
+        await asking
+        assert line.connections > 1
         await client.close()
         await line.close()
 

@@ -11,6 +11,7 @@ from gossamer.cluster.changes import shared_part
 from gossamer.cluster.net.addresses import dial, is_loopback, is_wildcard, split_address
 from gossamer.cluster.net.certs import COORDINATOR, peer_id_of
 from gossamer.cluster.net.channels import common_name_of
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.outcome import is_launched
 from gossamer.cluster.settings import USER_TASK
 from gossamer.cluster.storage.abandoned import ROLLBACKS, beside_store, newest_record
@@ -171,7 +172,7 @@ async def check_address(
         known: hosts that workers have taken part from, which may be reached again soon.
     """
     check_form(address)
-    if await dial(address, keepalive_s) == "accepted":
+    if await dial(address, grown(keepalive_s)) == "accepted":
         return True
     if has_relay:
         return False

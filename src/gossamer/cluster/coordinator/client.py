@@ -29,6 +29,7 @@ import grpc.aio
 from gossamer.cluster.coordinator.outbox import Outbox
 from gossamer.cluster.net.certs import COORDINATOR, Credentials, protected_address
 from gossamer.cluster.net.channels import call_timeout_s, cancellable, open_channel
+from gossamer.cluster.net.keepalive import Keepalive, growing_timeout
 from gossamer.cluster.net.proxy import checked_proxy, exemption_of
 from gossamer.cluster.net.revocations import REVOKED
 from gossamer.cluster.net.tls_diagnosis import tls_fault
@@ -141,7 +142,7 @@ class Client:
     Args:
         address: HOST:PORT of the coordinator.
         credentials: this process's certificate; None only for a loopback address.
-        keepalive_s: the run's; a connection without an answer for so long is replaced.
+        keepalive_s: the run's; a connection without an answer is replaced, see `net.silence`.
         gives_up_s: seconds after which the caller gives up, if sooner than `AWAY_PATIENCE_S`; for
             the log.
         proxy: the URL of an HTTP proxy to connect through.
@@ -193,12 +194,12 @@ class Client:
         self._away_since_s: float | None = None  # since its last answer, where it is out of reach
         self._quiet_until_s: float | None = None  # set during an outage that is not logged yet
         self._random = random.Random(uuid.uuid4().int)  # spreads the retries
-        self._call_timeout_s = call_timeout_s(keepalive_s)
+        self._keepalive = Keepalive(keepalive_s)
         self._channel = open_channel(
             address,
             COORDINATOR,
             credentials,
-            keepalive_s,
+            self._keepalive,
             largest_bytes=2 * MAX_MESSAGE_BYTES,
             proxy=self.proxy,
         )
@@ -509,12 +510,13 @@ class Client:
             kept=self.kept(),
         )
         self.before_leaving()
+        last_events_s = self._keepalive.grown(_LAST_EVENTS_S)
         try:
-            await self.send_events(_LAST_EVENTS_S)  # first, as the coordinator ends with its run
-            async with asyncio.timeout(timeout_s):
+            await self.send_events(last_events_s)  # first, as the coordinator ends with its run
+            async with asyncio.timeout(self._keepalive.grown(timeout_s)):
                 answer = await self._call_with_retries("Leave", request, Accepted)
             self.on_verdict(answer.verdict)
-            await self.send_events(_LAST_EVENTS_S)  # to one that has only just come back
+            await self.send_events(last_events_s)  # to one that has only just come back
             return True
         except TimeoutError:
             return False
@@ -634,13 +636,19 @@ class Client:
         self.calls[method] += 1
         call: Any = self._channel.unary_unary(f"/{SERVICE}/{method}")
         try:
-            with cancellable():
-                data = await call(encode(request), timeout=self._call_timeout_s)
+            async with growing_timeout(self._call_timeout_s):
+                with cancellable():
+                    data = await call(encode(request))
+        except TimeoutError:
+            raise _Away(f"no answer for {self._call_timeout_s():.0f} s") from None
         except grpc.aio.AioRpcError as error:
             raise _Away(await self._describe_failure(error)) from None
         answer = self._read(data, kind)
         self._note_connected()
         return answer
+
+    def _call_timeout_s(self) -> float:
+        return call_timeout_s(self._keepalive)
 
     def _read(self, data: bytes, kind: type[M]) -> M:
         try:
@@ -671,10 +679,12 @@ class Client:
         text = f"{error.code().name.lower()}: {cause}"
         if error.code() not in _TEMPORARY:
             raise JoinRefused("call", f"the coordinator at {self.address} fails: {text}")
+        if self._keepalive.lost_after_s is not None:  # gRPC only knows that the socket has closed
+            text = f"no answer for {self._keepalive.lost_after_s:.0f} s"
         if self.connected or error.code() is not grpc.StatusCode.UNAVAILABLE:
             return text
         fault = await tls_fault(
-            self.address, self._credentials, self._call_timeout_s, proxy=self.proxy
+            self.address, self._credentials, self._call_timeout_s(), proxy=self.proxy
         )
         if fault is not None:
             raise ConfigError(fault)

@@ -9,7 +9,8 @@ from typing import Literal
 from gossamer.cluster.coordinator.gate import Gate
 from gossamer.cluster.net.addresses import Answer, dial
 from gossamer.cluster.net.certs import peer_id_of, peer_name
-from gossamer.cluster.net.channels import CONNECT_KEEPALIVES
+from gossamer.cluster.net.keepalive import grown
+from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
 from gossamer.cluster.relay.protocol import RELAYS_MAX, MemberPort, Server
 from gossamer.cluster.relay.server import RelayService
 from gossamer.membership.protocol import Roster
@@ -81,7 +82,8 @@ class Relaying:
 
     def tick(self) -> None:
         """Forget silent relays, and end the tunnels of revoked certificates."""
-        until_s = asyncio.get_running_loop().time() - CONNECT_KEEPALIVES * self._plan.keepalive_s
+        silence_max_s = CONNECT_KEEPALIVES * grown(self._plan.keepalive_s)
+        until_s = asyncio.get_running_loop().time() - silence_max_s
         for relay in [relay for relay, at_s in self._heard_at.items() if at_s < until_s]:
             del self._heard_at[relay]
             self._gate.forget(relay.holder)

@@ -2,7 +2,8 @@
 
 `addresses` parses and probes HOST:PORT. `certs` issues and loads the certificates for mutual TLS,
 with `revocations` and `expiry`. `channels` opens gRPC channels and servers, `sockets` plain
-connections for threads, and `tls_diagnosis` finds out why a secure connection fails.
+connections for threads, and `tls_diagnosis` finds out why a secure connection fails. `silence`
+closes the connections that are lost, by the `keepalive` of their link; it reads `marked_sockets`.
 
 This is the lowest layer of `cluster`: it may import `runtime` and the layers below that.
 """

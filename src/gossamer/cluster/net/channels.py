@@ -1,4 +1,4 @@
-"""gRPC channels and servers, with every timeout derived from the run's keepalive."""
+"""gRPC channels and servers, with every timeout derived from the keepalive; see `silence`."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from grpc import aio
 
 from gossamer.cluster.net.addresses import join_address
 from gossamer.cluster.net.certs import Credentials, Identity, identity_of, protected_address
+from gossamer.cluster.net.keepalive import Keepalive
 from gossamer.cluster.net.link_options import LinkOptions
+from gossamer.cluster.net.silence import SilenceRule, watch_silence
 from gossamer.errors import ConfigError
 from gossamer.migrations.arguments import released_order
 
 Options = list[tuple[str, Any]]
 
-CONNECT_KEEPALIVES = 3  # that connecting may take: four round trips, perhaps in a full queue
-STALL_KEEPALIVES = 4  # for which a transfer may stall while its peer answers pings
 _PING_BEHIND_PAYLOAD_S = 600.0  # a socket's buffer of 4 MB empties in this time at 56 kbit/s
 _UNWIND_TURNS = 16  # of the event loop, in which a cancelled handler has ended
 _CALL_TIMEOUT_LEAST_S = 10.0  # a coordinator that stores a large run may take seconds
 
 
-def _common_options(keepalive_s: float, largest_bytes: int, *, carries_payload: bool) -> Options:
+def _common_options(rule: SilenceRule, mark: int, largest_bytes: int) -> Options:
     """Return the options, for both ends, that decide when a silent connection counts as lost.
 
     gRPC closes a connection whose ping is not answered in time, however much else arrives on it,
@@ -34,14 +34,12 @@ def _common_options(keepalive_s: float, largest_bytes: int, *, carries_payload: 
     So pings show whether the other end is alive only on connections without payload; transfers are
     watched by their progress (`Route.is_slow`).
     """
-    # The kernel takes this as TCP_USER_TIMEOUT. It covers a full queue, and a retransmission.
-    answer_s = keepalive_s * (STALL_KEEPALIVES if carries_payload else 1.5)
-    ping_s = max(_PING_BEHIND_PAYLOAD_S, answer_s) if carries_payload else answer_s
+    ping_ms = max(_ms(_PING_BEHIND_PAYLOAD_S), mark) if rule.carries_payload else mark
     return [
-        ("grpc.keepalive_time_ms", _ms(keepalive_s / 2)),  # of silence, before a ping
-        ("grpc.keepalive_timeout_ms", _ms(answer_s)),
-        ("grpc.http2.ping_timeout_ms", _ms(ping_s)),  # for a frozen process, whose kernel answers
-        ("grpc.http2.bdp_probe", int(carries_payload)),
+        ("grpc.keepalive_time_ms", _ms(rule.ping_after_s)),
+        ("grpc.keepalive_timeout_ms", mark),  # the kernel takes this as TCP_USER_TIMEOUT
+        ("grpc.http2.ping_timeout_ms", ping_ms),  # for a frozen process, whose kernel answers
+        ("grpc.http2.bdp_probe", int(rule.carries_payload)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.max_receive_message_length", largest_bytes),
@@ -52,7 +50,7 @@ def open_channel(
     address: str,
     peer: str,
     credentials: Credentials | None,
-    keepalive_s: float,
+    keepalive: Keepalive | float,
     *,
     largest_bytes: int,
     carries_payload: bool = False,
@@ -62,13 +60,18 @@ def open_channel(
 
     Args:
         peer: the name in the certificate that its other end has to have.
+        keepalive: learns the delays of the channel; or the run's keepalive in seconds.
         largest_bytes: the maximum size of an answer.
         proxy: the URL of an HTTP proxy to connect through, as `checked_proxy` returns it.
     """
+    if not isinstance(keepalive, Keepalive):
+        keepalive = Keepalive(keepalive)
+    rule = SilenceRule(keepalive, carries_payload)
+    mark = rule.new_mark()
     options = [
-        *_common_options(keepalive_s, largest_bytes, carries_payload=carries_payload),
+        *_common_options(rule, mark, largest_bytes),
         ("grpc.initial_reconnect_backoff_ms", 100),
-        ("grpc.min_reconnect_backoff_ms", _ms(CONNECT_KEEPALIVES * keepalive_s)),  # a time-out too
+        ("grpc.min_reconnect_backoff_ms", _ms(rule.grpc_connect_s)),  # a time-out too
         ("grpc.max_reconnect_backoff_ms", 1000),
         ("grpc.use_local_subchannel_pool", 1),  # or two channels would share one connection
         ("grpc.enable_http_proxy", int(proxy is not None)),  # never one of the environment
@@ -77,9 +80,12 @@ def open_channel(
     if proxy is not None:
         options.append(("grpc.http_proxy", proxy))
     if credentials is None:
-        return aio.insecure_channel(address, options)
-    options.append(("grpc.ssl_target_name_override", peer))
-    return aio.secure_channel(address, credentials.for_channel(), options)
+        channel = aio.insecure_channel(address, options)
+    else:
+        options.append(("grpc.ssl_target_name_override", peer))
+        channel = aio.secure_channel(address, credentials.for_channel(), options)
+    watch_silence(channel, mark, rule)
+    return channel
 
 
 def new_server(
@@ -110,17 +116,17 @@ def new_server(
 
     Raises `ConfigError` if it cannot listen there.
     """
+    keepalive = Keepalive(keepalive_s)
+    rule = SilenceRule(keepalive, carries_payload, is_server=True, handshake_s=handshake_s)
+    mark = rule.new_mark()
     options = [
-        *_common_options(keepalive_s, largest_bytes, carries_payload=carries_payload),
+        *_common_options(rule, mark, largest_bytes),
         ("grpc.http2.min_recv_ping_interval_without_data_ms", _ms(keepalive_s / 10)),
         ("grpc.http2.max_ping_strikes", 0),  # our own keepalive must never count as abuse
         ("grpc.so_reuseport", 0),  # a second process at the same port is a mistake
         ("grpc.max_allowed_incoming_connections", connections),
         ("grpc.max_concurrent_streams", streams),
-        (
-            "grpc.server_handshake_timeout_ms",
-            _ms(max(handshake_s, CONNECT_KEEPALIVES * keepalive_s)),
-        ),
+        ("grpc.server_handshake_timeout_ms", _ms(rule.grpc_connect_s)),
         ("grpc.max_metadata_size", 8192),
         ("grpc.absolute_max_metadata_size", 16384),
     ]
@@ -138,6 +144,7 @@ def new_server(
         port = 0
     if port == 0:
         raise ConfigError(f"cannot listen at {listen}; is it an address of this machine, and free?")
+    watch_silence(server, mark, rule)
     return server, join_address(host, port)
 
 
@@ -209,9 +216,9 @@ def connections_of(processes: int) -> int:
     return 64 + 4 * processes
 
 
-def call_timeout_s(keepalive_s: float) -> float:
+def call_timeout_s(keepalive: Keepalive) -> float:
     """Return the timeout of a request to the coordinator, which may dial a worker meanwhile."""
-    return max(_CALL_TIMEOUT_LEAST_S, 2 * keepalive_s)
+    return max(_CALL_TIMEOUT_LEAST_S, 2 * keepalive.seconds)
 
 
 def _ms(seconds: float) -> int:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from gossamer.cluster.net.addresses import is_loopback, is_wildcard, split_address
 from gossamer.cluster.net.certs import Identity, identity_of
+from gossamer.cluster.net.keepalive import grown, grown_by
 from gossamer.cluster.net.tcp_usage import TcpUsage, tcp_usage
 
 _PROBES_MAX = 6  # unanswered in a row, after which an idle connection has broken
@@ -101,6 +102,11 @@ class Connection:
             return None
         peer = self._socket.getpeername()[0].removeprefix("::ffff:")  # IPv4 at a port for both
         return None if is_loopback(peer) else usage.least_round_trip_s or None
+
+    def grown(self, timeout_s: float) -> float:
+        """Return a timeout, lengthened for the delay of this connection or the process's others."""
+        usage = self.usage()
+        return grown(timeout_s if usage is None else grown_by(usage.round_trip_s, timeout_s))
 
     def keep_alive(self, period_s: float) -> None:
         """Have the kernel probe the idle connection, so that no NAT or firewall forgets it."""

@@ -465,6 +465,7 @@ class Process(Participant):
             copier=self._copier,
             ranks=parameters.group if isinstance(parameters, ShardedTensor) else None,
             tunnels=self._tunnel_settings(),
+            on_lost_letter=self.progress.count_failed_transfer,
         )
         name = f"{self.role} {self.index}"
         self._rates = RateLog(self._transport, name, partial(self._emit, "rates"))

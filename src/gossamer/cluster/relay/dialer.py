@@ -17,7 +17,9 @@ from weakref import WeakValueDictionary
 from grpc import StatusCode, aio
 
 from gossamer.cluster.net.addresses import split_address
-from gossamer.cluster.net.channels import CONNECT_KEEPALIVES, caller_of, cancellable
+from gossamer.cluster.net.channels import caller_of, cancellable
+from gossamer.cluster.net.keepalive import growing_timeout, grown
+from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
 from gossamer.cluster.relay.listener import PortListener
 from gossamer.cluster.relay.pipes import CalledPipe, Pipe, ServedPipe, SocketPipe, Tasks
 from gossamer.cluster.relay.protocol import (
@@ -216,6 +218,9 @@ class Dialer:
         _log.debug("path %s to %s works", path, target.port.owner)
         return None
 
+    def _timeout(self, keepalives: float) -> contextlib.AbstractAsyncContextManager[None]:
+        return growing_timeout(lambda: keepalives * grown(self._settings.keepalive_s))
+
     @cached_property
     def _tls(self) -> SSLContext:
         context = self._settings.credentials.for_socket(accepts=False)
@@ -228,7 +233,7 @@ class Dialer:
             raise NoPath(f"{target.port.address} is its only port")
         host, port = split_address(target.port.address)
         try:
-            async with asyncio.timeout(_NEAR_KEEPALIVES * self._settings.keepalive_s):
+            async with self._timeout(_NEAR_KEEPALIVES):
                 _, writer = await asyncio.open_connection(
                     host, port, ssl=self._tls, server_hostname=target.server.tls_name
                 )
@@ -240,7 +245,7 @@ class Dialer:
         """Open a connection within so many keepalives. Raises `NoPath`."""
         port, settings = target.port, self._settings
         try:
-            async with asyncio.timeout(keepalives * settings.keepalive_s):
+            async with self._timeout(keepalives):
                 if path == DIRECT:
                     return await SocketPipe.to(port.address)
                 if path.relay is None:

@@ -10,7 +10,9 @@ from typing import Any
 from grpc import StatusCode, aio
 from pydantic import ValidationError
 
-from gossamer.cluster.net.channels import CONNECT_KEEPALIVES, cancellable
+from gossamer.cluster.net.channels import cancellable
+from gossamer.cluster.net.keepalive import grown
+from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
 from gossamer.cluster.relay.pipes import CalledPipe, ServedPipe, SocketPipe, Tasks, splice
 from gossamer.cluster.relay.protocol import (
     RELAY,
@@ -137,7 +139,7 @@ class PortListener:
 
     async def _answer(self, call: Call, relay: Server, port: MemberPort) -> None:
         """Open the other half of a tunnel. If that fails, the caller tries another path."""
-        timeout_s = CONNECT_KEEPALIVES * self._settings.keepalive_s
+        timeout_s = CONNECT_KEEPALIVES * grown(self._settings.keepalive_s)
         try:
             async with asyncio.timeout(timeout_s):
                 await self._accept(call, relay, port)

@@ -18,8 +18,10 @@ import grpc
 from grpc import StatusCode
 
 from gossamer.cluster.net.certs import Identity
-from gossamer.cluster.net.channels import CONNECT_KEEPALIVES, caller_of
+from gossamer.cluster.net.channels import caller_of
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.net.revocations import why_revoked
+from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
 from gossamer.cluster.relay.pipes import ServedPipe, splice
 from gossamer.cluster.relay.protocol import (
     RELAY,
@@ -152,7 +154,7 @@ class RelayService:
         port = await request_of(await context.read(), MemberPort, context)
         async with self._calling(context, port, Call(ticket=uuid.uuid4().hex)) as ringing:
             answer = ringing.answer
-            await asyncio.wait([answer], timeout=_ANSWER_KEEPALIVES * self._keepalive_s)
+            await asyncio.wait([answer], timeout=self._answer_s)
             if not answer.done():
                 code = StatusCode.UNAVAILABLE if self._is_new else StatusCode.NOT_FOUND
                 await context.abort(code, f"{port.owner} has no port {port.address} at this relay")
@@ -178,7 +180,7 @@ class RelayService:
         call = Call(ticket=request.ticket, at=Server.of_caller(request.address, context))
         async with self._calling(context, request.port, call) as ringing:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_ANSWER_KEEPALIVES * self._keepalive_s):
+                async with asyncio.timeout(self._answer_s):
                     await ringing.declined.wait()
         return b""
 
@@ -238,6 +240,10 @@ class RelayService:
                 self._ringing.pop(call.ticket, None)
                 if ringing.answer.done():
                     await ringing.answer.result().close()
+
+    @property
+    def _answer_s(self) -> float:
+        return _ANSWER_KEEPALIVES * grown(self._keepalive_s)
 
     @property
     def _is_new(self) -> bool:

@@ -83,6 +83,7 @@ class GrpcTransport(Transport, Mail):
             from and to them, as `ShardedTensor`s.
         dial: opens the connections of the data path.
         tunnels: lead to and from peers that cannot be dialled, after `open_tunnels`.
+        on_lost_letter: called for each letter that has failed on its way; nobody waits for those.
 
     Raises `ConfigError` if plain text would leave this host. Call `start` first, and call all
     methods in the event loop's thread.
@@ -106,6 +107,7 @@ class GrpcTransport(Transport, Mail):
         ranks: ShardGroup | None = None,
         dial: Dial = dial_tcp,
         tunnels: TunnelSettings | None = None,
+        on_lost_letter: Callable[[], None] = lambda: None,
     ) -> None:
         if (rate is not None and not rate > 0) or not delay_s >= 0:
             raise ConfigError(f"rate is positive and delay at least 0, got {rate=}, {delay_s=}")
@@ -125,7 +127,8 @@ class GrpcTransport(Transport, Mail):
         self.process_id = os.urandom(ID_BYTES)
         self.inbox = Inbox(worker, self._limits, self._bytes_under_way)
         self.letter_inbox = LetterInbox(worker, self._limits)
-        self.letter_outbox = LetterOutbox(self._start_letter)
+        self.letter_outbox = LetterOutbox(self._start_letter, self._note_lost_letter)
+        self._on_lost_letter = on_lost_letter
         self._delay_s = delay_s
         self._up = RateLimiter(rate)
         self._down = RateLimiter(rate)
@@ -437,6 +440,10 @@ class GrpcTransport(Transport, Mail):
 
     def _start_letter(self, header: Header, payload: Tensor | Copy) -> Sending:
         return Sending(header, payload, self._peer(header.receiver), self._sender)
+
+    def _note_lost_letter(self, receiver: int) -> None:
+        if not self.inbox.has_finished(receiver):  # then its process may have ended
+            self._on_lost_letter()
 
     def _peer(self, worker: int) -> Route:
         if worker not in self._peers:

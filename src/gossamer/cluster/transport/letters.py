@@ -197,10 +197,14 @@ class LetterOutbox:
 
     Args:
         start: begins a transfer.
+        on_lost: called with the receiver of each letter that has failed on its way.
     """
 
-    def __init__(self, start: Callable[[Header, Tensor | Copy], Sending]) -> None:
+    def __init__(
+        self, start: Callable[[Header, Tensor | Copy], Sending], on_lost: Callable[[int], None]
+    ) -> None:
         self._start = start
+        self._on_lost = on_lost
         self._sendings: dict[Sending, None] = {}
         self._waiting: dict[Key, tuple[Header, Tensor | Copy]] = {}  # by receiver, kind, part
 
@@ -229,6 +233,8 @@ class LetterOutbox:
 
     def _forget(self, sending: Sending) -> None:
         self._sendings.pop(sending, None)
+        if sending.is_lost:
+            self._on_lost(sending.header.receiver)
         self._send_waiting(_address(sending.header))
 
     def abandon(self, error: CommError, dst: int | None = None) -> None:

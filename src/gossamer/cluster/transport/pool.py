@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.net.sockets import Connection
 from gossamer.cluster.transport.blocks import block_bytes
 from gossamer.cluster.transport.growth import ConnectionSearch
@@ -211,14 +212,13 @@ class Pool:
         events = dict(sockets.poll(None if self.busy_window_bytes is None else 1000 * wait_s))
         if self._bell.fileno() in events:
             self._bell.recv(4096)
-        silent_since = now - _SILENT_KEEPALIVES * self._uplink.keepalive_s
         for lane in list(self.lanes):
             try:
-                self._serve(lane, events.get(lane.descriptor, 0), silent_since)
+                self._serve(lane, events.get(lane.descriptor, 0), now)
             except OSError as error:
                 self._note_broken(lane, error)
 
-    def _serve(self, lane: Lane, events: int, silent_since: float) -> None:
+    def _serve(self, lane: Lane, events: int, now: float) -> None:
         if events & ~select.POLLOUT:
             self.moved_bytes += lane.read_receipts()
             if lane.has_delivered:
@@ -226,8 +226,15 @@ class Pool:
                 self._failures = 0
         if events & select.POLLOUT:
             lane.flush()
-        if lane.unconfirmed_bytes and lane.awaited_since < silent_since:
+        if lane.unconfirmed_bytes and self._is_silent(lane, now - lane.awaited_since):
             raise TimeoutError("timed out")
+
+    def _is_silent(self, lane: Lane, waited_s: float) -> bool:
+        """Return whether a connection has gone without a receipt for too long."""
+        keepalive_s = self._uplink.keepalive_s
+        if waited_s <= _SILENT_KEEPALIVES * keepalive_s:  # spares the question to the kernel
+            return False
+        return waited_s > _SILENT_KEEPALIVES * lane.connection.grown(keepalive_s)
 
     def _measure(self) -> None:
         """Report the bytes since the last call, if all connections had work meanwhile."""
@@ -305,7 +312,8 @@ class Pool:
         elif self._has_pieces():
             self._failures += 1
             self._dials_at = now + _BACKOFF_S * self._failures
-            is_silent = now - self.used_at >= 2 * _SILENT_KEEPALIVES * self._uplink.keepalive_s
+            keepalive_s = grown(self._uplink.keepalive_s)
+            is_silent = now - self.used_at >= 2 * _SILENT_KEEPALIVES * keepalive_s
             if not self._was_reached or self._failures >= _FAILURES_MAX or is_silent:
                 self._failures = 0
                 self._fail_queue(str(error.strerror or error))

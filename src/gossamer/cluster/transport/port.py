@@ -104,7 +104,8 @@ class PortServer:
     def _serve(self, connection: Connection) -> None:
         limits = self._limits
         try:
-            caller = connection.handshake(max(limits.header_timeout, limits.keepalive))
+            handshake_s = connection.grown(max(limits.header_timeout, limits.keepalive))
+            caller = connection.handshake(handshake_s)
             connection.keep_alive(limits.keepalive)
             if connection.read(len(HELLO)) != HELLO:
                 raise ConnectionError("another program calls")

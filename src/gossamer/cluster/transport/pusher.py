@@ -14,6 +14,7 @@ import numpy as np
 
 from gossamer.cluster.net.addresses import is_loopback, split_address
 from gossamer.cluster.net.certs import Credentials
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.net.sockets import Connection, Dial
 from gossamer.cluster.relay.dialer import Target
 from gossamer.cluster.relay.protocol import Server
@@ -193,7 +194,7 @@ class Pusher:
     def _connect(self, server: Server, port: DataPort) -> tuple[Connection, float]:
         """Return a connection that the port has greeted, and the round trip of that."""
         keepalive_s = self._uplink.keepalive_s
-        timeout_s = min(_DIAL_S, keepalive_s)
+        timeout_s = grown(min(_DIAL_S, keepalive_s))
         if self._tunnels is None:
             dialled = self._dial(port.address, timeout_s)
         else:
@@ -201,7 +202,7 @@ class Pusher:
             dialled = self._tunnels.dial(target, timeout_s)
         connection = Connection(dialled, self._tls, server.tls_name)
         try:
-            connection.handshake(keepalive_s)
+            connection.handshake(connection.grown(keepalive_s))
             began_at = time.monotonic()
             connection.write(HELLO)
             if connection.read(ID_BYTES) != port.port_id:  # no payload goes to a stranger

@@ -16,12 +16,12 @@ from torch import Tensor
 
 from gossamer.cluster.net.certs import label_of
 from gossamer.cluster.net.channels import (
-    CONNECT_KEEPALIVES,
-    STALL_KEEPALIVES,
     caller_of,
     common_name_of,
 )
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.net.revocations import why_revoked
+from gossamer.cluster.net.silence import CONNECT_KEEPALIVES, STALL_KEEPALIVES
 from gossamer.cluster.transport.chunked import ChunkReader
 from gossamer.cluster.transport.copier import Copier, Copy
 from gossamer.cluster.transport.data_path import DataPath
@@ -190,7 +190,7 @@ class Receiver:
     def _await_retry(self, box: Box, entry: IncomingMessage) -> None:
         route = self.route_to(entry.header.sender)
         keepalives = _REROUTE_KEEPALIVES if route.path == "relayed" else 1
-        box.broken(entry, RetryWait(keepalives * self.limits.keepalive, route.is_restored_soon))
+        box.broken(entry, RetryWait(keepalives * route.keepalive.seconds, route.is_restored_soon))
 
     def _box_of(self, header: Header) -> Box:
         return self.inbox if header.note is None else self.letter_inbox
@@ -203,7 +203,7 @@ class Receiver:
                 watchdog = Watchdog(
                     timeout_s,
                     lambda: timeout.reschedule(loop.time()),
-                    lambda _: loop.time() - connection.moved_at < timeout_s,
+                    lambda since: loop.time() - max(since, connection.moved_at) < grown(timeout_s),
                 )
                 try:
                     frame = await context.read()

@@ -4,6 +4,7 @@ A ping waits behind payload, so only connections without payload are judged by p
 failed when no payload has moved to or from its peer for the keepalive and the peer does not answer
 pings, or after four keepalives. (The simulator has no queues, and fails a transfer after one
 keepalive.) The time in which a path to the peer is sought, or its relay is away, does not count.
+The keepalive is that of the route, which grows with its delay (`cluster.net.keepalive`).
 """
 
 from __future__ import annotations
@@ -17,9 +18,11 @@ import grpc
 from grpc import aio
 
 from gossamer.cluster.net.certs import Credentials, label_of
-from gossamer.cluster.net.channels import CONNECT_KEEPALIVES, STALL_KEEPALIVES, open_channel
+from gossamer.cluster.net.channels import open_channel
 from gossamer.cluster.net.expiry import expired
+from gossamer.cluster.net.keepalive import Keepalive
 from gossamer.cluster.net.revocations import host_name
+from gossamer.cluster.net.silence import CONNECT_KEEPALIVES, STALL_KEEPALIVES
 from gossamer.cluster.relay.detour import Detour
 from gossamer.cluster.relay.dialer import Target
 from gossamer.cluster.relay.protocol import Server
@@ -76,7 +79,7 @@ class Route:
         self.name = name
         self.label = label_of(name)
         self._credentials = credentials
-        self._limits = limits
+        self.keepalive = Keepalive(limits.keepalive)
         self.address: str | None = None
         self.ranks_path: PathKind = "direct"
         self.edition = 0
@@ -90,7 +93,7 @@ class Route:
         self.logged_factor: float | None = None  # of `threshold`, so that only changes are logged
         self.turn = asyncio.Lock()
         self.slots = {kind: asyncio.Semaphore(limits.streams_max) for kind in (False, True)}
-        self._connects_until = 0.0  # the control connection, for the first time
+        self._connects_since = -math.inf  # the control connection, for the first time
         self.sent = Meter()
         self.received = Meter()
         self.achieved = Throughput()
@@ -126,15 +129,14 @@ class Route:
         detour = None if self._detour is None else self._detour.address
         if control not in self._channels:
             if control:
-                connect_s = CONNECT_KEEPALIVES * self._limits.keepalive
-                self._connects_until = asyncio.get_running_loop().time() + connect_s
+                self._connects_since = asyncio.get_running_loop().time()
             kind, way = "control" if control else "payload", "tunnel" if detour else "direct"
             _log.debug("%s channel to %s at %s: %s", kind, self.name, self.address, way)
             self._channels[control] = open_channel(
                 detour or self.address,
                 host_name(self.name, self.edition),
                 self._credentials,
-                self._limits.keepalive,
+                self.keepalive,
                 largest_bytes=FRAME_BYTES_MAX,
                 carries_payload=not control,
             )
@@ -171,7 +173,7 @@ class Route:
 
     def is_restored_soon(self) -> bool:
         """Return whether a path to the peer is waited for, or was within the keepalive."""
-        return asyncio.get_running_loop().time() - self._restored_at < self._limits.keepalive
+        return asyncio.get_running_loop().time() - self._restored_at < self.keepalive.seconds
 
     @property
     def _restored_at(self) -> float:
@@ -193,13 +195,18 @@ class Route:
         if channel is None:
             return False
         state = channel.get_state(try_to_connect=True)
-        if asyncio.get_running_loop().time() < self._connects_until:
+        connecting_s = asyncio.get_running_loop().time() - self._connects_since
+        if connecting_s < CONNECT_KEEPALIVES * self.keepalive.seconds:
             return state is not grpc.ChannelConnectivity.TRANSIENT_FAILURE
         return state is grpc.ChannelConnectivity.READY
 
-    def is_moving(self) -> bool:
-        """Return whether payload has moved to or from the peer within the keepalive."""
-        return asyncio.get_running_loop().time() - self._moved_at < self._limits.keepalive
+    def is_moving(self, since: float = -math.inf) -> bool:
+        """Return whether payload has moved to or from the peer within the keepalive.
+
+        Args:
+            since: a time at which a transfer has begun or moved, which counts too.
+        """
+        return self._still_s(since) < self.keepalive.seconds
 
     def is_slow(self, since: float) -> bool:
         """Return whether the link is only slow, although a transfer has stalled since `since`.
@@ -207,13 +214,12 @@ class Route:
         The transfer may wait behind other payload. Or a packet was lost where the queue is deep,
         and takes several round trips to be replaced, while pings still get through.
         """
-        still_s = asyncio.get_running_loop().time() - max(since, self._moved_at)
-        may_recover = still_s < STALL_KEEPALIVES * self._limits.keepalive
-        return self.is_moving() or (may_recover and self.answers())
+        may_recover = self._still_s(since) < STALL_KEEPALIVES * self.keepalive.seconds
+        return self.is_moving(since) or (may_recover and self.answers())
 
-    @property
-    def _moved_at(self) -> float:
-        return max(self.sent.moved_at, self.received.moved_at, self._restored_at)
+    def _still_s(self, since: float) -> float:
+        moved_at = max(since, self.sent.moved_at, self.received.moved_at, self._restored_at)
+        return asyncio.get_running_loop().time() - moved_at
 
     def own_expiry(self) -> str | None:
         """Return the expiry that keeps this process from connecting; None if there is none."""

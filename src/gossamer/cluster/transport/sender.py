@@ -45,6 +45,7 @@ TAKEN, WITHDRAWN = b"T", b"W"  # the answers to a withdrawal
 
 _BACKOFF_S, _BACKOFF_MAX_S = 0.05, 0.5
 
+_UNWANTED = (Reason.LATE, Reason.WITHDRAWN, Reason.LIFE, Reason.CLOSING)
 _PERMANENT = ("ssl_error_ssl", "certificate", "verification")
 
 RPC_ERRORS = (aio.AioRpcError, aio.BaseError, asyncio.InvalidStateError)
@@ -129,6 +130,7 @@ class Sending:
         self._is_attempting = False  # a stream is open
         self._attempted_at = 0.0
         self._begun = self._withdrawing = False
+        self.is_lost = False  # it has failed by itself, and its receiver would have wanted it
         self.is_written = False  # all bytes have left this process's memory in this attempt
         self._on_written: Callable[[], None] | None = None
         self._moved = -1  # bytes that the receiver has confirmed
@@ -212,6 +214,7 @@ class Sending:
                 await self._deliver()
         except CommError as error:
             _log.debug("%s to %s has failed: %s", self.header.tag, self._route.name, error)
+            self.is_lost = not (isinstance(error, Refused) and error.reason in _UNWANTED)
             if not self._done.done():
                 self._done.set_exception(error)
         else:
@@ -289,12 +292,14 @@ class Sending:
 
     def _is_excused(self, fed_at: float) -> bool:
         """Return whether to keep waiting. Between attempts, answered pings are no reason to."""
-        return self._route.is_slow(fed_at) if self._is_attempting else self._route.is_moving()
+        if self._is_attempting:
+            return self._route.is_slow(fed_at)
+        return self._route.is_moving(fed_at)
 
     def _failure(self, trouble: str) -> str:
         return (
             f"nothing moved from worker {self.header.sender} to {self._route.label} for "
-            f"{self._sender.keepalive_s:g} s: {self._route.why_unreached() or trouble}"
+            f"{self._route.keepalive.seconds:.3g} s: {self._route.why_unreached() or trouble}"
         )
 
     async def _attempt(self) -> Reply:
@@ -467,7 +472,7 @@ class Sending:
         """Return whether the receiver had taken the message; False after a silent keepalive."""
         frame = pack_header(self.header)
         loop = asyncio.get_running_loop()
-        until = loop.time() + self._sender.keepalive_s
+        until = loop.time() + self._route.keepalive.seconds
         backoff = _BACKOFF_S
         while (left := until - loop.time()) > 0:
             channel = self._route.channel(True)

@@ -56,6 +56,7 @@ class SimLetters:
     Args:
         num_peers: number of workers and syncers.
         is_alive: whether a peer id has a process.
+        on_lost: called with the receiver of each letter whose transfer has failed.
     """
 
     def __init__(
@@ -63,9 +64,11 @@ class SimLetters:
         network: SimNetwork,
         num_peers: int,
         is_alive: Callable[[int], bool],
+        on_lost: Callable[[int], None] = lambda receiver: None,
     ) -> None:
         self._network = network
         self._is_alive = is_alive
+        self._on_lost = on_lost
         self.boxes = [Letterbox() for _ in range(num_peers)]
         self._in_flight: dict[Flow, SentLetter] = {}
         self._leaving: dict[tuple[int, LetterKey], Flow] = {}  # by receiver: the newest
@@ -111,7 +114,10 @@ class SimLetters:
             sent.was_had = self._saved[dst] < self._snapshot
             kept = NOTHING if sent.was_had else letter.payload.clone()
             sent.letter = replace(letter, payload=kept)
-        if error is not None or not self._is_alive(dst):
+        if not self._is_alive(dst):
+            return
+        if error is not None:
+            self._on_lost(dst)  # at the receiver, as a snapshot then has it like an arrival
             return
         if letter.traffic.is_checked and not is_finite(letter.payload):
             return

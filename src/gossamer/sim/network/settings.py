@@ -190,7 +190,8 @@ class Network(Settings):
         gt=0,
         description="time after which a transfer without progress has failed, and a connection "
         "to the coordinator without an answer is lost; real connections get twice as long, and "
-        "transfers up to four times while their peer answers",
+        "transfers up to four times while their peer answers; on a real link with a long queue it "
+        "grows by itself",
     )
 
     @model_validator(mode="after")

@@ -1,0 +1,130 @@
+"""The sockets inside gRPC, and what Linux knows of them (`struct tcp_info` in linux/tcp.h).
+
+gRPC does not hand out its sockets. But it sets a channel's or server's option
+`grpc.keepalive_timeout_ms` on each of them as TCP_USER_TIMEOUT, so a unique value is a *mark* by
+which they are found among the process's descriptors.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import re
+import socket
+import struct
+import sys
+import time
+from collections.abc import Container, Iterator
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+# tcpi_state, last_data_recv, last_ack_recv, rtt, rttvar, bytes_received
+_TCP_INFO = struct.Struct("=B51xII8xII52xQ")
+_USER_TIMEOUT = struct.Struct("=I")
+_COOKIE = struct.Struct("=Q")
+_SO_COOKIE = 57
+_ESTABLISHED = 1
+_SYN_SENT = 2
+_PROBE_S = 0.02  # two ticks of the slowest kernel clock
+
+
+class MarkedSocket(NamedTuple):
+    """A reading of a socket that is connected, or connecting.
+
+    Args:
+        cookie: the kernel's number for the socket, which is never used again.
+        has_data: the other end has sent bytes.
+        no_data_s, no_ack_s: the time since its last bytes, and since its kernel's last packet.
+        round_trip_s: the smoothed round-trip time plus its deviation, which follows a rise sooner.
+    """
+
+    descriptor: int
+    mark: int
+    cookie: int
+    is_connected: bool
+    has_data: bool
+    no_data_s: float
+    no_ack_s: float
+    round_trip_s: float
+
+    def shut_down(self) -> None:
+        """Break the connection. gRPC notices that, and closes the socket."""
+        if _option(self.descriptor, socket.SOL_SOCKET, _SO_COOKIE, _COOKIE) == (self.cookie,):
+            _libc().shutdown(self.descriptor, socket.SHUT_RDWR)
+
+
+def marked_sockets(marks: Container[int]) -> Iterator[MarkedSocket]:
+    """Yield this process's sockets that have one of these marks."""
+    for descriptor in range(_num_descriptors()):
+        mark = _option(descriptor, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _USER_TIMEOUT)
+        if mark is None or mark[0] not in marks:
+            continue
+        reading = _read(descriptor, mark[0])
+        if reading is not None:
+            yield reading
+
+
+@cache
+def can_read_sockets() -> bool:
+    """Return whether this system tells how long a socket has been silent; sandboxes may not."""
+    if sys.platform != "linux":
+        return False
+    try:
+        with (
+            socket.create_server(("127.0.0.1", 0)) as server,
+            socket.create_connection(server.getsockname(), timeout=1.0) as probe,
+        ):
+            time.sleep(_PROBE_S)
+            reading = _read(probe.fileno(), mark=0)
+        return reading is not None and reading.no_data_s > 0 and _num_descriptors() > 0
+    except OSError:
+        return False
+
+
+def _read(descriptor: int, mark: int) -> MarkedSocket | None:
+    info = _option(descriptor, socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO)
+    cookie = _option(descriptor, socket.SOL_SOCKET, _SO_COOKIE, _COOKIE)
+    if info is None or cookie is None:
+        return None
+    state, no_data_ms, no_ack_ms, round_trip_us, deviation_us, num_bytes = info
+    if state not in (_ESTABLISHED, _SYN_SENT):
+        return None
+    return MarkedSocket(
+        descriptor,
+        mark,
+        cookie[0],
+        is_connected=state == _ESTABLISHED,
+        has_data=num_bytes > 0,
+        no_data_s=no_data_ms / 1e3,
+        no_ack_s=no_ack_ms / 1e3,
+        round_trip_s=(round_trip_us + deviation_us) / 1e6,
+    )
+
+
+def _option(
+    descriptor: int, level: int, name: int, layout: struct.Struct
+) -> tuple[int, ...] | None:
+    """Return a socket's option; None if the descriptor is closed, or has no such option."""
+    value = ctypes.create_string_buffer(layout.size)
+    size = ctypes.c_uint32(layout.size)
+    if _libc().getsockopt(descriptor, level, name, value, ctypes.byref(size)) != 0:
+        return None
+    return layout.unpack(value) if size.value == layout.size else None
+
+
+def _num_descriptors() -> int:
+    """Return the size of the table of descriptors; 0 while no descriptor is free to ask with.
+
+    A listing of /proc/self/fd would wait for the GIL after each entry, beside a training loop.
+    """
+    try:
+        size = re.search(rb"FDSize:\s*(\d+)", Path("/proc/self/status").read_bytes())
+    except OSError:
+        return 0
+    return int(size[1]) if size else 0
+
+
+@cache
+def _libc() -> ctypes.PyDLL:
+    """Return the C library, whose calls keep the GIL; a `socket.socket` would own a descriptor."""
+    return ctypes.PyDLL(None)
