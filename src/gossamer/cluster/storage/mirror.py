@@ -54,6 +54,8 @@ _SPARE_BYTES = 64 << 20  # of the disk, for the coordinator's store
 class Mirror(ABC):
     """A partial copy in `folder` of the workers' folders, which are elsewhere."""
 
+    _labels_at_once = 1
+
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self._names: list[str] = []
@@ -72,18 +74,24 @@ class Mirror(ABC):
     def fetch_labels(self) -> None:
         """Fetch what the choice of models depends on; results are empty until `fetch_models`."""
         self.folder.mkdir(parents=True, exist_ok=True)
+        labels = []
         for name in self._list():
             path = self.folder / name
             if _LABEL.fullmatch(name):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                try:
-                    self.get(name)
-                except CheckpointError:  # replaced by a newer one, or its site has just left
-                    path.unlink(missing_ok=True)
+                labels.append(name)
             elif _CONTENT.fullmatch(name):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.touch()
                 self._names.append(name)
+        with ThreadPoolExecutor(self._labels_at_once) as pool:
+            list(pool.map(self._fetch_label, dict.fromkeys(labels)))
+
+    def _fetch_label(self, name: str) -> None:
+        try:
+            self.get(name)
+        except CheckpointError:  # replaced by a newer one, or its site has just left
+            (self.folder / name).unlink(missing_ok=True)
 
     def fetch_models(self, which: Which = None) -> Selection:
         """Fetch a round's models, and drop the others' labels. Raises as `select_models` does."""
@@ -162,6 +170,8 @@ class BucketMirror(Mirror):
 
 class SiteMirror(Mirror):
     """A mirror of running workers' `ModelFiles`. Files with equal checksums are fetched once."""
+
+    _labels_at_once = 16  # each takes two round trips, which are seconds on a busy link
 
     def __init__(self, folder: Path, ask: Ask, workers: Iterable[int]) -> None:
         super().__init__(folder)
