@@ -43,6 +43,7 @@ class Rules:
         trains_on_cpu: merges compete with the steps for cores, and so are rarer.
         paces_pulls: open pulls are bounded by encoded bytes and by the links' speed, and an
             answer to an earlier pull does not end a wait.
+        awaits_busy_links: a merge waits longer for a learner whose link has a long queue.
         ranks: the processes of this site, which share the work of a merge.
         size_scale: the size of the model that a simulation is timed as, over the trained one's.
     """
@@ -70,5 +71,6 @@ class Rules:
     awaits_earlier_merges: bool = False
     trains_on_cpu: bool = False
     paces_pulls: bool = True
+    awaits_busy_links: bool = True
     ranks: int = 1
     size_scale: float = 1.0

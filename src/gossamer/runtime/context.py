@@ -137,6 +137,7 @@ class WorkerContext(Outlet, Mail):
         continues: see `gossamer.comm.syncers.letters.LetterContext`.
         rules: see `gossamer.comm.context.Context`.
         needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
+        measured_stall_s: likewise, the answer of `stall_s`.
         is_replayable: false for a user's loop, whose tape needs no checksums.
         hands_on: returns whether the state at this boundary is saved, donated or the result.
         leaves_at: returns whether the worker shuts down gracefully at a boundary.
@@ -149,6 +150,7 @@ class WorkerContext(Outlet, Mail):
     failure: str | None = None
     rules: Rules = Rules()
     needed_ahead: Callable[[], int] | None = None
+    measured_stall_s: Callable[[int], float] | None = None
     is_replayable = True
     hands_on: Callable[[MethodState], bool] | None = None
     leaves_at: Callable[[int], bool] | None = None
@@ -291,6 +293,11 @@ class WorkerContext(Outlet, Mail):
 
     def bytes_ahead(self) -> int:
         return self._taped("ahead", 0 if self.needed_ahead is None else self.needed_ahead())
+
+    def stall_s(self, peer: int) -> float:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        measured = self.measured_stall_s
+        return self._taped("stall", 0.0 if measured is None else measured(peer))
 
     def overhead_s(self) -> float:
         """See `gossamer.comm.syncers.letters.LetterContext`."""

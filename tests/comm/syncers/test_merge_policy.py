@@ -74,6 +74,20 @@ def test_a_pull_is_closed_with_its_reason(
     assert step == H + waited + JITTER + 1
 
 
+@pytest.mark.parametrize("reporters", [1, 2])
+@pytest.mark.parametrize(("busy_learner", "waited"), [(1, 80), (0, H // 2 + JITTER + 1)])
+def test_a_pull_waits_longer_only_for_the_learner_whose_link_is_busy(
+    policy: MergePolicy, busy_learner: int, waited: int, reporters: int
+) -> None:
+    seen = AnswersSeen(0, [], [0], stall_s=lambda m: 80.0 if m == busy_learner else 0.0)
+    step = H
+    report(policy, step)  # a step takes a second
+    while not policy.handle(seen) and step < 9 * H:
+        step += 1
+        report(policy, step, [H] * reporters)
+    assert step == H + waited
+
+
 @pytest.mark.parametrize("has_left", [False, True])
 def test_an_open_pull_does_not_await_a_learner_that_has_restarted(
     policy: MergePolicy, has_left: bool

@@ -936,4 +936,5 @@ class Process(Participant):
             overlaps_slow_links=not waits_for_slow_links(job.method),
         )
         ctx.needed_ahead = self._transport.bytes_ahead
+        ctx.measured_stall_s = self._transport.stall_s
         return ctx

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any, Literal
 
 from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.events import LOOPS_ENDED
 from gossamer.membership.protocol import View
@@ -77,7 +78,7 @@ class EarlyEnding:
         while client.connected and self._view().early_end is None:
             self._progress.count()  # waiting for others must not look like a hang
             with suppress(TimeoutError):  # the coordinator is away
-                async with asyncio.timeout(timeout_s):
+                async with asyncio.timeout(grown(timeout_s)):
                     rows = (await client.status()).workers
                 others = [r for r in rows if r.role == "worker" and r.worker != worker]
                 training = [r for r in others if r.phase == "running" and not r.loop_has_ended]

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.run_end import finished_workers, too_late
@@ -101,7 +102,7 @@ class FinalModel:
             self._done.announce([*self._others(), *ctx.present_syncers()], member.incarnation)
             await asyncio.sleep(member.report_every_s)
             with suppress(TimeoutError):  # the coordinator is away
-                async with asyncio.timeout(member.report_every_s):
+                async with asyncio.timeout(grown(member.report_every_s)):
                     self._done.note_status(await member.client.status())
             member.transport.notify()
             awaited = self._done.still_training(member.view(), self._others())

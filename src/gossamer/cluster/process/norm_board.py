@@ -10,6 +10,7 @@ import asyncio
 from dataclasses import dataclass
 
 from gossamer.cluster.coordinator.client import Client
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.process.trainer import ProcessProgress
 from gossamer.membership.protocol import UpdateNorms
 from gossamer.runtime.guard.peers import PeerNorms
@@ -41,7 +42,7 @@ class StatusNormBoard:
 
     async def read(self) -> list[PeerNorms] | None:
         try:
-            async with asyncio.timeout(self.timeout_s):
+            async with asyncio.timeout(grown(self.timeout_s)):
                 status = await self.client.status()
         except TimeoutError:
             return None

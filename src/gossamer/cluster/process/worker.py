@@ -23,6 +23,7 @@ from gossamer.cluster.changes import Changes, step_offset
 from gossamer.cluster.coordinator.reservations import free_port, reserve_index
 from gossamer.cluster.job import StatefulEngine, Work
 from gossamer.cluster.net.channels import ProcessLink
+from gossamer.cluster.net.keepalive import grown
 from gossamer.cluster.outcome import is_launched, is_supervised, report_round, resuming_command
 from gossamer.cluster.process.base import Events, Process, silent
 from gossamer.cluster.process.continuing import changes_since, check_fragments
@@ -479,7 +480,7 @@ class WorkerProcess(Process, Worker):
         self._update_saving()
         if self._client.connected:  # the status keeps the step and loss of the last report
             with suppress(OutOfSync, TimeoutError):
-                async with asyncio.timeout(self._report_every_s):
+                async with asyncio.timeout(grown(self._report_every_s)):
                     await self._client.report(self._new_report())
         await super()._report_finished(failure)
 

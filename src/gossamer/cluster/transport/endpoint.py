@@ -29,6 +29,7 @@ from gossamer.cluster.net.addresses import reachable, with_port_of
 from gossamer.cluster.net.certs import Credentials, label_of, peer_name, protected_address
 from gossamer.cluster.net.channels import new_server
 from gossamer.cluster.net.revocations import newer_editions
+from gossamer.cluster.net.silence import CONNECT_KEEPALIVES
 from gossamer.cluster.net.sockets import Dial, dial_tcp
 from gossamer.cluster.relay.protocol import TunnelSettings
 from gossamer.cluster.relay.server import RelayService
@@ -376,6 +377,10 @@ class GrpcTransport(Transport, Mail):
         """See `Context.bytes_ahead`. It is a power of two, so that a tape has few changes."""
         needed = max(sum(map(self._bytes_under_way, self._peers)), _AHEAD_LEAST)
         return 1 << (needed - 1).bit_length()
+
+    def stall_s(self, worker: int) -> float:
+        """See `LetterContext.stall_s`. The exchange may have to open a connection first."""
+        return CONNECT_KEEPALIVES * self._peer(worker).keepalive.grown(0.0)
 
     def _bytes_under_way(self, worker: int) -> int:
         route = self._peer(worker)

@@ -158,6 +158,12 @@ class LetterContext(Context, Mail, Protocol):
         sending it.
         """
 
+    def stall_s(self, peer: int) -> float:
+        """Return how long the queue of a busy link may hold up an exchange with a peer.
+
+        It is 0 on a quiet link, and in simulations.
+        """
+
     def overhead_s(self) -> float:
         """Return the total time that copies and arithmetic have taken from training, or 0."""
 

@@ -13,7 +13,7 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
   a link only grow stale: it grows while most of them take under a step, and shrinks otherwise.
 - A merge waits for every learner that keeps reporting. Once half of them have answered, it waits
   two more rounds for an answer whose bytes are moving, and half a round for one that has not begun;
-  longer where the measured transfers are longer.
+  longer where the measured transfers are longer, or the link has a queue of seconds.
 - A learner that is too slow for that is a straggler. No merge waits for it until it has answered
   within a round. It gets ever fewer updates, as each would replace the one that is still under way.
 - With data weights the quorum is all learners, so no learner that reports is a straggler.
@@ -24,7 +24,7 @@ is counted in global steps, which follow the fastest learner, so a pause of all 
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, NamedTuple
@@ -86,6 +86,7 @@ class AnswersSeen(NamedTuple):
     begun: Container[int]
     arrived: Container[int]
     local: Container[int] = ()  # the learners at this syncer's site
+    stall_s: Callable[[int], float] = lambda learner: 0.0  # see `LetterContext.stall_s`
 
 
 class AnswersRead(NamedTuple):
@@ -376,9 +377,12 @@ class MergePolicy:
         gains = [pace.gain_percent_max for pace in paces if pace.gain_percent_max is not None]
         return _Pace(interval, progress, min(rates, default=None), min(gains, default=None))
 
+    def _fastest_step_s(self) -> float:
+        return max(1e-6, min((self._step_s[m] for m in self._reached), default=_JITTER_S))
+
     def _jitter(self, learner: int | None = None) -> float:
         """Return the delay, in global steps, that is tolerated as a healthy learner's jitter."""
-        fastest_s = max(1e-6, min((self._step_s[m] for m in self._reached), default=_JITTER_S))
+        fastest_s = self._fastest_step_s()
         slowness = 1.0 if learner is None else self._step_s[learner] / fastest_s
         steps = _JITTER_STEPS * slowness
         if not self._rule.has_data_weights:
@@ -487,6 +491,9 @@ class MergePolicy:
             if late <= begin_timeout or (late <= end_timeout and learner in seen.begun):
                 return []
             missing[learner] = Reason.NOT_BEGUN if late <= end_timeout else Reason.UNFINISHED
+        timed_out = [m for m, why in missing.items() if why not in (Reason.LEFT, Reason.STRAGGLER)]
+        if any(age * self._fastest_step_s() < seen.stall_s(m) for m in timed_out):
+            return []
         return [ClosePull(seen.fragment, exchange.pulled, tuple(exchange.asked), missing)]
 
     def _timeouts(self, exchange: _Exchange) -> tuple[float, float]:

@@ -109,6 +109,8 @@ class OverlappedPulls:
         seen = merge_policy.AnswersSeen(
             p, begun, _LazySet(has_answered), _LazySet(shards.is_beside)
         )
+        if ctx.rules.awaits_busy_links:
+            seen = seen._replace(stall_s=ctx.stall_s)
         for close in self.policy.handle(seen):
             assert isinstance(close, ClosePull)
             level = logging.INFO if close.missing else logging.DEBUG
