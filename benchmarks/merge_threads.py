@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import torch
 
 from gossamer.codec.payloads import block_codec_of
-from gossamer.comm.syncers.block_merge import average_payloads
+from gossamer.comm.syncers.block_merge import EncodedMean
 from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.outer_step import Occasion, OuterStep
 from gossamer.outer.rule import OuterValues
@@ -27,10 +27,11 @@ ENCODING = SimpleNamespace(
 
 
 def merge_seconds() -> float:
-    codec, weights, mean = block_codec_of("ternary"), torch.randn(VALUES), torch.zeros(VALUES)
+    codec = block_codec_of("ternary")
+    weights = torch.randn(VALUES)
     answers = [codec.encode(torch.randn(VALUES)) for _ in range(2)]
     plain, rare = OuterValues(1.0, 0.0), OuterValues(0.7, 0.9)
-    step = OuterStep(weights, mean.clone(), plain, 1000, rare, True, Occasion(steps=4))
+    step = OuterStep(weights, torch.zeros(VALUES), plain, 1000, rare, True, Occasion(steps=4))
     rules = SimpleNamespace(encodes_differences=True)
     context = SimpleNamespace(continues=True, encoding=ENCODING, rules=rules)
     state = SimpleNamespace(point=weights, residuals={}, versions=[0])
@@ -39,7 +40,7 @@ def merge_seconds() -> float:
     times = []
     for _ in range(REPETITIONS):
         began_s = time.perf_counter()
-        sender.take_step(fragment, average_payloads(answers, [1, 1], codec, out=mean))
+        sender.take_step(fragment, EncodedMean(answers, [1, 1], codec))
         times.append(time.perf_counter() - began_s)
     return min(times)
 

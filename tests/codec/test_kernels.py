@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,8 +17,15 @@ from torch import Tensor
 
 from gossamer.codec import codec_of, kernels
 from gossamer.codec.payloads import block_codec_of
+from gossamer.comm.coding import Encoding
+from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.answers import advance_anchor, encode_answer, merged_weights
+from gossamer.comm.syncers.block_merge import EncodedMean
+from gossamer.comm.syncers.downlink import UpdateSender
+from gossamer.comm.syncers.messages import WHOLE_RUN
+from gossamer.comm.syncers.outer_step import MergeKind, Occasion, OuterStep
 from gossamer.errors import EncodingError, InvariantViolated, PayloadCorrupt
+from gossamer.outer.rule import OuterValues
 from gossamer.runtime.guard.updates import _distance_of_copy
 from gossamer.sharding import ShardGroup, gathered
 from gossamer.training.layout import gather
@@ -28,6 +36,7 @@ from harnesses.tiers import by_tier
 pytestmark = [pytest.mark.slow, pytest.mark.extended]  # the first use compiles
 
 NAMES = ["ternary", "int4", "int8", "ternary:10", "ternary:70", "int4:8", "int8:24"]
+RARE = OuterValues(0.7, 0.9)
 UNENCODABLE = [math.nan, math.inf, -math.inf, 2.0**127]
 
 
@@ -63,6 +72,33 @@ def cases(draw: st.DrawFn) -> Case:
     cuts = sorted({0, size, *draw(st.lists(st.integers(0, size), max_size=8))})
     slices = [slice(*ends) for ends in pairwise(cuts)][:: draw(st.sampled_from([1, 2]))]
     return Case(draw(st.sampled_from(NAMES)), size, slices, draw(st.integers(0, 2**32)))
+
+
+@dataclass
+class Merge:
+    """The settings of a syncer's merges; by default its updates have the answers' codec."""
+
+    weights: list[float]
+    values: OuterValues
+    run_steps: int | None
+    steps: int
+    gain_percent_max: int | None
+    kind: MergeKind
+    codec_down: str | None
+    keeps_error: bool
+
+
+merges = st.builds(
+    Merge,
+    weights=st.lists(st.sampled_from([1.0, 3.0, 0.7]), min_size=1, max_size=8),
+    values=st.sampled_from([OuterValues(1.0, 0.0), OuterValues(0.8, 0.0), RARE]),
+    run_steps=st.sampled_from([None, 1000]),
+    steps=st.sampled_from([4, 20, 40]),
+    gain_percent_max=st.sampled_from([None, 150]),
+    kind=st.sampled_from(MergeKind),
+    codec_down=st.one_of(st.none(), st.sampled_from(NAMES)),
+    keeps_error=st.booleans(),
+)
 
 
 def bits(value: Any) -> Any:
@@ -110,6 +146,47 @@ def group() -> Iterator[ShardGroup]:
 def test_a_learner_has_the_same_bits(case: Case, update_codec: str) -> None:
     answer, *_ = same_outcome(lambda: learner_merge(case, update_codec, torch.clone))
     assert len(answer) == codec_of(case.name).num_bytes(case.numel)
+
+
+def syncer_merges(case: Case, merge: Merge, spoil: float = 0.0) -> list[Any]:
+    """Return all that a syncer holds after each of three merges, of which the second is special."""
+    codec = block_codec_of(case.name)
+    assert codec is not None
+    weights = case.values(case.size, 0)
+    momentum = case.values(case.size, 1)
+    momentum[case.slices[0].start] += spoil
+    outer = OuterStep(weights, momentum, merge.values, merge.run_steps, RARE, portable=True)
+    codec_down = merge.codec_down or case.name
+    encoding = Encoding(codec_down=codec_down, has_points=True, keeps_error_down=merge.keeps_error)
+    ctx: Any = SimpleNamespace(encoding=encoding, rules=Rules(), continues=False)
+    state: Any = SimpleNamespace(point=weights, versions=[0], residuals={})
+    part: Any = SimpleNamespace(index=0, slices=case.slices, numel=case.numel)
+    sender = UpdateSender(ctx, state, [part], outer)
+    held = []
+    for number, kind in enumerate([MergeKind.USUAL, merge.kind, MergeKind.USUAL]):
+        streams = range(10 * number, 10 * number + len(merge.weights))
+        answers = [codec.encode(case.values(case.numel, stream)) for stream in streams]
+        outer.occasion = Occasion(kind, merge.steps, WHOLE_RUN // 3, 80, merge.gain_percent_max)
+        sender.is_precise = kind == MergeKind.LAST
+        sender.take_step(part, EncodedMean(answers, merge.weights, codec))
+        # The sign of a zero in a kept error reaches no payload and no weight.
+        errors = state.residuals.get("error.0", torch.zeros(1)) + 0.0
+        held.append(bits([weights, momentum, errors, state.residuals["unsent"], state.unsent]))
+    return held
+
+
+@pytest.mark.standard
+@settings(max_examples=by_tier(300))
+@given(cases(), merges)
+def test_a_syncer_has_the_same_bits(case: Case, merge: Merge) -> None:
+    assert len(same_outcome(lambda: syncer_merges(case, merge))) == 3
+
+
+@settings(max_examples=by_tier(30))
+@given(cases(), st.sampled_from(UNENCODABLE[:3]))
+def test_a_syncer_refuses_the_same_steps(case: Case, value: float) -> None:
+    merge = Merge([1.0, 2.0], RARE, None, 4, None, MergeKind.USUAL, None, keeps_error=True)
+    assert same_outcome(lambda: syncer_merges(case, merge, value))[0] is EncodingError
 
 
 @settings(max_examples=by_tier(200))

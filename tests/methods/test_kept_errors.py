@@ -14,10 +14,12 @@ import torch
 from torch import Tensor, nn
 
 import gossamer as gm
+from gossamer.codec.kernels import Kernels
 from gossamer.comm.syncers import outer_step
 from gossamer.comm.syncers.precision import codec_of_payload, deserves_precision, is_overdue
 from gossamer.training.layout import BLOCK_VALUES
 from harnesses.decoupled_runs import FAST, QUIET
+from harnesses.kernels import using_kernels
 
 RATE, H, START = 2.0**-17, 30, 2.0**-6
 
@@ -78,20 +80,22 @@ def test_rounding_errors_reach_the_final_model(size: int, settings: dict[str, An
     assert error_of_sgd(Slope(size), 1, settings) < (1 if settings else 0.2)
 
 
-def test_a_syncers_threads_divide_a_merge_and_keep_its_bits(monkeypatch) -> None:
-    step, threads = outer_step.OuterStep.__call__, set()
+@pytest.mark.extended
+def test_kernels_on_several_threads_keep_the_bits_of_a_run(monkeypatch) -> None:
+    run_ranges, threads = Kernels._run_ranges, set()
 
-    def noted(*arguments: Any) -> None:
+    def noted(*arguments: Any) -> list[Any]:
         threads.add(threading.get_ident())
-        step(*arguments)
+        return run_ranges(*arguments)
 
-    monkeypatch.setattr(outer_step.OuterStep, "__call__", noted)
+    monkeypatch.setattr(Kernels, "_run_ranges", noted)
     training = {"optimizer": "sgd", "momentum": 0, "workers": 2, "rounds": 1}
     task, settings = Slope(2_000_003), {"inner_steps": 8, "merge_every": "auto", "fragments": 1}
     expected = moved(task, training, settings)
-    assert len(threads) == 1
+    assert not threads
     torch.set_num_threads(3)
-    assert torch.equal(moved(task, training, settings), expected)
+    with using_kernels():
+        assert torch.equal(moved(task, training, settings), expected)
     assert len(threads) > 1
 
 

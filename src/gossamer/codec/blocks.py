@@ -14,9 +14,8 @@ import math
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from functools import cache, cached_property, lru_cache, partial
-from typing import Self
 
 import torch
 from torch import Tensor
@@ -31,7 +30,6 @@ from gossamer.codec.base import (
     largest_of,
 )
 from gossamer.codec.kernels import BLOCK_MAX, Kernels, Sections, kernels_for
-from gossamer.utils.cores import thread_shares
 from gossamer.utils.heartbeat import beat
 from gossamer.utils.host_memory import returned_memory
 from gossamer.utils.tensors import as_one_call
@@ -40,8 +38,6 @@ _SLACK = 1 + 2.0**-18  # of error bounds: what rounding in fp32 adds
 # Values: enough to hide the cost of a call, and less than 1 MiB, for the L2 cache and for malloc.
 _PIECE = 7 << 15
 _DEVICE_PIECE = 1 << 24  # hides the kernel launches and one wait, and bounds the scratch memory
-_THREADED_LENGTH = 4  # with shorter pieces, threads mostly wait for the interpreter's lock
-_ALL = slice(None)
 
 
 @cache
@@ -103,13 +99,11 @@ class BlockCodec:
         name: as recipes write it.
         block: values that share a scale; their codes fill whole bytes.
         scale_dtype: the number type of the scales.
-        piece_length: a multiple of the usual length of pieces on the host; it changes no result.
     """
 
     name: str
     block: int
     scale_dtype: torch.dtype
-    piece_length: int = field(default=1, kw_only=True, repr=False)
 
     @property
     @abstractmethod
@@ -161,28 +155,23 @@ class BlockCodec:
         payload: Tensor,
         *,
         rounds: bool = False,
-        into: Tensor | None = None,
-        only: slice = _ALL,
     ) -> Iterator[Tensor]:
         """Write each piece of a vector to its payload, and yield it. Raises as `encode` does.
 
         Args:
             pieces: cut as `pieces_of(like)`; each may be computed when it is asked for.
             rounds: overwrite each with the values that it decodes to.
-            into: with `rounds`, memory for one piece, which is overwritten and yielded instead.
-            only: which of the vector's pieces are given; other threads may write the others.
         """
         stored, packed = self._sections(payload, like.numel())
-        places = self._pieces(like, stored.view(self.scale_dtype).view(-1, 1), packed, only)
+        places = self._pieces(like, stored.view(self.scale_dtype).view(-1, 1), packed)
         scratch_for = _scratches(like.device)
         for piece, (_, stored_scales, codes) in zip(pieces, places, strict=True):
-            out = piece if into is None else into[: piece.numel()]
             kernels = self._kernels_for(piece, codes)
             sections = self._for_kernels(stored_scales, codes, piece.numel())
             if kernels is not None and kernels.encode([piece], sections):
                 if rounds:
-                    kernels.decode(sections, out)
-                yield out
+                    kernels.decode(sections, piece)
+                yield piece
                 continue
             rows = self._rows(piece)
             scratch = scratch_for(rows.shape)
@@ -191,12 +180,12 @@ class BlockCodec:
                 check_encodable(piece, self, LARGEST)
             scales, levels = self._encode_rows(rows, largest, scratch, codes)
             stored_scales.copy_(scales)
-            is_whole = rows.dtype is out.dtype and rows.numel() == out.numel()
+            is_whole = rows.dtype is piece.dtype and rows.numel() == piece.numel()
             if rounds and levels is not None and is_whole:
-                out.view_as(rows).copy_(levels).mul_(scales)
+                piece.view_as(rows).copy_(levels).mul_(scales)
             elif rounds:
-                self._read_codes(codes, stored_scales, scratch, out)
-            yield out
+                self._read_codes(codes, stored_scales, scratch, piece)
+            yield piece
 
     @abstractmethod
     def _encode_rows(
@@ -223,19 +212,17 @@ class BlockCodec:
         *,
         writes: bool,
         factor: float = 1.0,
-        only: slice = _ALL,
     ) -> Iterator[Tensor]:
         """Yield the values of a payload of the right size, cut as `pieces_of(like)`.
 
         Args:
             writes: they are written to `like`; else each piece is valid until the next.
             factor: multiplies the scales, and so the values without a pass over them.
-            only: which of the pieces to decode.
         """
         stored, packed = self._sections(payload, like.numel())
         all_scales = from_bytes(stored, self.scale_dtype).view(-1, 1)
         scratch_for, room_for = _scratches(like.device), cache(like.new_empty)
-        for piece, scales, codes in self._pieces(like, all_scales, packed, only):
+        for piece, scales, codes in self._pieces(like, all_scales, packed):
             out = piece if writes else room_for(piece.numel())
             self._read_codes(codes, scales, scratch_for((scales.numel(), self.block)), out, factor)
             yield out
@@ -304,7 +291,7 @@ class BlockCodec:
 
     def _cuts(self, values: Tensor) -> list[int]:
         """Return the blocks at which a vector is cut into pieces."""
-        size = _PIECE * self.piece_length if values.is_cpu else _DEVICE_PIECE
+        size = _PIECE if values.is_cpu else _DEVICE_PIECE
         if values.numel() <= size:
             return []
         step = max(1, size // self.block)
@@ -317,25 +304,19 @@ class BlockCodec:
         cuts = self._cuts(values)
         return values.tensor_split([cut * self.block for cut in cuts]) if cuts else (values,)
 
-    def for_threads(self, values: Tensor) -> tuple[Self, list[slice]]:
-        """Return the codec with which threads divide a vector, and the `only` of each thread."""
-        is_shared = torch.get_num_threads() > 1
-        codec = replace(self, piece_length=_THREADED_LENGTH) if is_shared else self
-        return codec, thread_shares(len(codec.pieces_of(values)))
-
     def _pieces(
-        self, values: Tensor, scales: Tensor, codes: Tensor, only: slice = _ALL
+        self, values: Tensor, scales: Tensor, codes: Tensor
     ) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yield matching views of a vector, its scales and its packed codes."""
         if not (cuts := self._cuts(values)):
-            yield from [(values, scales, codes)][only]
+            yield values, scales, codes
             return
         parts = (
             self.pieces_of(values),
             scales.tensor_split(cuts),
             codes.tensor_split([cut * self.block // self.values_per_byte for cut in cuts]),
         )
-        for piece in list(zip(*parts, strict=True))[only]:
+        for piece in zip(*parts, strict=True):
             yield piece
             beat()
 

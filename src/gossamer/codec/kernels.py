@@ -13,6 +13,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Sequence
 from functools import cache
+from itertools import chain
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,6 +22,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossamer.errors import check
+from gossamer.utils.cores import on_threads, thread_shares
 from gossamer.utils.heartbeat import beat
 
 LARGE_VALUES = 1 << 23
@@ -30,6 +32,7 @@ BLOCK_MAX = 1 << 16
 """The longest block of a codec that kernels take; it has to fit the cache."""
 
 _CALL_VALUES = 1 << 24  # between two heartbeats
+_THREAD_VALUES = 1 << 19  # that a thread takes at a time
 _DISTANCE_BLOCK = 512
 
 Runs = Sequence[Tensor]
@@ -122,6 +125,60 @@ class Kernels:
         numel = payload.numel
         given = self._payload(payload), _table(base, numel), _table(values, numel)
         self._run("advance", numel, payload.block, given)
+
+    def merge(
+        self,
+        delta: Tensor | Sequence[tuple[Sections, float]],
+        coefficients: Sequence[float],
+        update: Sections,
+        *,
+        weights: Runs,
+        momentum: Runs,
+        error: Tensor | None,
+    ) -> tuple[int, float]:
+        """Encode an outer step as `update`, and apply its decoded values; threads share the work.
+
+        Args:
+            delta: the pseudo-gradient, or payloads in the format of `update` with their shares.
+            coefficients: see `gossamer.codec.loops.Coefficients`.
+            momentum: no runs if the step has none.
+            error: bf16; it is added to the step, and overwritten with the rounding error.
+
+        Returns:
+            The sum of the new weights' 64-bit words, and 0. In place of the 0 a magnitude that the
+            codec cannot hold: then only a part of the step was taken.
+        """
+        numel = update.numel
+        if error is not None:
+            _check_bytes(error, numel * torch.bfloat16.itemsize)
+        given = (
+            self._payload(update),
+            *self._delta(delta, update),
+            self._module.Coefficients(*map(np.float32, coefficients)),
+            _table(weights, numel),
+            _table(momentum, numel if momentum else 0),
+            0 if error is None else error.data_ptr(),
+        )
+        ranges = _ranges(numel, update.block, _THREAD_VALUES)
+
+        def merge_share(share: slice) -> list[Any]:
+            return self._run_ranges("merge", ranges[share], update.block, given)
+
+        results = list(chain.from_iterable(on_threads(merge_share, thread_shares(len(ranges)))))
+        refused = [magnitude for _, magnitude in results if magnitude != 0]
+        return sum(total for total, _ in results), refused[0] if refused else 0.0
+
+    def _delta(
+        self, delta: Tensor | Sequence[tuple[Sections, float]], like: Sections
+    ) -> tuple[NDArray[Any], ...]:
+        """Return the addresses of a merge's answers, their shares, and a dense vector's table."""
+        if isinstance(delta, Tensor):
+            return np.empty((0, 2), np.int64), np.empty(0, np.float32), _table([delta], like.numel)
+        answers = [self._payload(answer) for answer, _ in delta]
+        formats = {(each.numel, each.block, each.values_per_byte) for each in [*answers, like]}
+        check(len(answers) > 0 and len(formats) == 1, "a kernel's payloads differ in format")
+        addresses = np.array([(answer.scales, answer.codes) for answer in answers], np.int64)
+        return addresses, np.array([share for _, share in delta], np.float32), _table((), 0)
 
     def squared_distance(self, one: Runs, other: Runs) -> float:
         """Return the sum of two vectors' squared differences; its last bits depend on the CPU."""

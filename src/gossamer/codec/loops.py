@@ -28,9 +28,10 @@ from numba.extending import intrinsic
 from numpy import float32, int8, int32, uint8, uint16, uint64
 
 _VALUE_BYTES = 4
+_BF16_BYTES = 2
 _LINE_BYTES = 64
 _AHEAD_BYTES = 2560  # are fetched while a block is worked on
-_LARGEST_BITS = 0x7E800000  # of 2^126, the largest magnitude that a codec takes
+_LARGEST = float32(2.0**126)  # see `gossamer.codec.base`
 _SMALLEST = float32(2.0**-126)
 
 _TERNARY, _INT4 = 5, 2  # values in a byte
@@ -54,6 +55,15 @@ class Payload(NamedTuple):
     values_per_byte: int
 
 
+class Coefficients(NamedTuple):
+    """An outer step in fp32; see `gossamer.comm.syncers.outer_step.Coefficients`."""
+
+    rate: float32
+    decay: float32
+    intake: float32
+    momentum_rate: float32
+
+
 # ------------------------------------------------------------------------------------- instructions
 
 
@@ -66,6 +76,16 @@ def _pointer(typing, address, number_type):
         return builder.inttoptr(arguments[0], context.get_value_type(pointer_type))
 
     return pointer_type(types.intp, number_type), generate
+
+
+@intrinsic
+def _multiply_add(typing, factor, other_factor, term):
+    """Return `factor * other_factor + term` with one rounding, on any CPU."""
+
+    def generate(context, builder, signature, arguments):
+        return builder.fma(*arguments)
+
+    return types.float32(types.float32, types.float32, types.float32), generate
 
 
 @intrinsic
@@ -247,23 +267,23 @@ def _encode_integers(values, count, largest, codes, values_per_byte, room):
 
 @_called
 def _encode_block(address, payload, index, room):
-    """Write a block to its place in a payload. Return false if the codec cannot hold a value."""
+    """Write a block to its place in a payload; return 0, or a magnitude that no codec holds."""
     count = _count_in(payload, index)
     bits = _pointer(address, int32)
     largest_bits = int32(0)
     for i in range(count):  # as integers, NaN is larger than all numbers
         largest_bits = max(largest_bits, int32(bits[i] & 0x7FFFFFFF))
-    if largest_bits > _LARGEST_BITS:
-        return False
-    values = _pointer(address, float32)
     largest = _from_bits(largest_bits)
+    if not largest <= _LARGEST:
+        return largest
+    values = _pointer(address, float32)
     codes = _codes_of(payload, index)
     if payload.values_per_byte == _TERNARY:
         scale = _encode_ternary(values, count, largest, codes, room)
     else:
         scale = _encode_integers(values, count, largest, codes, payload.values_per_byte, room)
     _pointer(payload.scales, uint16)[index] = scale
-    return True
+    return float32(0)
 
 
 @_inlined
@@ -316,7 +336,7 @@ def encode(first, last, rooms, payload, values, subtrahend):
         if len(subtrahend):
             _subtract(block, _open(subtrahend, start, count, rooms[1]), count, rooms[2])
             block = rooms[2]
-        if not _encode_block(block, payload, index, rooms[3]):
+        if _encode_block(block, payload, index, rooms[3]) != 0:
             return False
     return True
 
@@ -362,6 +382,81 @@ def advance(first, last, rooms, payload, base, values):
         _close(values, start, count, rooms[1], values_address)
 
 
+@_inlined
+def _average_block(answers, shares, like, index, mean, room):
+    """Write the sum of the answers' blocks, each times its share, to the address `mean`."""
+    total = _pointer(mean, float32)
+    term = _pointer(room, float32)
+    for site in range(len(answers)):
+        scales = answers[site, 0]
+        codes = answers[site, 1]
+        answer = Payload(scales, codes, like.numel, like.block, like.values_per_byte)
+        _decode_block(answer, index, shares[site], room if site else mean)
+        if site:
+            for i in range(_count_in(like, index)):
+                total[i] += term[i]
+
+
+@_inlined
+def _plain_step(coefficients, weights, delta, count, step):
+    for i in range(count):
+        step[i] = weights[i] - _multiply_add(-coefficients.rate, delta[i], weights[i])
+
+
+@_inlined
+def _momentum_step(coefficients, weights, delta, momentum, count, step):
+    for i in range(count):
+        velocity = _multiply_add(coefficients.intake, delta[i], momentum[i] * coefficients.decay)
+        momentum[i] = velocity
+        moved = _multiply_add(-coefficients.rate, delta[i], weights[i])
+        step[i] = weights[i] - _multiply_add(-coefficients.momentum_rate, velocity, moved)
+
+
+def merge(first, last, rooms, update, answers, shares, given, coefficients, point, momentum, error):
+    """Take an outer step on `point` as it is encoded in `update`.
+
+    The pseudo-gradient is the mean of `answers` [sites, 2], the addresses of scales and codes in
+    the update's format; without any it is `given`. `momentum` may have no runs, and the address of
+    the kept `error` may be 0. Return the sum of the new weights' words, and as `_encode_block`.
+    """
+    total = uint64(0)
+    step = _pointer(rooms[3], float32)
+    rounded = _pointer(rooms[4], float32)
+    for index in range(first, last):
+        start = index * update.block
+        count = _count_in(update, index)
+        weights_address = _open(point, start, count, rooms[0])
+        weights = _pointer(weights_address, float32)
+        if len(answers):
+            _average_block(answers, shares, update, index, rooms[1], rooms[4])
+            delta = _pointer(rooms[1], float32)
+        else:
+            delta = _pointer(_open(given, start, count, rooms[1]), float32)
+        if len(momentum):
+            address = _open(momentum, start, count, rooms[2])
+            _momentum_step(coefficients, weights, delta, _pointer(address, float32), count, step)
+            _close(momentum, start, count, rooms[2], address)
+        else:
+            _plain_step(coefficients, weights, delta, count, step)
+        kept = _pointer(error + start * _BF16_BYTES, uint16)
+        if error:
+            _fetch_ahead(error + start * _BF16_BYTES, count * _BF16_BYTES)
+            for i in range(count):
+                step[i] += _from_bf16(kept[i])
+        refused = _encode_block(rooms[3], update, index, rooms[4])
+        if refused != 0:
+            return total, refused
+        _decode_block(update, index, float32(1), rooms[4])
+        if error:
+            for i in range(count):
+                kept[i] = _to_bf16(step[i] - rounded[i])
+        for i in range(count):
+            weights[i] -= rounded[i]
+        total += _sum_of_words(weights_address, count)
+        _close(point, start, count, rooms[0], weights_address)
+    return total, float32(0)
+
+
 @njit(fastmath={"reassoc"}, **_INTERNAL)
 def _squared_distance_of_block(one, other, count):
     left = _pointer(one, float32)
@@ -387,16 +482,19 @@ def squared_distance(first, last, rooms, numel, block, one, other):
 
 # ---------------------------------------------------------------------------------------- compiling
 
-NUM_ROOMS = 4
+NUM_ROOMS = 5
 
 _RANGE = types.int64, types.int64, types.UniTuple(types.int64, NUM_ROOMS)
 _PAYLOAD = types.NamedUniTuple(types.int64, len(Payload._fields), Payload)
+_COEFFICIENTS = types.NamedUniTuple(types.float32, len(Coefficients._fields), Coefficients)
 _RUNS = types.int64[:, ::1]
+_MEAN = types.int64[:, ::1], types.float32[::1], _RUNS
 _ARGUMENTS = {
     encode: (_PAYLOAD, _RUNS, _RUNS),
     decode: (_PAYLOAD, types.float32, types.int64),
     subtract_decoded: (_PAYLOAD, _RUNS, _RUNS),
     advance: (_PAYLOAD, _RUNS, _RUNS),
+    merge: (_PAYLOAD, *_MEAN, _COEFFICIENTS, _RUNS, _RUNS, types.int64),
     squared_distance: (types.int64, types.int64, _RUNS, _RUNS),
 }
 

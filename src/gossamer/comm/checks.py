@@ -18,6 +18,7 @@ from torch import Tensor
 from gossamer.errors import PayloadCorrupt
 from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, gathered, on_ranks
 from gossamer.training.devices import to_host
+from gossamer.training.layout import in_one_piece
 from gossamer.utils.tensors import is_finite, raw_bytes
 
 _FEW = 2048  # values
@@ -40,11 +41,14 @@ def checksum(values: Tensor) -> int:
     return _sum_of_words(values)
 
 
-def checksum_from_sums(values: Tensor, sums: Sequence[int | None]) -> int:
-    """Return `checksum(values)`, without a pass if the sum of each part's 64-bit words is known."""
+def checksum_from_sums(parts: Sequence[Tensor], sums: Sequence[int | None]) -> int:
+    """Return the `checksum` of a vector in parts, from known sums of all its 64-bit words.
+
+    If a sum is None, the values are read.
+    """
     known = [total for total in sums if total is not None]
-    if len(known) < len(sums) or values.numel() <= _FEW:
-        return checksum(values)
+    if len(known) < len(sums) or sum(part.numel() for part in parts) <= _FEW:
+        return checksum(in_one_piece(parts))
     return sum(known) % 2**64
 
 

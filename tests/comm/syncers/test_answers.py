@@ -1,4 +1,4 @@
-"""Merges that keep their rounding errors give block by block what whole vectors give."""
+"""Merges that keep their rounding errors give what their definitions give."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from gossamer.codec import blocks, decoded, encoded
+from gossamer.codec import decoded, encoded
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.checks import checksum
 from gossamer.comm.coding import Encoding
@@ -17,7 +17,8 @@ from gossamer.comm.rules import Rules
 from gossamer.comm.syncers.answers import advance_anchor, encode_answer
 from gossamer.comm.syncers.block_merge import average_payloads
 from gossamer.comm.syncers.downlink import UpdateSender
-from gossamer.training.layout import add_to_
+from gossamer.comm.syncers.outer_step import OuterStep
+from gossamer.outer.rule import OuterValues
 
 NUMEL = 500_000
 SHORT = (slice(3, 500), slice(700, 1204))
@@ -51,18 +52,16 @@ def test_a_learner_needs_only_its_payload(name: str, slices: tuple[slice, ...]) 
     assert torch.equal(anchor, normal(NUMEL, 0).index_copy(0, indices, merged))
 
 
-@pytest.mark.parametrize(("slices", "threads"), [(LONG, 1), (SHORT, 1), (LONG, 3)])
-def test_a_syncer_adds_its_error_to_the_next_step(
-    name: str, slices: tuple[slice, ...], threads: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(blocks, "_THREADED_LENGTH", 1)  # so that each thread has a piece
-    torch.set_num_threads(threads)
+@pytest.mark.parametrize("slices", [LONG, SHORT])
+def test_a_syncer_adds_its_error_to_the_next_step(name: str, slices: tuple[slice, ...]) -> None:
     expected, indices = normal(NUMEL, 0), indices_of(slices)
     encoding = Encoding(codec_down=name, has_points=True, keeps_error_down=True)
     ctx: Any = SimpleNamespace(encoding=encoding, rules=Rules(), continues=False)
     state: Any = SimpleNamespace(point=expected.clone(), versions=[0], residuals={})
     part: Any = SimpleNamespace(index=0, slices=slices, numel=len(indices))
-    sender = UpdateSender(ctx, state, [part], lambda at, delta: add_to_(state.point, at, -delta))
+    plain = OuterValues(1.0, 0.0)
+    outer = OuterStep(state.point, torch.zeros(NUMEL), plain, None, plain, portable=False)
+    sender = UpdateSender(ctx, state, [part], outer)
     error = torch.zeros(len(indices))
     for seed in (1, 2):
         delta, before = normal(len(indices), seed), expected[indices]

@@ -77,7 +77,7 @@ def merged_weights(
         sums = [_subtract(base, update, name, [merged])]
     else:
         sums = group.call(_subtract_on_ranks, base, _on_blocks(update, name, merged), name, merged)
-    return merged, checksum_from_sums(merged, sums)
+    return merged, checksum_from_sums([merged], sums)
 
 
 @as_one_call

@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from bisect import bisect
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import cache, partial
 from itertools import accumulate
 from typing import Any
@@ -126,29 +127,42 @@ def merge_by_blocks(
     return out
 
 
-@as_one_call
-def average_payloads(
-    payloads: Sequence[Tensor], weights: Sequence[float], codec: BlockCodec, *, out: Tensor
-) -> Tensor:
-    """Decode payloads of one codec into their weighted average in `out`; return `out`.
+@dataclass(frozen=True)
+class EncodedMean:
+    """The weighted average of payloads of one codec, which a kernel can take without decoding it.
 
     The weights are folded into the quantisation scales, which saves passes over memory. So the last
     bit may differ from the result of `merge_by_blocks`.
     """
-    shares = relative_weights(payloads, weights)
-    factors = [share / sum(shares) for share in shares]
-    codec, parts = codec.for_threads(out)
 
-    def average(only: slice) -> None:
-        totals, *others = (
-            codec.decode_pieces(payload, out, writes=index == 0, factor=factors[index], only=only)
-            for index, payload in enumerate(payloads)
-        )
-        for total in totals:
-            for terms in others:
-                total.add_(next(terms))
+    payloads: Sequence[Tensor]
+    weights: Sequence[float]
+    codec: BlockCodec
 
-    on_threads(average, parts)
+    @property
+    def shares(self) -> list[float]:
+        """Return the weights, divided by their sum."""
+        relative = relative_weights(self.payloads, self.weights)
+        return [weight / sum(relative) for weight in relative]
+
+    def decoded(self, like: Tensor) -> Tensor:
+        """Return the average in new memory with the length and type of `like`."""
+        return average_payloads(self.payloads, self.weights, self.codec, out=new_like(like))
+
+
+@as_one_call
+def average_payloads(
+    payloads: Sequence[Tensor], weights: Sequence[float], codec: BlockCodec, *, out: Tensor
+) -> Tensor:
+    """Decode payloads of one codec into their `EncodedMean` in `out`; return `out`."""
+    shares = EncodedMean(payloads, weights, codec).shares
+    totals, *others = (
+        codec.decode_pieces(payload, out, writes=index == 0, factor=shares[index])
+        for index, payload in enumerate(payloads)
+    )
+    for total in totals:
+        for terms in others:
+            total.add_(next(terms))
     return out
 
 

@@ -9,18 +9,21 @@ from, as after a join, a lost update or a rollback, sends a `WeightsRequest`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
+from gossamer.codec.base import LARGEST, check_encodable
 from gossamer.codec.blocks import BlockCodec
-from gossamer.codec.payloads import block_codec_of
-from gossamer.comm.checks import Digest, checksum
+from gossamer.codec.kernels import Sections
+from gossamer.codec.payloads import kernels_with
+from gossamer.comm.checks import checksum, checksum_from_sums
 from gossamer.comm.coding import Coding
 from gossamer.comm.syncers.answers import merged_weights
+from gossamer.comm.syncers.block_merge import EncodedMean
 from gossamer.comm.syncers.fragment_record import FragmentRecord
 from gossamer.comm.syncers.letters import LOST, LetterContext
 from gossamer.comm.syncers.messages import (
@@ -37,19 +40,12 @@ from gossamer.comm.syncers.messages import (
     reject,
     send,
 )
+from gossamer.comm.syncers.outer_step import OuterStep
 from gossamer.comm.syncers.precision import precise_codec
 from gossamer.comm.syncers.shards import Merging
 from gossamer.errors import PayloadCorrupt
 from gossamer.mixing.fragments import Fragment
-from gossamer.training.layout import (
-    cut_slices,
-    gather,
-    has_blocks,
-    new_like,
-    scatter,
-    views_of,
-)
-from gossamer.utils.cores import on_threads
+from gossamer.training.layout import gather, scatter, views_of
 from gossamer.utils.tensors import as_one_call
 
 UPDATES = {update.kind: update for update in (ExactUpdate, StepUpdate, EmptyUpdate)}
@@ -94,7 +90,7 @@ class UpdateSender:
         ctx: LetterContext,
         state: _Sending,
         fragments: Sequence[Fragment],
-        step: Callable[[Sequence[slice], Tensor], None],
+        step: OuterStep,
     ) -> None:
         self._step = step
         self._ctx = ctx
@@ -105,25 +101,29 @@ class UpdateSender:
             state.residuals.pop(_UNSENT, None)
             state.unsent = []
 
-    def take_step(self, part: Fragment, delta: Tensor) -> None:
+    def take_step(self, part: Fragment, delta: Tensor | EncodedMean) -> None:
         """Apply the outer step for pseudo-gradient `delta` to a fragment's global weights.
 
         If updates are compressed, the step is rounded exactly as the learners will decode it, and
         its payload is kept for sending.
         """
         if not self._sends_steps:
-            self._step(part.slices, delta)
+            self._step(part.slices, self._decoded(part, delta))
             return
         state, encoding = self._state, self._ctx.encoding
         name = encoding.codec_down
         if self.is_precise and encoding.keeps_error_down:
             name = precise_codec(name, part.numel)
-        codec = block_codec_of(name)
-        if codec is not None and has_blocks(delta) and not encoding.feeds_back_down:
-            state.residuals[_UNSENT], result = self._round_by_blocks(part, delta, codec)
-        else:
-            state.residuals[_UNSENT], result = self._round_at_once(part, delta, name)
+        rounded = self._round_by_kernel(part, delta, name)
+        if rounded is None:
+            rounded = self._round_at_once(part, self._decoded(part, delta), name)
+        state.residuals[_UNSENT], result = rounded
         state.unsent = [int(state.versions[part.index]), result]
+
+    def _decoded(self, part: Fragment, delta: Tensor | EncodedMean) -> Tensor:
+        if isinstance(delta, Tensor):
+            return delta
+        return delta.decoded(self._state.point[: part.numel])
 
     def _kept_error(self, part: Fragment, like: Tensor) -> Tensor | None:
         """Return a fragment's accumulated rounding error; None if the run does not keep it."""
@@ -135,46 +135,40 @@ class UpdateSender:
         return residuals.get(name)
 
     @as_one_call
-    def _round_by_blocks(
-        self, part: Fragment, delta: Tensor, codec: BlockCodec
-    ) -> tuple[Tensor, int]:
-        """Apply and encode a rounded outer step block by block, to stay in the CPU's cache.
+    def _round_by_kernel(
+        self, part: Fragment, delta: Tensor | EncodedMean, name: str
+    ) -> tuple[Tensor, int] | None:
+        """Do `_round_at_once` in one pass; return None, with nothing done, if no kernel can."""
+        weights = views_of(self._state.point, part.slices)
+        momentum = views_of(self._step.momentum, part.slices)
+        dense = [delta] if isinstance(delta, Tensor) else []
+        found = kernels_with(name, weights, momentum, dense)
+        if found is None or self._ctx.encoding.feeds_back_down:
+            return None
+        kernels, codec = found
+        like = self._state.point[: part.numel]
+        payload = codec.new_payload(like)
+        coefficients = self._step.coefficients()
+        self._step.clear_if_overdue(part.slices)
+        total, refused = kernels.merge(
+            self._for_kernel(part, delta, codec),
+            coefficients,
+            codec.sections(payload, part.numel),
+            weights=weights,
+            momentum=momentum if coefficients.uses_momentum else (),
+            error=self._kept_error(part, like),
+        )
+        check_encodable(like.new_tensor([refused]), codec, LARGEST)
+        return payload, checksum_from_sums(weights, [total]) % _CHECKSUMS
 
-        Return the step's payload, and the checksum of the new weights.
-        """
-        weights, payload = self._state.point, codec.new_payload(delta)
-        codec, shares = codec.for_threads(delta)
-        blocks = codec.pieces_of(delta)
-        positions = list(cut_slices(part.slices, [block.numel() for block in blocks]))
-        kept = self._kept_error(part, delta)
-        errors = [None] * len(blocks) if kept is None else codec.pieces_of(kept)
-
-        def round_blocks(only: slice) -> int:
-            digest = Digest(delta, checks_finite=False)
-            starts, steps, spare = (new_like(blocks[0]) for _ in range(3))
-
-            def step_of(block: Tensor, slices: Sequence[slice], error: Tensor | None) -> Tensor:
-                views, step = list(views_of(weights, slices)), steps[: block.numel()]
-                start = torch.cat(views, out=starts[: block.numel()])
-                self._step(slices, block)
-                torch.sub(start, torch.cat(views, out=step) if views[1:] else views[0], out=step)
-                # Operands of two types would take fresh memory for each block.
-                return step if error is None else step.add_(spare[: step.numel()].copy_(error))
-
-            exact = map(step_of, blocks[only], positions[only], errors[only])
-            into = None if kept is None else spare
-            rounded = codec.encode_pieces(exact, delta, payload, rounds=True, into=into, only=only)
-            for step, slices, error in zip(rounded, positions[only], errors[only], strict=True):
-                if error is not None:
-                    error.copy_(steps[: step.numel()].sub_(step))
-                values = weights[slices[0]] if len(slices) == 1 else step
-                digest.add(torch.sub(starts[: step.numel()], step, out=values))
-                if values is step:
-                    scatter(weights, slices, values)
-            return digest.checksum
-
-        checksums = on_threads(round_blocks, shares)
-        return payload, sum(checksums) % 2**64 % _CHECKSUMS
+    def _for_kernel(
+        self, part: Fragment, delta: Tensor | EncodedMean, codec: BlockCodec
+    ) -> Tensor | list[tuple[Sections, float]]:
+        """Return the answers with their shares if they have the update's codec, else their mean."""
+        if isinstance(delta, Tensor) or delta.codec != codec:
+            return self._decoded(part, delta)
+        answers = [codec.sections(payload, part.numel) for payload in delta.payloads]
+        return list(zip(answers, delta.shares, strict=True))
 
     def _round_at_once(self, part: Fragment, delta: Tensor, codec: str) -> tuple[Tensor, int]:
         """Apply an outer step as `codec` rounds it.

@@ -53,6 +53,24 @@ class Occasion(NamedTuple):
     gain_percent_max: int | None = None
 
 
+class Coefficients(NamedTuple):
+    """One outer step, with the momentum v; by default the plain average.
+
+    v <- decay v + intake Delta
+    Theta <- Theta - rate Delta - momentum_rate v
+    """
+
+    rate: float = 1.0
+    decay: float = 1.0
+    intake: float = 0.0
+    momentum_rate: float = 0.0
+
+    @property
+    def uses_momentum(self) -> bool:
+        """Return whether the step reads or changes v."""
+        return self != Coefficients(self.rate)
+
+
 @dataclass
 class OuterStep:
     """The outer optimizer: applies a merged pseudo-gradient to slices of the global weights.
@@ -86,23 +104,32 @@ class OuterStep:
         if self.weights.is_meta:
             return
         rate, momentum = self.values
-        if self.occasion.kind != MergeKind.USUAL:
-            self._average(slices, delta)
-        elif self.run_steps is not None:
-            self._follow_trend(slices, delta, self.run_steps)
-        elif (share := self._allowed_share(self.values.effective_rate)) < 1:
-            step = 1 + share * (rate - 1), share * rate * momentum
-            self._step(slices, delta, (momentum, 1.0), step)
-        else:
+        is_usual = self.occasion.kind == MergeKind.USUAL
+        is_nesterov = is_usual and self.run_steps is None
+        self.clear_if_overdue(slices)
+        if not is_nesterov or self._allowed_share(self.values.effective_rate) < 1:
+            self._step(slices, delta, self.coefficients())
+        else:  # without FMA, stored runs have other bits than `_step` gives
             vectors = self.weights, self.momentum, slices, delta
             nesterov_step_on_(
                 *vectors, learning_rate=rate, momentum=momentum, portable=self.portable
             )
 
-    def _average(self, slices: Sequence[slice], delta: Tensor) -> None:
-        for piece, part in pieces_in(slices, delta):
-            self.weights[piece].sub_(part)
-            if self.occasion.kind == MergeKind.OVERDUE:
+    def coefficients(self) -> Coefficients:
+        """Return the step for the present occasion."""
+        if self.occasion.kind != MergeKind.USUAL:
+            return Coefficients()
+        if self.run_steps is not None:
+            return self._with_trend(self.run_steps)
+        rate, momentum = self.values
+        share = self._allowed_share(self.values.effective_rate)
+        blended_rate = rate if share == 1 else 1 + share * (rate - 1)
+        return Coefficients(blended_rate, momentum, 1.0, share * rate * momentum)
+
+    def clear_if_overdue(self, slices: Sequence[slice]) -> None:
+        """Clear the momentum of these slices if it is out of date; this belongs to each step."""
+        if self.occasion.kind == MergeKind.OVERDUE:
+            for piece in slices:
                 self.momentum[piece].zero_()
 
     def _allowed_share(self, gain: float) -> float:
@@ -113,7 +140,7 @@ class OuterStep:
         gain_max = max(1.0, (self.occasion.gain_percent_max or math.inf) / 100)
         return 1.0 if gain <= gain_max else (gain_max - 1) / (gain - 1)
 
-    def _follow_trend(self, slices: Sequence[slice], delta: Tensor, run_steps: int) -> None:
+    def _with_trend(self, run_steps: int) -> Coefficients:
         occasion, (rare_rate, momentum) = self.occasion, self.rare
         steps, progress = max(1, occasion.steps), min(1.0, occasion.progress / WHOLE_RUN)
         share = 1.0 if occasion.rate_percent is None else occasion.rate_percent / 100
@@ -124,24 +151,16 @@ class OuterStep:
         share = min(share, self._allowed_share(rate * (1 + trend)))
         plain = self.values.outer_learning_rate
         rate *= share * plain
-        step = rate + (1 - share) * plain, rate * (steps * trend)
-        self._step(slices, delta, (1 - new, new / steps), step)
+        return Coefficients(
+            rate + (1 - share) * plain, 1 - new, new / steps, rate * (steps * trend)
+        )
 
     @as_one_call
-    def _step(
-        self,
-        slices: Sequence[slice],
-        delta: Tensor,
-        average: tuple[float, float],
-        step: tuple[float, float],
-    ) -> None:
-        """Update momentum and weights in place: `v = a v + b delta`, `weights -= c delta + d v`.
-
-        `average` is (a, b), and `step` is (c, d).
-        """
-        (a, b), (c, d) = average, step
+    def _step(self, slices: Sequence[slice], delta: Tensor, step: Coefficients) -> None:
+        """Update weights and momentum in place, with the bits of `gossamer.codec.loops.merge`."""
         for piece, part in pieces_in(slices, delta):
             for weights, v, block in blocks_of(self.weights[piece], self.momentum[piece], part):
-                fused_add_(v.mul_(a), block, b)
-                fused_add_(weights, block, -c)
-                fused_add_(weights, v, -d)
+                fused_add_(weights, block, -step.rate)
+                if step.uses_momentum:
+                    fused_add_(v.mul_(step.decay), block, step.intake)
+                    fused_add_(weights, v, -step.momentum_rate)

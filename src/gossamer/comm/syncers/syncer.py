@@ -23,7 +23,7 @@ from gossamer.comm.coding import Coding
 from gossamer.comm.context import OPTIONAL, MethodState
 from gossamer.comm.state import make_room
 from gossamer.comm.syncers.block_merge import (
-    average_payloads,
+    EncodedMean,
     difference_readers,
     merge_by_blocks,
     payload_readers,
@@ -302,7 +302,11 @@ class SyncerFragments:
             weights = weights_if_apart(given, lambda index: self._replica_of(part, payloads[index]))
             self._are_apart = weights != given
         if all(is_direct) and (codec := self._common_codec(part, payloads)):
-            delta = average_payloads(payloads, weights, codec, out=new_like(like))
+            mean = EncodedMean(payloads, weights, codec)
+            if self._share == 1 and not self._rule.beside:  # nothing changes the mean
+                self._updates.take_step(part, mean)
+                return
+            delta = mean.decoded(like)
         elif self._goes_by_blocks(part):
             readers = (
                 difference_readers(self._state.point, part.slices, payloads)
