@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from gossamer import simulate
+from gossamer.comm import reuse
 from gossamer.comm.coding import Encoding
 from gossamer.comm.reuse import reusing_memory
 from gossamer.methods import build_method
@@ -84,6 +85,28 @@ def test_a_message_for_each_peer_is_kept_until_the_method_ends(
             assert fresh_of_three() == 1
         float(vector.sum())
         assert fresh_of_three() == 3
+
+
+@pytest.mark.parametrize("num_ranks", [1, 2])
+def test_a_learners_unequal_fragments_share_their_memory(
+    num_ranks: int, fresh: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reuse, "LARGE_VALUES", NUMEL)
+    sizes = [5_000_000, 4_600_000]
+    slices = [slice(0, sizes[0]), slice(sizes[0], sum(sizes))]
+    fragments: Any = [SimpleNamespace(slices=[s], numel=s.stop - s.start) for s in slices]
+    with shard_groups(num_ranks) as (group, *_):
+        anchor = torch.zeros(sum(sizes))
+        if num_ranks > 1:
+            anchor = sharded(group, anchor, sizes[:1])
+        with reuse.reusing_fragments(anchor, fragments):
+            group.finish()
+            fresh.clear()
+            for size in 2 * sizes:
+                host_memory.returned_memory(4 * size // num_ranks)
+        group.finish()
+        assert len(fresh) == 1
+        assert not host_memory._pools
 
 
 def test_a_step_towards_a_mean_has_the_bits_of_one_along_the_difference() -> None:

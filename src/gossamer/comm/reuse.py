@@ -1,4 +1,4 @@
-"""The host memory of gossip, kept from round to round: fresh pages cost as much as several passes.
+"""Host memory that gossip and learners keep for reuse: fresh pages cost as much as several passes.
 
 An all-reduce needs none of this, as it goes in segments. An edge holds or fails as a whole, so a
 peer's whole payload lies in memory before any of it is mixed.
@@ -6,15 +6,19 @@ peer's whole payload lies in memory before any of it is mixed.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from torch import Tensor
 
 from gossamer.codec import PLAIN, codec_of
+from gossamer.codec.kernels import LARGE_VALUES
 from gossamer.comm.context import Context
-from gossamer.sharding import ShardedTensor, elementwise
+from gossamer.mixing.fragments import Fragment
+from gossamer.sharding import LocalShard, ShardedTensor, ShardGroup, elementwise, on_ranks
 from gossamer.utils.host_memory import keep_blocks, keeping_blocks
+
+_FRAGMENTS_KEPT = 3  # copies and updates that are usually under way at once
 
 
 @contextmanager
@@ -41,6 +45,33 @@ def reusing_memory(
     payload = whole if codec == PLAIN else codec_of(codec).num_bytes(numel)
     with keeping_blocks([whole] * vectors + [payload] * payloads):
         yield
+
+
+@contextmanager
+def reusing_fragments(anchor: Tensor, fragments: Sequence[Fragment]) -> Iterator[None]:
+    """Let a large model's learner copy and decode fragments into the memory of earlier ones."""
+    if anchor.numel() < LARGE_VALUES:
+        yield
+    elif isinstance(anchor, ShardedTensor):
+        ranges = [[(piece.start, piece.stop) for piece in part.slices] for part in fragments]
+        anchor.group.post(_keep_fragments, anchor, ranges, _FRAGMENTS_KEPT)
+        yield  # after an error the ranks may be gone
+        anchor.group.post(_keep_fragments, anchor, ranges, 0)
+    else:
+        largest = max(part.numel for part in fragments)
+        with keeping_blocks([largest * anchor.itemsize] * _FRAGMENTS_KEPT):
+            yield
+
+
+@on_ranks
+def _keep_fragments(
+    group: ShardGroup, anchor: LocalShard, ranges: list[list[list[int]]], count: int
+) -> None:
+    def own_numel(start: int, stop: int) -> int:
+        return anchor.placement.within(start, stop).local_numel(group.rank)
+
+    largest = max(sum(own_numel(*ends) for ends in part) for part in ranges)
+    keep_blocks("fragments", [largest * anchor.local.itemsize] * count)
 
 
 @elementwise()

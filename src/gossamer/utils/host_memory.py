@@ -28,6 +28,7 @@ _LARGE_BYTES = 1 << 20  # smaller ones would make steps slower: a fresh page cos
 _SPARE_BYTES = 16 << 20
 HUGE_PAGE_BYTES = 2 << 20
 _POOLS = 2
+_SLACK = 1.125  # a model's fragments differ by a tenth at most
 _KEPT_BYTES = 96 << 20  # of all spare blocks
 _spare = deque[memoryview](maxlen=6)  # freed blocks; the garbage collector adds them, in any thread
 _pools: dict[object, dict[int, deque[memoryview]]] = {}  # of `keep_blocks`, by owner and size
@@ -72,7 +73,7 @@ def returned_memory(num_bytes: int) -> Tensor:
     """
     if num_bytes < _LARGE_BYTES or not hasattr(mmap, "MAP_PRIVATE"):
         return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
-    size = _block_size(num_bytes)
+    size = _pooled_size(_block_size(num_bytes))
     block = _pooled_block(size) or _spare_block(size) or _new_block(size)
     memory = np.frombuffer(block, np.uint8, count=num_bytes)
     weakref.finalize(memory, _keep, block).atexit = False
@@ -83,7 +84,7 @@ def keep_blocks(owner: object, sizes: Sequence[int]) -> None:
     """Keep one freed block of `returned_memory` for each of these sizes in bytes, however large.
 
     For memory that every round needs again, so `return_unused_memory` leaves it. The owner's next
-    call frees it.
+    call frees it. A block also serves a slightly smaller size.
     """
     _pools.pop(owner, None)
     if blocks := [_block_size(size) for size in sizes]:
@@ -102,6 +103,12 @@ def keeping_blocks(sizes: Sequence[int]) -> Iterator[None]:
 
 def _block_size(num_bytes: int) -> int:
     return -(-num_bytes // _LARGE_BYTES) * _LARGE_BYTES
+
+
+def _pooled_size(size: int) -> int:
+    """Return the least size of `keep_blocks` that serves blocks of `size`; else `size`."""
+    kept = [each for by_size in _pools.copy().values() for each in by_size]
+    return min((each for each in kept if size <= each <= size * _SLACK), default=size)
 
 
 def _pools_for(size: int) -> list[deque[memoryview]]:

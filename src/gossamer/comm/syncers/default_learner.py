@@ -27,6 +27,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.answers import advance_anchor, encode_answer
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
@@ -101,6 +102,10 @@ class DefaultLearner(Learner):
         ctx.replica.on_settled(0, False, state.versions.tolist())
         self._turn = Turn()
         self._turn_began = 0  # `state.step` at the start of the current turn
+
+    async def run(self) -> None:
+        with reusing_fragments(self.state.anchor, self.fragments):
+            await super().run()
 
     async def train(self, round_index: int) -> None:
         self._is_last_round = round_index + 1 == self.ctx.num_rounds
