@@ -36,6 +36,7 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.sim.run_state import RunState
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
+from harnesses.kernels import using_kernels
 from harnesses.notices import Notices
 from harnesses.ports import reserve_address
 
@@ -396,6 +397,22 @@ def test_a_program_is_compared_with_its_record() -> None:
 def test_version_8_of_each_checkpoint_is_among_the_stored(checkpoints: str) -> None:
     files = (STORED / "6e5ac9aa").glob(f"{checkpoints}/state.json")
     assert {json.loads(file.read_text())["schema_version"] for file in files} == {8}
+
+
+@since_0_5
+def test_compiled_kernels_replay_a_tape_of_the_default_method_to_the_same_bits(
+    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = copy(release, "launch-default", tmp_path)
+    monkeypatch.chdir(STORED.parent)
+    replayed = []
+    for is_used in (False, True):
+        out = tmp_path / f"out-{is_used}"
+        with using_kernels(is_used):
+            cli.run(["replay", str(run), "--out", str(out)])
+        replayed.append(load_file(out / "workers.safetensors"))
+    assert replayed[0]
+    torch.testing.assert_close(*replayed, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(
