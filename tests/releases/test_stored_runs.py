@@ -399,6 +399,8 @@ def test_version_8_of_each_checkpoint_is_among_the_stored(checkpoints: str) -> N
     assert {json.loads(file.read_text())["schema_version"] for file in files} == {8}
 
 
+@pytest.mark.extended
+@pytest.mark.slow
 @since_0_5
 def test_compiled_kernels_replay_a_tape_of_the_default_method_to_the_same_bits(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -86,7 +86,7 @@ def _compiled() -> Kernels | str:
         from gossamer.codec import loops
     except (ImportError, OSError) as error:  # llvmlite raises the latter for its library
         return " ".join(str(error).split())
-    if vars(numba.config)["DISABLE_JIT"]:
+    if numba.config.DISABLE_JIT:
         return "NUMBA_DISABLE_JIT is set"
     try:
         return Kernels(loops, is_cached=True)

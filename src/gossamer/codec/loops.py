@@ -19,7 +19,7 @@ Numba's cache notices changes of this file only, so the loops use nothing from o
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from llvmlite import ir
@@ -499,7 +499,7 @@ _ARGUMENTS = {
 }
 
 
-def compiled(*, is_cached: bool):
+def compiled(*, is_cached: bool) -> dict[str, Any]:
     """Return the compiled loops by name. They release the interpreter's lock."""
     options = {"nogil": True, "cache": is_cached, "no_cfunc_wrapper": True, "error_model": "numpy"}
     return {

@@ -53,7 +53,7 @@ def borrowed(
     finally:  # the other ranks wait for this one, even if its work has failed
         if writes:
             group.move(received, sent)
-            returned = sent.local.split([part.numel() for part in lent])
+            returned = torch.split(sent.local, [part.numel() for part in lent])
             for part, values in zip(lent, returned, strict=True):
                 part.copy_(values)
 

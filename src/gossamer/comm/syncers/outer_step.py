@@ -120,7 +120,7 @@ class OuterStep:
         if self.occasion.kind != MergeKind.USUAL:
             return Coefficients()
         if self.run_steps is not None:
-            return self._with_trend(self.run_steps)
+            return self._follow_trend(self.run_steps)
         rate, momentum = self.values
         share = self._allowed_share(self.values.effective_rate)
         blended_rate = rate if share == 1 else 1 + share * (rate - 1)
@@ -140,7 +140,7 @@ class OuterStep:
         gain_max = max(1.0, (self.occasion.gain_percent_max or math.inf) / 100)
         return 1.0 if gain <= gain_max else (gain_max - 1) / (gain - 1)
 
-    def _with_trend(self, run_steps: int) -> Coefficients:
+    def _follow_trend(self, run_steps: int) -> Coefficients:
         occasion, (rare_rate, momentum) = self.occasion, self.rare
         steps, progress = max(1, occasion.steps), min(1.0, occasion.progress / WHOLE_RUN)
         share = 1.0 if occasion.rate_percent is None else occasion.rate_percent / 100
