@@ -108,7 +108,8 @@ def test_the_runs_key_gets_no_command_and_no_other_port(
     for address in ("127.0.0.1:7701", f"{hosts.network.address(2)}:2222"):
         assert "administratively prohibited" in ssh(f"-W{address}", code=255)
     assert "forwarding failed" in ssh("-N", "-R7702:127.0.0.1:7702", code=255)
-    ssh(f"touch {hosts.root}/ran", code=1)
+    for command in ("touch {}", "idle; touch {}", "$(touch {})", "x = x -o `touch {}`"):
+        ssh(command.format(hosts.root / "ran"), code=1)
     assert not (hosts.root / "ran").exists()
 
     tries = "import json, sys; from gossamer.launch.ssh.host.tunnel import failure_of\n"

@@ -16,13 +16,13 @@ from typing import IO
 
 from gossamer.launch.ssh.host import processes
 from gossamer.launch.ssh.host.folders import LOCK, make_root, wait_for_lock
+from gossamer.launch.ssh.host.tunnel import IDLE_COMMAND
 
+# It replaces any command of the key's holder, and lets only a tunnel's idle session stay.
+_FORCED_COMMAND = rf"test \"$SSH_ORIGINAL_COMMAND\" = {IDLE_COMMAND} && cat >/dev/null; exit 1"
 # `port-forwarding` also allows listening, and `permitlisten` cannot be empty. So it names a port
 # that nothing dials, and at which only root could listen.
-_LIMITS = (
-    'restrict,command="exit 1",port-forwarding,permitlisten="127.0.0.1:1",'
-    'permitopen="127.0.0.1:{port}"'
-)
+_LIMITS = f'restrict,command="{_FORCED_COMMAND}",port-forwarding,permitlisten="127.0.0.1:1"'
 
 
 def login_here(address: str, port: int) -> tuple[str, list[str]]:
@@ -81,7 +81,8 @@ def _add(comment: str, public_key: str, port: int) -> None:
         content = file.read()
         if content and not content.endswith(b"\n"):
             file.write(b"\n")
-        file.write(f"{_LIMITS.format(port=port)} {public_key} {comment}\n".encode())
+        line = f'{_LIMITS},permitopen="127.0.0.1:{port}" {public_key} {comment}\n'
+        file.write(line.encode())
 
 
 def _remove(comment: str) -> None:

@@ -16,6 +16,7 @@ from typing import TypedDict
 
 from gossamer.launch.ssh.host.folders import LOCK, wait_for_lock, write_private
 
+IDLE_COMMAND = "idle"  # see `authorized_keys`
 RETRY_S = 2.0
 REFUSED_RETRY_S = 160.0  # five refused logins in ten minutes are a usual limit for a ban
 _REFUSALS = ("Permission denied", "authentication failures", "Host key verification failed")
@@ -91,11 +92,15 @@ def _last_line(output: bytes) -> str:
 
 def _keep_open(folder: Path, local_port: int) -> None:
     route = json.loads((folder / _ROUTE).read_bytes())
-    words = _ssh(route, "-N", f"-L127.0.0.1:{local_port}:127.0.0.1:{route['port']}")
+    words = _ssh(route, f"-L127.0.0.1:{local_port}:127.0.0.1:{route['port']}")
+    # Without a session, as with -N, OpenSSH leaves Nagle's algorithm on, which delays each message
+    # by up to a round trip. This session does nothing, and lasts while its input is open.
+    words.append(IDLE_COMMAND)
+    open_input, _ = os.pipe()
     told = None
     while True:
         began_s = time.monotonic()
-        done = subprocess.run(words, cwd=folder, capture_output=True, check=False)
+        done = subprocess.run(words, cwd=folder, stdin=open_input, capture_output=True, check=False)
         was_open = time.monotonic() - began_s > _TRIAL_S
         said = _last_line(done.stderr)
         pause_s = REFUSED_RETRY_S if is_refusal(said) else RETRY_S
