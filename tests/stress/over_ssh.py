@@ -357,7 +357,7 @@ def rented(hosts: SshHosts) -> None:
     own = installed_for(["pip", "torch"])
     needed = installed_for(["transformers", "accelerate", *own_wheel._requirements()])
     pins = [f"{name}=={needed[name].version}" for name in needed.keys() - own.keys()]
-    download = [sys.executable, "-m", "pip", "download", "-q", "--no-deps", *pins]
+    download = [sys.executable, "-m", "pip", "download", "-qq", "--no-deps", *pins]
     subprocess.run([*download, "-d", hosts.root / "index"], check=True)
     index = f"[install]\nno-index = yes\ncompile = no\nfind-links = {hosts.root}/index"
     for name in NAMES:
