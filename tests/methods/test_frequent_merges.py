@@ -80,9 +80,11 @@ def test_a_long_run_merges_less_often_and_at_last_as_diloco_does() -> None:
 
 
 @pytest.mark.parametrize("interval", [2, 10])
-def test_a_steady_gradient_moves_the_weights_as_far_at_any_interval(interval: int) -> None:
+def test_a_stored_runs_trend_moves_the_weights_as_far_at_any_interval(interval: int) -> None:
     point, steps, memory = torch.zeros(1), 1000, 0.15
-    step = OuterStep(point, torch.zeros(1), OuterValues(1.0, 0.0), steps, RARE, portable=False)
+    step = OuterStep(
+        point, torch.zeros(1), OuterValues(1.0, 0.0), steps, RARE, portable=False, trend=1.0
+    )
     for done in range(interval, steps + 1, interval):
         step.occasion = Occasion(steps=interval, progress=WHOLE_RUN * done // steps)
         step([slice(0, 1)], torch.tensor([-interval / steps]))
@@ -103,9 +105,45 @@ def test_a_momentum_of_the_other_outer_step_is_cleared(was: bool, is_frequent: b
             states.append(state)
             return state
 
-    method = Resumed(inner_steps=8, update_guard=False, **AUTO if is_frequent else {})
+    method = Resumed(
+        inner_steps=8, update_guard=False, began_with="0.7.0", **AUTO if is_frequent else {}
+    )
     run(method, workers=2, rounds=2, training=Training(learning_rate=1e-9))
     assert (states[-1].point.mean() < -0.3) == (was == is_frequent)
+
+
+@pytest.mark.parametrize(("steps", "batch_divisor"), [(15, 1), (60, 4)])
+def test_frequent_merges_are_plain_averages(steps: int, batch_divisor: int) -> None:
+    point, deltas = torch.zeros(3), torch.linspace(-1, 2, 12).view(4, 3)
+    plain = OuterValues(1.0, 0.0)
+    step = OuterStep(point, torch.zeros(3), plain, 100, RARE, False, batch_divisor=batch_divisor)
+    step.occasion = Occasion(steps=steps, progress=WHOLE_RUN)
+    for delta in deltas:
+        step([slice(0, 3)], delta)
+    torch.testing.assert_close(point, -deltas.sum(0))
+
+
+@pytest.mark.parametrize(
+    ("release", "given", "batch_divisor", "expected"),
+    [
+        (None, None, 1, (0, 1)),
+        ("0.7.0", None, 1, (1, 1)),
+        (None, None, 4, (0, 4)),
+        (None, "keep", 1, (0, 2)),
+    ],
+)
+def test_a_syncer_has_the_trend_of_its_release_and_the_divisor_of_its_run(
+    monkeypatch, release, given, batch_divisor, expected
+) -> None:
+    made = []
+    coefficients = OuterStep.coefficients
+    monkeypatch.setattr(
+        OuterStep, "coefficients", lambda step: made.append(step) or coefficients(step)
+    )
+    method = DecoupledDiLoCo(inner_steps=4, began_with=release, **AUTO)
+    method = method.with_batch_divisor(batch_divisor)
+    run(method, workers=2, rounds=1, training=Training(global_batch=given))
+    assert {(step.trend, step.batch_divisor) for step in made} == {expected}
 
 
 def test_rare_merges_take_nesterovs_step() -> None:

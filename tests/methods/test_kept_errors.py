@@ -15,7 +15,6 @@ from torch import Tensor, nn
 
 import gossamer as gm
 from gossamer.codec.kernels import Kernels
-from gossamer.comm.syncers import outer_step
 from gossamer.comm.syncers.precision import codec_of_payload, deserves_precision, is_overdue
 from gossamer.training.layout import BLOCK_VALUES
 from harnesses.decoupled_runs import FAST, QUIET
@@ -67,13 +66,7 @@ def error_of_sgd(task: Slope, rounds: int, settings: dict[str, Any], **more: Any
     return float((found - rounds * H * step).norm() / step.norm())
 
 
-@pytest.fixture
-def without_trend(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outer_step, "_TREND_MAX", 0.0)
-
-
 @pytest.mark.standard
-@pytest.mark.usefixtures("without_trend")
 @pytest.mark.parametrize("size", [2000, 5 * BLOCK_VALUES + 7])
 @pytest.mark.parametrize("settings", [{}, {"codec": "int8", "codec_down": "ternary"}])
 def test_rounding_errors_reach_the_final_model(size: int, settings: dict[str, Any]) -> None:
@@ -100,7 +93,6 @@ def test_kernels_on_several_threads_keep_the_bits_of_a_run(monkeypatch) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("without_trend")
 def test_a_slow_link_ends_with_few_bits_and_lacks_less_than_two_merges() -> None:
     # Two payloads take about six steps each way, and an answer waits for half as many new ones.
     slow = gm.Network(bandwidth="1200bit/s", latency="1ms")
@@ -108,7 +100,6 @@ def test_a_slow_link_ends_with_few_bits_and_lacks_less_than_two_merges() -> None
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("without_trend")
 def test_only_the_merge_after_an_outage_and_the_last_are_precise(monkeypatch) -> None:
     precise = []
 
@@ -135,7 +126,6 @@ DISTURBANCES: dict[str, tuple[dict[str, Any], dict[str, Any], float]] = {
 
 
 @pytest.mark.extended
-@pytest.mark.usefixtures("without_trend")
 @pytest.mark.parametrize("name", list(DISTURBANCES))
 def test_few_bits_give_the_model_of_exact_merges(name: str) -> None:
     training, more, most = DISTURBANCES[name]
@@ -201,20 +191,25 @@ def test_sites_move_as_far_as_one_machine(workers: int, settings: dict[str, Any]
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("former_rules", "least", "most"), [(None, 0.8, 1.0), (True, 1.0, 1.2)])
-def test_the_trend_has_what_the_factor_leaves_of_the_speed_up(former_rules, least, most) -> None:
+@pytest.mark.parametrize(("release", "least", "most"), [("0.7.0", 0.8, 1.0), ("0.6.0", 1.0, 1.2)])
+def test_a_stored_runs_trend_has_what_the_factor_leaves(release, least, most) -> None:
     training = {"workers": 4, "rounds": 6, "tokens": 720, "learning_rate": 3.4 * RATE}  # factor 3
-    found = moved(Slope(), training, {"former_rules": former_rules})
+    found = moved(Slope(), training, {"began_with": release})
     assert least < float(found[10:].mean()) / (3.4 * 720) < most
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("last_rate", "least", "most"), [(1.0, 1.35, 1.55), (0.1, 1.0, 1.15)])
-def test_the_trend_falls_with_the_learning_rate(last_rate, least, most, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    ("release", "last_rate", "least", "most"),
+    [("0.7.0", 1.0, 1.35, 1.55), ("0.7.0", 0.1, 1.0, 1.15), (None, 1.0, 0.95, 1.01)],
+)
+def test_only_a_stored_run_has_a_trend_which_falls_with_the_rate(
+    release, last_rate, least, most, monkeypatch
+) -> None:
     def rate_at(step: int, *_: object) -> float:
         return RATE * (1 if step < 10 else last_rate)
 
     monkeypatch.setattr("gossamer.training.engine.learning_rate_at", rate_at)
-    found = moved(Slope(), {"workers": 2, "rounds": 5}, {})
+    found = moved(Slope(), {"workers": 2, "rounds": 5}, {"began_with": release})
     # The mean of 1 + r t / n is 1 + r / 2, and the trend has to build up first.
     assert least < float(found[10:].mean()) / (10 + 140 * last_rate) < most

@@ -1,7 +1,7 @@
 """No single outer optimizer suits all merges, so the syncer chooses the update rule for each.
 
-Frequent merges add a slow EMA of the pseudo-gradient, and rare ones use Nesterov momentum. A
-worker's last merge, and one after an outage, is a plain average.
+Frequent merges are plain averages, and rare ones use Nesterov momentum. A worker's last merge, and
+one after an outage, is always a plain average.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from gossamer.outer.rule import OuterValues
 from gossamer.training.layout import blocks_of, pieces_in
 from gossamer.utils.tensors import as_one_call
 
-_TREND_SHARE = 0.15  # of the run, that the trend remembers
-_TREND_MAX = 1.0  # twice as much gains nothing, and overshoots once the loss has levelled off
-_FREQUENT_STEPS, _RARE_STEPS = 15, 30
+_MEMORY_SHARE = 0.15  # of the run, that the momentum of frequent merges remembers
+_FREQUENT_BATCHES = 15  # of the program, in a merge that is still a plain average
+_RARE_BATCHES = 30  # in one that takes Nesterov's step
 
 
 class MergeKind(IntEnum):
@@ -75,12 +75,13 @@ class Coefficients(NamedTuple):
 class OuterStep:
     """The outer optimizer: applies a merged pseudo-gradient to slices of the global weights.
 
-    Frequent merges arrive late by most of their interval, and Nesterov's momentum then overshoots.
-    They add the *trend* instead, a slow EMA of the pseudo-gradient per step, and ever more of it as
-    the run goes on. With h steps in a merge, at step t of n, and at a share r of the peak rate:
+    Frequent merges arrive late by most of their interval, and any momentum then overshoots, or
+    moves weights that the program no longer trains. So they only keep v up to date, as a slow EMA
+    of the pseudo-gradient per step. With h steps in a merge, at step t of n, and at a share r of
+    the peak learning rate:
 
         v <- v + (1 - exp(-h / (0.15 n))) (Delta / h - v)
-        Theta <- Theta - lr (Delta + r h v t / n)
+        Theta <- Theta - lr (Delta + trend r h v t / n)
 
     Where a slow link makes h long, the coefficients pass into those of Nesterov's step. A step's
     *gain* is how many times it applies a steady pseudo-gradient. A step whose gain is above the
@@ -90,6 +91,8 @@ class OuterStep:
         run_steps: n; None unless merges are frequent.
         rare: the values of Nesterov's step for a long h.
         portable: see `nesterov_step_`.
+        trend: 0, but 1 in a run that began before 0.8.0.
+        batch_divisor: the steps that a learner takes on one batch of its program.
     """
 
     weights: Tensor
@@ -99,6 +102,8 @@ class OuterStep:
     rare: OuterValues
     portable: bool
     occasion: Occasion = field(default_factory=Occasion)
+    trend: float = 0.0
+    batch_divisor: int = 1
 
     def __call__(self, slices: Sequence[slice], delta: Tensor) -> None:
         if self.weights.is_meta:
@@ -120,7 +125,7 @@ class OuterStep:
         if self.occasion.kind != MergeKind.USUAL:
             return Coefficients()
         if self.run_steps is not None:
-            return self._follow_trend(self.run_steps)
+            return self._by_interval(self.run_steps)
         rate, momentum = self.values
         share = self._allowed_share(self.values.effective_rate)
         blended_rate = rate if share == 1 else 1 + share * (rate - 1)
@@ -140,19 +145,32 @@ class OuterStep:
         gain_max = max(1.0, (self.occasion.gain_percent_max or math.inf) / 100)
         return 1.0 if gain <= gain_max else (gain_max - 1) / (gain - 1)
 
-    def _follow_trend(self, run_steps: int) -> Coefficients:
-        occasion, (rare_rate, momentum) = self.occasion, self.rare
-        steps, progress = max(1, occasion.steps), min(1.0, occasion.progress / WHOLE_RUN)
-        share = 1.0 if occasion.rate_percent is None else occasion.rate_percent / 100
-        frequent = 1.0, -math.expm1(-steps / (_TREND_SHARE * run_steps)), _TREND_MAX * progress
-        nesterov = rare_rate, 1 - momentum, momentum / (1 - momentum)
-        rarity = min(1.0, max(0.0, (steps - _FREQUENT_STEPS) / (_RARE_STEPS - _FREQUENT_STEPS)))
-        rate, new, trend = (a + rarity * (b - a) for a, b in zip(frequent, nesterov, strict=True))
-        share = min(share, self._allowed_share(rate * (1 + trend)))
+    def _by_interval(self, run_steps: int) -> Coefficients:
+        """Return a step between that of frequent merges and Nesterov's, by the merge's length."""
+        occasion = self.occasion
+        steps = max(1, occasion.steps)
+        progress = min(1.0, occasion.progress / WHOLE_RUN)
+        batches = steps / self.batch_divisor
+        rarity = (batches - _FREQUENT_BATCHES) / (_RARE_BATCHES - _FREQUENT_BATCHES)
+        rarity = min(1.0, max(0.0, rarity))
+
+        def between(frequent: float, rare: float) -> float:
+            return frequent + rarity * (rare - frequent)
+
+        momentum = self.rare.outer_momentum
+        rate = between(1.0, self.rare.outer_learning_rate)
+        intake = between(-math.expm1(-steps / (_MEMORY_SHARE * run_steps)), 1 - momentum)
+        momentum_weight = between(self.trend * progress, momentum / (1 - momentum))
+        share = self._allowed_share(rate * (1 + momentum_weight))
+        if occasion.rate_percent is not None:
+            share = min(share, occasion.rate_percent / 100)
         plain = self.values.outer_learning_rate
         rate *= share * plain
         return Coefficients(
-            rate + (1 - share) * plain, 1 - new, new / steps, rate * (steps * trend)
+            rate=rate + (1 - share) * plain,
+            decay=1 - intake,
+            intake=intake / steps,
+            momentum_rate=rate * (steps * momentum_weight),
         )
 
     @as_one_call

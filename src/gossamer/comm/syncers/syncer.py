@@ -40,6 +40,7 @@ from gossamer.comm.syncers.reports import Pulled, Reports, warn_of_restoring
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import ByFragment, ByLearner
 from gossamer.comm.syncers.token_budget import Tally, budget_of
+from gossamer.migrations.releases import is_before
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import APART_STEPS, merge_fragment, weights_if_apart
 from gossamer.outer.rule import OuterValues, outer_rule
@@ -111,7 +112,14 @@ class SyncerFragments:
         run_steps = ctx.num_rounds * rule.schedule.period if rule.is_frequent else None
         rare = outer_rule(ctx.num_workers, ctx.num_rounds, rule.schedule.period)
         outer = self._outer = OuterStep(
-            state.point, state.momentum, values, run_steps, rare, portable=rule.beside
+            state.point,
+            state.momentum,
+            values,
+            run_steps,
+            rare,
+            portable=rule.beside,
+            trend=1.0 if is_before(rule.release, "0.8.0") else 0.0,
+            batch_divisor=rule.batch_divisor,
         )
         self._may_be_apart = self._are_apart = False  # the replicas; see `weights_if_apart`
         self._share = 1.0  # of the merge under way; see `_share_of`
