@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from gossamer.errors import ConfigError
-from gossamer.methods import PRESETS, RECOMMENDED, find_method
+from gossamer.methods import AUTO_PRESETS, PRESETS, RECOMMENDED, find_method
 from gossamer.recipe.loading import split_method
 from gossamer.recipe.outer_settings import without_replaced_outer
 from gossamer.recipe.overrides import apply_overrides, parse_value
@@ -16,8 +16,8 @@ from gossamer.recipe.overrides import apply_overrides, parse_value
 def method_to_store(method: str | None, changes: Sequence[str]) -> tuple[str, list[str]]:
     """Return the method with the `changes` of its settings, and the other changes.
 
-    None stands for the preset `recommended`. That preset is replaced by its values, so that a
-    stored run keeps them if a later release changes the preset. Raises `ConfigError`.
+    None stands for the preset `recommended`. `AUTO_PRESETS` are replaced by their values, so that a
+    stored run keeps them if a later release changes a preset. Raises `ConfigError`.
     """
     method = RECOMMENDED if method is None else method
     own = [change for change in changes if change.strip().startswith("method.")]
@@ -27,7 +27,7 @@ def method_to_store(method: str | None, changes: Sequence[str]) -> tuple[str, li
     if "name" in changed:
         raise ConfigError(f"--set method.name is for a RECIPE; give --method {changed['name']}")
     values = without_replaced_outer(values, changed) | changed
-    if name == RECOMMENDED:
+    if name in AUTO_PRESETS:
         name, preset = PRESETS[name]
         method = _as_text(name, without_replaced_outer(preset, values) | values)
     elif changed:
@@ -46,6 +46,8 @@ def stored_method(configuration: Mapping[str, Any]) -> str | None:
         raise ConfigError(
             f"the stored run's method {name!r} is not a built-in one; give its --method again"
         ) from None
+    if divisor := values.pop("batch_divisor", None):  # the run lengthens its rounds again
+        values["inner_steps"] //= divisor
     return _as_text(name, {key: value for key, value in values.items() if value is not None})
 
 

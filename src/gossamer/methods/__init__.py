@@ -88,6 +88,11 @@ RECOMMENDED = "recommended"
 WITHOUT_SYNCER = "diloco:codec=int8,outer=auto"
 """The method to take if no machine can hold that preset's syncer."""
 
+_DEFAULTS_RULES = {"inner_steps": 30, "outer": "auto", "step_factor": "always"}
+
+AUTO_PRESETS = (RECOMMENDED, "factored_gossip-auto", "gasloc-auto")
+"""The presets that choose their settings for a run. Later releases may improve them."""
+
 PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
     RECOMMENDED: (
         "decoupled_diloco",
@@ -101,6 +106,9 @@ PRESETS: dict[str, tuple[str, dict[str, Any]]] = {
             "step_factor": "auto",
         },
     ),
+    "factored_gossip-auto": ("factored_gossip", {**_DEFAULTS_RULES, "codec": "int4"}),
+    # Gossip of parameters with fewer bits would leave the workers of a long run apart.
+    "gasloc-auto": ("gasloc", {**_DEFAULTS_RULES, "codec": "int8"}),
     "GlobalM1": ("factored_gossip", {"mix1": "global", "mix2": "none"}),
     "GlobalM1S": ("factored_gossip", {"mix1": "global", "mix2": "none", "mix_momentum": True}),
     "GlobalM1LocalM2": ("factored_gossip", {"mix1": "global", "mix2": "pair"}),
@@ -149,6 +157,7 @@ def build_method(name: str, values: dict[str, Any]) -> Method:
 
 __all__ = [
     "ADPSGD",
+    "AUTO_PRESETS",
     "DSGD",
     "METHODS",
     "PAPER_SUBSET",

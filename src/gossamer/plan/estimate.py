@@ -67,6 +67,12 @@ _SETTINGS: dict[str, dict[str, Any]] = {
 _ALONE = {"mu2_sgd", "anytime_sgd", "storm"}
 # Methods whose default is one of their presets.
 _ONLY_PRESETS = {"factored_gossip"}
+# Presets that differ from published runs only in their settings for a run.
+_PUBLISHED_AS = {
+    RECOMMENDED: "decoupled_diloco",
+    "factored_gossip-auto": "GlobalM1LocalM2",
+    "gasloc-auto": "gasloc",
+}
 # Methods that make their own steps: a few long ones take as long as many short ones.
 _OWN_STEPS = {"local_mixvr", "local_momentum", "slowcal_sgd", "fedac"}
 
@@ -201,7 +207,7 @@ def name_of(method: str) -> str:
 def evidence_name(method: str) -> str:
     """Return the name under which a method's published runs are listed."""
     name = name_of(method)
-    return PRESETS[name][0] if name == RECOMMENDED else name
+    return _PUBLISHED_AS.get(name, name)
 
 
 def settled(method: str, question: Question) -> tuple[str, Question]:
