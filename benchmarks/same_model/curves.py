@@ -20,7 +20,7 @@ import numpy as np
 from matplotlib.figure import Figure
 from numpy.typing import NDArray
 from results import RESULTS, SEEDS, Results
-from runs import DDP, DEFAULT, Run
+from runs import DDP, WITH_TREND, Run
 
 from gossamer.report.plots import COLOURS, INK, STYLE
 
@@ -47,7 +47,7 @@ def curves_of(results: Results, task: str, seeds: list[int]) -> Curves:
     """Return a task's curves, for the seeds that have all points."""
     runs = {
         ALONE: results.tuned(Run(task)),
-        GOSSAMER: results.tuned(Run(task, SITES, DEFAULT)),
+        GOSSAMER: results.tuned(Run(task, SITES, WITH_TREND)),
         TUNED_DDP: Run(task, SITES, rate=results.best_rate(task, SITES)),
     }
     curves = {

@@ -30,6 +30,7 @@ class Job:
         ranks: the GPUs of each site.
         bits_per_s: the bandwidth of each site's link, in each direction.
         steps: the steps of all sites together.
+        optimizer_s: the part of `step_s` that a step takes whatever its batch: clipping and AdamW.
         lora: the rank of the adapters; None: all weights are trained.
     """
 
@@ -39,6 +40,7 @@ class Job:
     ranks: int = 8
     steps: int = 2000
     step_s: float = 4.0
+    optimizer_s: float = 0.1
     lora: int | None = None
 
     def tensor_shapes(self) -> list[tuple[int, int]]:

@@ -13,14 +13,13 @@ from pathlib import Path
 
 import torch
 from launched import launch
-from runs import DDP, DEFAULT, FORMER, Run, Score, train_data_parallel
+from runs import DDP, FORMER, Run, Score, train_data_parallel
 from simulated import simulate
 
 import gossamer as gm
 
 RESULTS = Path(__file__).parents[1] / "results" / "same_model.jsonl"
 SEEDS = (0, 1, 2)
-INSTALLED = FORMER if gm.__version__ == FORMER else DEFAULT
 _LEARNT_ACCURACY = 0.2  # guessing gives 1 / 77
 
 
@@ -38,7 +37,8 @@ class Results:
         ):
             if row["run"] == asdict(run):
                 return dict(row["score"])
-        if not self.trains or run.method not in (DDP, INSTALLED):
+        is_installed = run.method == DDP or (run.method == FORMER) == (gm.__version__ == FORMER)
+        if not (self.trains and is_installed):
             return None
         score = _train(run)
         with self.path.open("a") as file:

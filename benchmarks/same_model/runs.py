@@ -6,13 +6,18 @@ in bf16, without latency, that hides all computation.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
 from jobs import JOBS, Job
 
 from tasks import TASKS, Task
 
-DDP, DEFAULT, FORMER = "ddp", "default", "0.6.0"
+DDP = "ddp"
+DEFAULT = "default"
+GROW = "grow"  # the default, with the program's whole batch at each site
+WITH_TREND = "0.7.0"  # the default with `began_with = "0.7.0"`
+FORMER = "0.6.0"  # the default of that release, which has to be installed
 NARROW_BITS = 0.27  # for each value and step
 BF16_BYTES = 2
 REAL_STEP_S = 0.3  # at least, so that real sites which share cores are equally fast
@@ -26,12 +31,14 @@ class Run:
 
     Attributes:
         sites: 1 for the program alone.
-        method: `DDP`, or the default of this release or of the `FORMER`.
+        method: one of the constants above, or the name of a preset.
         rate, epochs: multiples of the task's learning rate and length.
         case: "job": the links of the task's job, with the syncer on site 0's; "narrow": each site
             exchanges `NARROW_BITS` with a syncer whose own link is no limit. The others are "job"
             with a "constant" learning rate, with sites' "own data", between "real" processes, or
             simulated with the "true size" of the model and the links of those processes.
+            "A", "C" and "D" have the links of that job. "constant on A" has those of A, and so has
+            "slow site", where one site has half the speed.
     """
 
     task: str
@@ -46,12 +53,21 @@ class Run:
     def program(self) -> Task:
         """The program that each site runs."""
         task = TASKS[self.task].scaled(rate=self.rate, epochs=self.epochs)
-        return replace(task, decays=self.case != "constant")
+        return replace(task, decays=not self.case.startswith("constant"))
+
+    @property
+    def batch_divisor(self) -> int:
+        """The steps that a site takes on one of the program's batches."""
+        if self.method in (GROW, WITH_TREND, FORMER):
+            return 1
+        parts = TASKS[self.task].accumulate
+        return parts // math.ceil(parts / self.sites)
 
     @property
     def job(self) -> Job:
         """The job as which the run is timed."""
-        job = replace(JOBS[TASKS[self.task].job], sites=self.sites)
+        name = {"slow site": "A", "constant on A": "A"}.get(self.case, self.case)
+        job = replace(JOBS.get(name) or JOBS[TASKS[self.task].job], sites=self.sites)
         if self.case == "narrow":
             return replace(job, bits_per_s=NARROW_BITS * job.parameters / job.step_s)
         return job

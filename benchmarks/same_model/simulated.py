@@ -8,11 +8,12 @@ This file also runs with release 0.6.0.
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
 import torch
-from runs import REAL_STEP_S, Run, Score
+from runs import DEFAULT, FORMER, GROW, REAL_STEP_S, WITH_TREND, Run, Score
 from torch import Tensor, nn
 
 import gossamer as gm
@@ -26,12 +27,18 @@ SORTED = 0.9  # of the examples, where sites have their own data
 class Program:
     """A run's program in the form that the simulator takes."""
 
+    unit = "samples"
+
     def __init__(self, run: Run) -> None:
-        self.task, self.seed = run.program, run.seed
-        batches = self.task.batches(run.seed)
+        self.task = run.program
+        self.seed = run.seed
+        self.divisor = run.batch_divisor
+        self.units_per_batch = self.divisor  # so that `tokens` counts the sites' steps
+        batches = self.task.batches(run.seed).view(-1, self.task.batch_size // self.divisor)
         self.queues = self._by_target(batches, run.sites) if run.case == "own data" else [batches]
         self.taken = [0] * len(self.queues)
-        self.count, self.done = len(batches), 0
+        self.count = len(batches)
+        self.done = 0
 
     def _by_target(self, batches: Tensor, sites: int) -> list[Tensor]:
         rows, generator = batches.flatten(), torch.Generator().manual_seed(self.seed)
@@ -52,40 +59,67 @@ class Program:
         queue, position = self.queues[index], self.taken[index]
         self.taken[index] += 1
         self.done = position * len(self.queues)
-        return self.task.data().train[queue[position % len(queue)]]
+        rows = queue[position % len(queue)]
+        return self.task.data().train[rows.repeat(self.divisor)]  # the step takes one of the parts
 
     def eval_batches(self) -> list[tuple[Tensor, ...]]:
         return [self.task.data().held_out[:1]]  # only the final model is judged
 
     def learning_rate(self, *_: object) -> float:
         """Return the newest batch's rate; 0 in the steps until a site hears of the run's end."""
-        return self.task.learning_rate * self.task.rate_share(self.done, self.count)
+        if self.done >= self.count:
+            return 0.0
+        share = self.task.rate_share(self.done // self.divisor, self.count // self.divisor)
+        return self.task.learning_rate * share
+
+
+def _method_of(run: Run) -> gm.Method:
+    if run.method not in (DEFAULT, GROW, WITH_TREND, FORMER):
+        return gm.build_method(run.method, {})
+    changes = {"began_with": WITH_TREND} if run.method == WITH_TREND else {}
+    if run.case == "narrow":
+        return gm.build_method("recommended", changes)
+    method = run.job.method(changes)
+    return method if run.batch_divisor == 1 else method.with_batch_divisor(run.batch_divisor)
+
+
+def _links_and_timing(run: Run) -> tuple[gm.Network, gm.Timing]:
+    if run.case == "true size":
+        network = gm.Network(bandwidth=f"{run.scaled_bits_per_s:.0f}bit/s")
+        return network, gm.Timing(step_time=REAL_STEP_S)
+    job = run.job
+    network = job.network()
+    if run.case == "narrow":
+        syncer = {"worker": run.sites, "bandwidth": f"{run.sites * job.bits_per_s:.0f}bit/s"}
+        network = gm.Network(bandwidth=network.bandwidth, latency=network.latency, workers=[syncer])
+    further_s = (run.batch_divisor - 1) * job.optimizer_s
+    speeds = (1.0,) * (run.sites - 1) + (0.5,) if run.case == "slow site" else None
+    return network, replace(job, step_s=job.step_s + further_s).timing(speeds)
 
 
 def run_sites(run: Run) -> gm.SimulationResult:
-    """Simulate a run with the default method."""
-    program, job = Program(run), run.job
-    method, network, timing, task = job.method(), job.network(), job.timing(), program.task
-    if run.case == "true size":
-        network = gm.Network(bandwidth=f"{run.scaled_bits_per_s:.0f}bit/s")
-        timing = gm.Timing(step_time=REAL_STEP_S)
-    if run.case == "narrow":
-        method = gm.build_method("recommended", {})
-        syncer = {"worker": run.sites, "bandwidth": f"{run.sites * job.bits_per_s:.0f}bit/s"}
-        network = gm.Network(bandwidth=network.bandwidth, latency=network.latency, workers=[syncer])
+    """Simulate a run of several sites."""
+    program = Program(run)
+    task = program.task
+    method = _method_of(run)
+    network, timing = _links_and_timing(run)
     steps = program.count / run.sites
-    inner: dict[str, Any] = {k: v for k, v in task.optimizer_type.keywords.items() if k != "fused"}
-    inner |= {"optimizer": "sgd"} if task.optimizer_type is SGD else {"beta2": 0.999}
+    settings: dict[str, Any] = {
+        name: value for name, value in task.optimizer_type.keywords.items() if name != "fused"
+    }
+    settings |= {"optimizer": "sgd"} if task.optimizer_type is SGD else {"beta2": 0.999}
+    if run.batch_divisor > 1:
+        settings |= {"global_batch": "keep", "batch_size": run.batch_divisor}
     training = gm.Training(
         workers=run.sites,
         rounds=math.ceil(steps / method.inner_steps),
-        tokens=program.count,
+        tokens=program.count if method.ends_by_tokens else None,
         learning_rate=task.learning_rate,
         warmup_steps=round(WARM_UP * steps),
         clip_norm=0,
         data_weights="equal" if run.case == "own data" else None,
         device="cpu",
-        **inner,
+        **settings,
     )
     # Recipes have no linear decay.
     with patch("gossamer.training.engine.learning_rate_at", program.learning_rate):
@@ -108,8 +142,10 @@ def simulate(run: Run) -> Score:
         return {"loss": math.inf}
     model, summary = run.program.model(run.seed), result.summary
     model.load_state_dict(result.averaged)
+    merged = summary["records"].get(EFFECTIVE_STEPS)
+    interval = merged["mean"] if merged else _method_of(run).inner_steps
     return run.program.judge(model, run.seed) | {
         "seconds": round(summary["time_s"]),
         "bytes": round(summary["bytes_sent"]),
-        "interval": round(summary["records"][EFFECTIVE_STEPS]["mean"], 1),
+        "interval": round(interval, 1),
     }

@@ -1,4 +1,4 @@
-"""The model that the default gives at equal epochs, beside one machine's and DDP's.
+"""The model that the default gives with small batches and the outer trend, beside DDP's.
 
     SAME_MODEL_DATA=FOLDER python benchmarks/same_model/table.py [TASK ...]
 
@@ -20,14 +20,14 @@ from pathlib import Path
 from statistics import mean
 
 from results import RESULTS, SEEDS, Results
-from runs import DDP, DEFAULT, FORMER, Run
+from runs import DDP, FORMER, WITH_TREND, Run
 
-from tasks import HELD_APART, MAIN, TASKS
+from tasks import HELD_APART, MAIN, SMALL, TASKS
 
 HARD_TASKS = ("transformer", "bert_full")
-LONG = Run("transformer", 2, DEFAULT, epochs=30)  # 1,000 rounds
-ENCODER = Run("encoder_12", 4, DEFAULT)
-REAL = Run("cnn_sgd", 4, DEFAULT), Run("pythia_full", 4, DEFAULT)
+LONG = Run("transformer", 2, WITH_TREND, epochs=30)  # 1,000 rounds
+ENCODER = Run("encoder_12", 4, WITH_TREND)
+REAL = Run("cnn_sgd", 4, WITH_TREND), Run("pythia_full", 4, WITH_TREND)
 
 Figure = Callable[[Run], float | None]
 
@@ -80,13 +80,13 @@ class Cells:
         return figure
 
 
-def _row(*cells: object) -> None:
+def print_row(*cells: object) -> None:
     print("|", " | ".join(map(str, cells)), "|", flush=True)
 
 
-def _head(*cells: str) -> None:
+def print_head(*cells: str) -> None:
     print()
-    _row(*cells)
+    print_row(*cells)
     print("|---" * len(cells) + "|")
 
 
@@ -96,13 +96,13 @@ def _main_runs(results: Results, names: Sequence[str]) -> Iterator[tuple[list[ob
         narrow = [(8, "job")] if TASKS[name].is_fine_tuning else [(4, "narrow"), (8, "narrow")]
         for sites, case in [(2, "job"), (4, "job"), *narrow]:
             link = TASKS[name].job if case == "job" else case
-            run = results.tuned(Run(name, sites, DEFAULT, case=case))
+            run = results.tuned(Run(name, sites, WITH_TREND, case=case))
             yield [name + "†" * (name in HELD_APART), link, sites], run
 
 
 def print_shares(cells: Cells, names: Sequence[str]) -> None:
     columns = "steps between merges", "**Gossamer**", "DDP", "DDP, best rate", "moved", "forgot"
-    _head("task", "link", "sites", *columns)
+    print_head("task", "link", "sites", *columns)
     for label, run in _main_runs(cells.results, names):
         ddp = replace(run, method=DDP, case="job")
         best = replace(ddp, rate=cells.results.best_rate(run.task, run.sites))
@@ -110,12 +110,12 @@ def print_shares(cells: Cells, names: Sequence[str]) -> None:
         row = cells.paired(cells.share, run, ddp, best)
         shares = (row.text(cells.share, each) for each in (run, ddp, best))
         ratios = (row.text(cells.ratio(key), run, 2) for key in ("moved", "forgot"))
-        _row(*label, f"{interval:.0f}" if interval else "", *shares, *ratios)
+        print_row(*label, f"{interval:.0f}" if interval else "", *shares, *ratios)
 
 
 def _hard_runs(results: Results, names: Sequence[str]) -> Iterator[tuple[list[object], Run]]:
     for name in (name for name in names if name in HARD_TASKS):
-        run = results.tuned(Run(name, 4, DEFAULT))
+        run = results.tuned(Run(name, 4, WITH_TREND))
         yield [name, "twice the best learning rate", 4], replace(run, rate=2 * run.rate)
         yield [name, "a constant learning rate", 4], replace(run, case="constant")
         yield [name, "own data", 4], replace(run, case="own data")
@@ -128,30 +128,30 @@ def _hard_runs(results: Results, names: Sequence[str]) -> Iterator[tuple[list[ob
 
 
 def print_former(cells: Cells, names: Sequence[str]) -> None:
-    _head("task", "link or case", "sites", "held-out loss", f"with {FORMER}")
+    print_head("task", "link or case", "sites", "held-out loss", f"with {FORMER}")
     for label, run in (*_main_runs(cells.results, names), *_hard_runs(cells.results, names)):
         runs = run, replace(run, method=FORMER)
         row = cells.paired(cells.value, *runs)
-        _row(*label, *(row.text(cells.value, each, 3) for each in runs))
+        print_row(*label, *(row.text(cells.value, each, 3) for each in runs))
 
 
 def print_real(cells: Cells, names: Sequence[str]) -> None:
-    _head("task", "sites", "real processes", "simulated", "simulated as the large job")
+    print_head("task", "sites", "real processes", "simulated", "simulated as the large job")
     for run in (cells.results.tuned(run) for run in REAL if run.task in names):
         runs = replace(run, case="real"), replace(run, case="true size"), run
         row = cells.paired(cells.share, *runs)
-        _row(run.task, run.sites, *(row.text(cells.share, each) for each in runs))
+        print_row(run.task, run.sites, *(row.text(cells.share, each) for each in runs))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("tasks", nargs="*", default=list(TASKS), help=", ".join(TASKS))
+    parser.add_argument("tasks", nargs="*", default=list(SMALL), help=", ".join(SMALL))
     parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     parser.add_argument("--results", type=Path, default=RESULTS)
     parser.add_argument("--show", action="store_true", help="print the stored runs, and add none")
     options = parser.parse_args()
-    if unknown := [name for name in options.tasks if name not in TASKS]:
-        parser.error(f"unknown tasks: {', '.join(unknown)}; choose from {', '.join(TASKS)}")
+    if unknown := [name for name in options.tasks if name not in SMALL]:
+        parser.error(f"unknown tasks: {', '.join(unknown)}; choose from {', '.join(SMALL)}")
     cells = Cells(Results(options.results, trains=not options.show), options.seeds)
     for print_table in print_shares, print_former, print_real:
         print_table(cells, options.tasks)

@@ -30,6 +30,7 @@ class Task:
     """A training program.
 
     Attributes:
+        accumulate: the micro-batches of which a batch consists.
         job: the job in `jobs.py` as which its runs on several sites are timed.
         decays: after a linear warm-up, the learning rate falls linearly to zero; else it stays.
     """
@@ -39,6 +40,7 @@ class Task:
     batch_size: int
     learning_rate: float
     job: str
+    accumulate: int = 1
     epochs: float = 1
     decays: bool = True
     optimizer_type: partial[Optimizer] = ADAMW
@@ -164,5 +166,30 @@ HELD_APART = {
     ),
 }
 MAIN = CHOOSING | HELD_APART
-TASKS = MAIN | {"encoder_12": _intents(MINILM, 12, 1600)(batch_size=4, learning_rate=2e-4, job="A")}
+_WITH_USUAL_BATCHES = {
+    "transformer": _characters("plays", 32, 1, 60_000)(
+        batch_size=64, learning_rate=1.6e-2, job="C"
+    ),
+    "transformer_deep": _characters("queries", 32, 4, 19_200)(
+        batch_size=32, learning_rate=8e-3, job="C"
+    ),
+    "cnn_sgd": replace(
+        MAIN["cnn_sgd"],
+        data=partial(task_data.clothes, 60_000),
+        batch_size=128,
+        epochs=2,
+        learning_rate=0.16,
+    ),
+    "bert_full": replace(MAIN["bert_full"], batch_size=32, epochs=2, learning_rate=1.6e-3),
+    "pythia_full": _language("plays", 6, 4800)(batch_size=16, learning_rate=2e-4, job="C"),
+    "pythia_lora": _language("queries", 6, 4800, lora=True)(
+        batch_size=16, learning_rate=3.2e-3, job="D"
+    ),
+}
+USUAL = {
+    f"{name}_{task.batch_size}": replace(task, accumulate=8)
+    for name, task in _WITH_USUAL_BATCHES.items()
+}
+SMALL = MAIN | {"encoder_12": _intents(MINILM, 12, 1600)(batch_size=4, learning_rate=2e-4, job="A")}
+TASKS = SMALL | USUAL
 TWO_MACHINES = _language("queries", 2, 1920)(batch_size=8, learning_rate=5e-5, job="A")
