@@ -25,8 +25,9 @@ def main(address: str | None = None, folder: str | None = None) -> None:
     scheduler = get_cosine_schedule_with_warmup(optimizer, 40, (len(loader) + 1) // 2)
     site = torch.distributed.group.WORLD if accelerator.num_processes > 1 else None
     run = gm.join(address, model=model, optimizer=optimizer, site=site, folder=folder)
+    accelerator.gradient_accumulation_steps = run.accumulation(2)
     loader, scheduler = run.prepare(loader, scheduler)
-    for _ in run.epochs(1, accumulate=2):
+    for _ in run.epochs(1):
         for batch in loader:
             with accelerator.accumulate(model):
                 loss = model(**batch).loss
