@@ -84,6 +84,7 @@ async def growing_timeout(timeout_s: Callable[[], float]) -> AsyncIterator[None]
     """
     loop = asyncio.get_running_loop()
     began_s = loop.time()
+    timer: asyncio.TimerHandle
 
     def check() -> None:
         nonlocal timer

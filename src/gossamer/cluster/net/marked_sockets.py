@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 # tcpi_state, last_data_recv, last_ack_recv, rtt, rttvar, bytes_received
 _TCP_INFO = struct.Struct("=B51xII8xII52xQ")
-_USER_TIMEOUT = struct.Struct("=I")
 _COOKIE = struct.Struct("=Q")
 _SO_COOKIE = 57
 _ESTABLISHED = 1
@@ -55,11 +54,15 @@ class MarkedSocket(NamedTuple):
 
 def marked_sockets(marks: Container[int]) -> Iterator[MarkedSocket]:
     """Yield this process's sockets that have one of these marks."""
+    # One buffer for all descriptors, as this loop takes the GIL from a training step.
+    mark = ctypes.c_uint32()
+    size = ctypes.c_uint32(ctypes.sizeof(mark))
+    option = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, ctypes.byref(mark), ctypes.byref(size)
+    getsockopt = _libc().getsockopt
     for descriptor in range(_num_descriptors()):
-        mark = _option(descriptor, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _USER_TIMEOUT)
-        if mark is None or mark[0] not in marks:
+        if getsockopt(descriptor, *option) != 0 or mark.value not in marks:
             continue
-        reading = _read(descriptor, mark[0])
+        reading = _read(descriptor, mark.value)
         if reading is not None:
             yield reading
 
