@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
 # Control characters, separators of lines, overrides of the direction of writing, and what no
@@ -38,3 +38,9 @@ def bars_cleared() -> Iterator[None]:
     finally:
         with harmless:
             cleared.close()
+
+
+def tensors_named(names: Sequence[str], shown: int = 3) -> str:
+    """Return the names of tensors for a message, such as "'a', 'b', 'c' and 4 more"."""
+    first = ", ".join(map(repr, names[:shown]))
+    return f"{first} and {len(names) - shown} more" if len(names) > shown else first

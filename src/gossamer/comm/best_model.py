@@ -1,7 +1,8 @@
-"""Makes one model of the best checkpoints that the sites' Trainers have chosen."""
+"""Gives all sites one site's model, such as the best checkpoint that a Trainer has chosen."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import NamedTuple
 
@@ -13,7 +14,9 @@ from gossamer.comm.context import Context, Round
 from gossamer.comm.final_average import tally_kind
 
 _DIGESTS = 2**40 - 87  # a prime, small enough for a mean in fp64 to keep a checksum
-_FIRST_STEP = 1 << 20  # in tags, after those of the final average and of `held_zeros`
+# The steps in tags must rise: the final average, `share_first`, `held_zeros`, `share_best`.
+_STEPS_OF_FIRST = 1 << 16
+_STEPS_OF_BEST = 1 << 20
 
 
 class Best(NamedTuple):
@@ -33,7 +36,26 @@ async def share_best(
     Args:
         averages: without data weights too, take the mean of the replicas that have a score.
     """
-    replica, steps = ctx.replica, count(_FIRST_STEP)
+    steps = count(_STEPS_OF_BEST)
+    return await _share(ctx, round_, score, steps, ctx.data_weights, averages=averages)
+
+
+async def share_first(ctx: Context, round_: Round, *, offers: bool) -> None:
+    """Give all members the replica of the first one that `offers` it, if any does."""
+    score = float(ctx.worker) if offers else None
+    await _share(ctx, round_, score, count(_STEPS_OF_FIRST), None, averages=False)
+
+
+async def _share(
+    ctx: Context,
+    round_: Round,
+    score: float | None,
+    steps: Iterator[int],
+    data_weights: Sequence[float] | None,
+    *,
+    averages: bool,
+) -> Best | None:
+    replica = ctx.replica
 
     async def average(values: torch.Tensor) -> tuple[int, ...]:
         nonlocal round_
@@ -53,7 +75,7 @@ async def share_best(
         scores = {w: row[1] for w, row in zip(members, table.tolist(), strict=True) if row[0]}
         if not scores:
             return None
-        shares = {w: share for w, share in enumerate(ctx.data_weights or ()) if w in scores}
+        shares = {w: share for w, share in enumerate(data_weights or ()) if w in scores}
         if not (total := sum(shares.values())):
             chosen = list(scores) if averages else [min(scores, key=scores.__getitem__)]
             shares, total = dict.fromkeys(chosen, 1.0), len(chosen)

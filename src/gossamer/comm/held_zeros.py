@@ -28,7 +28,7 @@ Masks = Mapping[int, Tensor]
 
 Flags = NDArray[np.bool_]
 
-_FIRST_STEP = 1 << 16  # in tags, after those of the final average
+_FIRST_STEP = 1 << 17  # in tags, after those of the final average and of `share_first`
 _BATCH_WEIGHTS = 1 << 26  # in one vote: 8 MiB from each site
 
 

@@ -25,21 +25,23 @@ DEFAULT = gm.build_method("recommended", {"inner_steps": 6})
     ("method", "ranks", "second_rows"),
     [(DEFAULT, 1, range(2, 8)), (DILOCO, 2, range(2, 8)), (DILOCO, 1, range(0))],
 )
-def test_exactly_the_weights_that_all_sites_prune_are_zero(
-    method: gm.Method, ranks: int, second_rows: range, tmp_path: Path
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_the_final_model_has_the_first_sites_mask_or_else_the_common_zeros(
+    method: gm.Method, ranks: int, second_rows: range, is_recorded: bool, tmp_path: Path
 ) -> None:
     def program(join, worker):
         model = layer(0, WIDTH)
         optimizer = torch.optim.Adam(model.parameters(), 1e-4)
+        rows = list(second_rows if worker else range(6))
         with join(model=model, optimizer=optimizer) as run:
             while not run.over:
                 optimizer.zero_grad()
                 (model(torch.eye(WIDTH)) - worker).square().mean().backward()
                 optimizer.step()
-                if run.steps_completed >= (
-                    26 if ranks > 1 else 3
-                ):  # late: after the regular searches
-                    model.weight.data[list(second_rows if worker else range(6))] = 0
+                first_step = 26 if ranks > 1 else 3  # late: after the regular searches
+                if rows and run.steps_completed >= first_step:
+                    weight = model.weight.data if is_recorded else model.weight.data.numpy()
+                    weight[rows] = 0
                 run.step(1.0)
         return model.weight.detach()
 
@@ -47,7 +49,8 @@ def test_exactly_the_weights_that_all_sites_prune_are_zero(
     if ranks == 1:
         others.append(saved(tmp_path / "worker-000/model")["weight"])
     assert all(torch.equal(first, other) for other in others)
-    expected = [WIDTH * (row < 6 and row in second_rows) for row in range(WIDTH)]
+    is_first_mask = is_recorded and bool(second_rows)
+    expected = [WIDTH * (row < 6 and (is_first_mask or row in second_rows)) for row in range(WIDTH)]
     assert (first == 0).sum(dim=1).tolist() == expected
 
 

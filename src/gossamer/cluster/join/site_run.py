@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import operator
 import sys
 import threading
@@ -158,7 +157,7 @@ class SiteRun(Registration):
     """
 
     _phase = _Phase.NEW
-    _last_loss: Tensor | float | Closure = math.nan
+    _last_loss: Tensor | float | Closure | None = None
     _given: tuple[nn.Module | None, Optimizers, Schedulers] = None, None, None
     _has_asked_to_end = _has_completed_round = _has_broken_off = False
     _lacks_outside = False  # see `gossamer.migrations.outside_parameters`
@@ -525,7 +524,7 @@ class SiteRun(Registration):
             continues = self._engine.step_with(loss, num_samples)
         else:
             with self._engine.values.in_use(by_user=False):
-                continues = self._engine.step(float("nan") if loss is None else loss, num_samples)
+                continues = self._engine.step(loss, num_samples)
         self._is_at_boundary = self.rounds_completed != rounds_before
         if continues:
             if self._is_at_boundary and self._options.evaluate is not None:
@@ -833,6 +832,8 @@ class SiteRun(Registration):
                     used_rates=lambda: self._engine.rates.used,
                     on_step_offset=self._set_step_offset,
                     zero_masks=self._engine.zero_masks,
+                    projected_names=self._engine.projected_names,
+                    project=self._engine.project,
                     write_template=work.write_template,
                     await_conclusion=self._engine.await_conclusion if self._concludes else None,
                 ),

@@ -1,6 +1,6 @@
 """After the last round the sites' weights may differ, yet all programs need the same model.
 
-The exchanges here average the weights, restore pruned zeros, and share the best checkpoint.
+The exchanges here average the weights, restore the loops' bounds, and share the best checkpoint.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,15 +17,16 @@ from gossamer.cluster.process.member import Member
 from gossamer.cluster.process.position import Position
 from gossamer.cluster.process.run_end import finished_workers, too_late
 from gossamer.cluster.process.user_learners import DoneLearners
-from gossamer.comm.best_model import Best, share_best
+from gossamer.comm.best_model import Best, share_best, share_first
 from gossamer.comm.context import MethodState
 from gossamer.comm.fetch import REPEAT_S
 from gossamer.comm.held_zeros import Masks, lost_zeros, restore_zeros
-from gossamer.comm.syncers.messages import HasConcluded, HasLostZeros, Message, read, send
+from gossamer.comm.syncers.messages import HasBounds, HasConcluded, Message, read, send
 from gossamer.comm.tasks import in_background
 from gossamer.errors import OutOfSync
 from gossamer.measure.pooled import workers_named
 from gossamer.notices import notify
+from gossamer.printing import tensors_named
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.final_model import agree_on_model
 
@@ -33,7 +34,7 @@ from gossamer.runtime.final_model import agree_on_model
 class FinalModel:
     """One worker's side of the exchanges after training that give all sites the same final model.
 
-    They average the weights, restore pruned zeros, and choose the best checkpoint.
+    They average the weights, restore the loops' bounds, and choose the best checkpoint.
     """
 
     def __init__(self, member: Member, ctx: WorkerContext, root: Path | None) -> None:
@@ -118,19 +119,42 @@ class FinalModel:
         if finished_workers(self._member.view()):
             raise too_late(self._member.view(), self._member.job, "worker", self._root)
 
-    async def keep_zeros(self, masks: Masks | None) -> bool:
-        """Set pruned weights back to zero in the final model, where all sites' `masks` prune them.
+    async def keep_bounds(
+        self, projected: Sequence[str], project: Callable[[], Awaitable[None]], masks: Masks | None
+    ) -> bool:
+        """Bring the final model back within the bounds that the sites' loops enforce.
 
-        Returns whether that was done. It is not if some site finds all of its pruned weights still
-        zero, or does not take part.
+        All sites get the result of the first site's projections. Then the weights that all sites'
+        `masks` prune are set to zero, which covers pruning that could not be recorded.
+
+        Returns whether that was done. It is not if some site has no bound to restore, or does not
+        take part.
+
+        Args:
+            projected, project: the parameters that this site's loop projects, and what does that.
+            masks: None at a site that has taken no step, which follows the others.
         """
         ctx = self._ctx
-        lost = masks and await ctx.compute(lost_zeros, ctx.replica, masks)
-        if lost == {} or not await self._meet(HasLostZeros, math.inf if lost else ctx.deadline):
+        has_bounds = bool(projected or await self._lost_zeros(masks))
+        if masks is not None and not has_bounds:
+            return False
+        if not await self._meet(HasBounds, math.inf if has_bounds else ctx.deadline):
+            if projected:
+                notify(
+                    "bound_not_kept",
+                    f"the final model may leave this loop's bounds on {tensors_named(projected)}, "
+                    f"as another site does not enforce them; enforce them after the loop too",
+                )
             return False
         ctx.end_method()
-        await restore_zeros(ctx, ctx.planned_round(ctx.num_rounds), lost)
+        if projected:
+            await project()
+        await share_first(ctx, ctx.planned_round(ctx.num_rounds), offers=bool(projected))
+        await restore_zeros(ctx, ctx.planned_round(ctx.num_rounds), await self._lost_zeros(masks))
         return True
+
+    async def _lost_zeros(self, masks: Masks | None) -> Masks | None:
+        return masks and await self._ctx.compute(lost_zeros, self._ctx.replica, masks)
 
     async def choose_best(
         self, score: float, settle: Callable[[], Awaitable[None]], *, averages: bool

@@ -480,6 +480,11 @@ class Position:
         queue.prepare()
         return not queue.is_over
 
+    @property
+    def ends_turn(self) -> bool:
+        """Return whether the step under way is the last one that the method has requested."""
+        return self.queue is not None and self.queue.step + 1 >= self._turn_end
+
     def advance(self) -> bool:
         """Count one step of the training loop; return whether the method's requested steps go on.
 

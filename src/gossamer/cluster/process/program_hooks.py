@@ -28,5 +28,7 @@ class ProgramHooks(NamedTuple):
     used_rates: Callable[[], tuple[UsedRate, ...]] = tuple
     on_step_offset: Callable[[int], None] = lambda _: None
     zero_masks: Callable[[], Masks | None] = dict
+    projected_names: Callable[[], list[str]] = list
+    project: Callable[[], None] = lambda: None
     write_template: Callable[[Path], None] | None = None
     await_conclusion: Callable[[dict[str, Any]], float | None] | None = None  # of a Trainer

@@ -126,7 +126,7 @@ class UserWorkerProcess(WorkerProcess):
             if self.position is not None:
                 failure = await self.position.check_coverage()  # always called, for its warnings
                 self.drift = self.drift or failure
-            await self._run_as_member(self._keep_zeros())
+            await self._run_as_member(self._keep_bounds())
             if self._program.await_conclusion is None:
                 await self._serve_late_sites()
         finally:
@@ -183,9 +183,11 @@ class UserWorkerProcess(WorkerProcess):
         if not averages:
             summary["best"] = best._asdict()
 
-    async def _keep_zeros(self) -> None:
-        masks = await self._in_thread("reading its pruning masks", self._program.zero_masks)
-        if await self._final_model().keep_zeros(masks):
+    async def _keep_bounds(self) -> None:
+        program = self._program
+        masks = await self._in_thread("reading its pruning masks", program.zero_masks)
+        project = partial(self._in_thread, "projecting the final model", program.project)
+        if await self._final_model().keep_bounds(program.projected_names(), project, masks):
             await self._settle()
             await self._save_changed_model()
 

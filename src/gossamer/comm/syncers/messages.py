@@ -483,10 +483,10 @@ class HasFinalModel(Message):
     kind = "final_receipt"
 
 
-class HasLostZeros(Message):
-    """A site's notice that the final model has nonzero weights where its loop keeps zeros.
+class HasBounds(Message):
+    """A site's notice that the final model may have left the bounds that its loop enforces.
 
-    The site is ready to compare its pruning masks with those of the other sites.
+    The site is ready to restore them with the other sites. The kind has its name from pruning.
     """
 
     kind = "has_lost_zeros"

@@ -202,7 +202,7 @@ class ClosureEngine(UserEngine):
         """
         points = self._own_points
         if self.outcome is not None or self._num_steps == 0 or not points:  # no turn is under way
-            return self.step(math.nan, num_samples)
+            return self.step(None, num_samples)
         self.rates.before_step()
         rate = self._rate()
         if self._announced_rate not in (None, rate):

@@ -30,6 +30,7 @@ from gossamer.cluster.join.engine.evaluation import (
     sums_of,
 )
 from gossamer.cluster.join.engine.handoff import EndOfPart, EngineRequest, Handoff
+from gossamer.cluster.join.engine.loss_check import LossCheck
 from gossamer.cluster.join.engine.sample_counts import SampleCounts
 from gossamer.cluster.join.engine.step_check import StepCheck
 from gossamer.cluster.join.ranks.commands import SiteCommand
@@ -46,6 +47,7 @@ from gossamer.cluster.join.state.master_weights import OverwriteCheck
 from gossamer.cluster.join.state.models import models_by_folder, tensors_to_save
 from gossamer.cluster.join.state.optimizer import KeepsSchedule, UserMoments, UserOptimizer
 from gossamer.cluster.join.state.parameters import SAMPLED, MasterWeights, UserParameters, unwrapped
+from gossamer.cluster.join.state.projections import Projections
 from gossamer.cluster.join.state.user_state import UserState
 from gossamer.cluster.join.state.zero_engines import is_engine
 from gossamer.cluster.join.state.zero_masks import ZeroMasks
@@ -103,6 +105,7 @@ class UserEngine:
     own_data = OwnData()
     _values_type = UserParameters
     _turn_goes_on = False
+    _lacks_loss = False  # a step since the last report was without one
     evaluate: Evaluate | None = None
     length: RunLength | None = None
     """The run's planned length; set on all ranks before the first step."""
@@ -167,6 +170,8 @@ class UserEngine:
         self._kept: KeptState | None = None  # from `begin` on
         self._scaling = LoopScaling(model, None, site, None, self.plan)  # replaced in `begin`
         self._frozen, self._zeros = FrozenCheck(), ZeroMasks()
+        self.projections = Projections(self.values, site, self._ends_turn)
+        self._loss_check = LossCheck(site, self.projections)
         self._scratch: Tensor | None = None
         self._overwrites = OverwriteCheck()
         self._watched: set[int] | None = None  # slots that the overwrite check samples; None: all
@@ -351,6 +356,14 @@ class UserEngine:
         """Return masks of the weights that training keeps at zero (pruning); None before a step."""
         return self._ask(SiteCommand("zeros")) if self.steps_here else None
 
+    def projected_names(self) -> list[str]:
+        """Return the names of the parameters that the loop clamps, renormalises or prunes."""
+        return self.projections.names
+
+    def project(self) -> None:
+        """Apply the loop's own projections to the flat parameters, as for the final model."""
+        self._ask(SiteCommand("project"))
+
     def take_user_state(self) -> RankStates:
         """Return a copy of each `state=` object's state, by name and rank, for a checkpoint."""
         states: RankStates = self._ask(SiteCommand("save"))
@@ -414,12 +427,14 @@ class UserEngine:
         self._steps = StepCheck(self.values.model, sees_overflows=sees_overflows)
         if self.optimizer is not None:
             self.optimizer.mark_points()
+        self.projections.begin(() if self.optimizer is None else self.optimizer.optimizers)
         finish_queued(self.values.device)
         self.site.barrier()
 
     def close(self) -> None:
         """Remove the engine's hooks from the user's optimizers, schedulers, EMAs and RNGs."""
         self._copies.close()
+        self.projections.close()
         self.rates.close()
         self.ema.restore_decays()
         if self.user_state.generators is not None:
@@ -478,13 +493,14 @@ class UserEngine:
         assert generators is not None
         generators.begin_stream(replica.worker, replica.skipped_steps, part)
 
-    def step(self, loss: Tensor | float, num_samples: Tensor | int) -> bool:
+    def step(self, loss: Tensor | float | None, num_samples: Tensor | int) -> bool:
         """Count one optimizer step of the user's loop, and return whether the run continues.
 
         After the last of the steps that the method has requested, this blocks until it requests
         more.
         """
         self._num_over_reads = 0
+        self.projections.stepped(self._steps_left())
         if self.outcome is not None:  # undo further steps, to keep the run's result
             self.values.give()
             self.ema.undo_updates()
@@ -509,13 +525,7 @@ class UserEngine:
             replica.rate_sum += rate * replica.step_factor
             replica.learning_rate = self.optimizer.learning_rate
             self.optimizer.stepped()
-        if isinstance(loss, Tensor):
-            # Losses on a device are added there: reading one would wait for all of its work.
-            loss = loss.detach().float() if loss.device.type != "cpu" else float(loss.detach())
-        if replica.steps_completed == self._num_done == 0:
-            replica.first_loss = float(loss)
-        replica.note_loss(loss)
-        self._loss_sum = self._loss_sum + loss
+        self._add_loss(loss)
         self._num_samples += num_samples
         if self._overwrites.awaits_steps and self._overwrites.stepped(self._sample()):
             self._is_overwritten = True
@@ -529,9 +539,37 @@ class UserEngine:
             ends = self._is_stopped or self._turns.outcome is not None or self._is_overwritten
             if self.site.size > 1 or not ends:
                 return True
-        self._note_zeros()
+        self._note_bounds()
         self._end_turn()
         return self.wait()
+
+    def _add_loss(self, loss: Tensor | float | None) -> None:
+        """Add a step's loss to the turn's sum; None: the program has given none."""
+        if isinstance(loss, Tensor):
+            # Losses on a device are added there: reading one would wait for all of its work.
+            loss = loss.detach().float() if loss.device.type != "cpu" else float(loss.detach())
+        if loss is None:
+            self._lacks_loss = True
+            loss = math.nan
+        else:
+            self._loss_sum = self._loss_sum + loss
+        if self.replica.steps_completed == self._num_done == 0:
+            self.replica.first_loss = float(loss)
+        self.replica.note_loss(loss)
+
+    def _take_loss_check(self) -> Callable[[float], float]:
+        """Return a function that checks the site's sum of the losses since the last call.
+
+        It returns the sum to report, which is NaN if the program has not given all of them.
+        """
+        lacks_loss, step = self._lacks_loss, self.replica.steps_completed
+        self._lacks_loss = False
+
+        def checked(total: float) -> float:
+            self._loss_check.check(total, step)
+            return math.nan if lacks_loss else total
+
+        return checked
 
     def conclude(self, score: float | None = None) -> None:
         """Let the network thread finish the run, after a Trainer's last evaluation and save.
@@ -555,20 +593,30 @@ class UserEngine:
         Returns False if the run is over.
         """
         self._turn_goes_on = False
+        self.projections.stop_recording()
         if self._num_done:
-            self._note_zeros()
+            self._note_bounds()
         if self.replica.rounds_passed is not None:
             self.replica.rounds_passed = self.rounds_completed + 1
         self._end_turn()
         return self.wait()
 
-    def _note_zeros(self) -> None:
-        """Update the masks of the weights that training keeps at zero, as pruning does."""
+    def _note_bounds(self) -> None:
+        """Learn from the site's own weights what the loop enforces, before a merge moves them."""
+        self.projections.check()
+        self._zeros.renew(self.values.tensors(), self.steps_here, self._steps_left())
+
+    def _ends_turn(self) -> bool:
+        """Return whether the step under way is expected to be the last of the requested ones."""
+        if self.position is not None:
+            return self.position.ends_turn
+        return self._num_done + 1 >= self._num_steps
+
+    def _steps_left(self) -> float:
         last_step = math.inf if self.length is None else self.length.num_steps
         if self.position is not None and self.position.queue is not None:
             last_step = self.position.queue.settings.last_step
-        steps_left = last_step - self.replica.steps_completed
-        self._zeros.renew(self.values.tensors(), self.steps_here, steps_left)
+        return last_step - self.replica.steps_completed
 
     def _advance(self) -> None:
         """Advance the step count, data position and learning-rate schedule by one step."""
@@ -662,6 +710,11 @@ class UserEngine:
             self._answer(state)
         if command.what == "zeros":
             self._answer(self._zeros.collect(self.values.tensors(), self.site))
+        if command.what == "project":
+            with self.copying():
+                self.values.give(self._all_slots - self._behind)
+                self.values.read_exactly(self.projections.project_all())
+            self._answer(None)
         if command.what == "save":
             self._answer(self.user_state.take())
         if command.what == "load":
@@ -732,6 +785,7 @@ class UserEngine:
             self._written |= self._copies.release()
         self.values.give(self._written)
         self._copies.note_written(self._written)
+        self.projections.note_merged(self._written)
         self._written = set()
 
     def _load_state(self, command: SiteCommand) -> None:
@@ -784,6 +838,8 @@ class UserEngine:
             self._scaling.prepare_step()
         if command.schedule is not None and self._turn_goes_on:
             self.rates.catch_up()
+        if self._turn_goes_on:
+            self.projections.follow_merges()
         self._in_parts = command.in_parts
         self._num_steps, self._num_done = command.num_steps, 0
         self._is_stopped = self._is_overwritten = False
@@ -813,7 +869,8 @@ class UserEngine:
         self._frozen.trained(self.values.sample(frozen))
         if not self._in_parts and self.optimizer is not None:
             self.optimizer.check()
-        mean = loss / max(1, self._num_done) / self.site.size
+        checked = self._take_loss_check()
+        mean = checked(loss) / max(1, self._num_done) / self.site.size
         report = (self._num_done, mean, num_samples, num_overwritten > 0)
         self._answer(Stopped() if self._is_stopped else report)
 
@@ -927,11 +984,14 @@ class UserEngine:
         an update arrives during the copy, each value is either the syncers' old or their new one.
         """
         shared = self.shared_model(is_at_boundary)
+        self.projections.stop_recording()
         with ExitStack() as stack:
             if self.outcome is None and self.site.sum([shared is not None])[0]:
                 whole = self.values.whole if shared is None else shared  # only rank 0's is read
                 with self.copying():
                     stack.enter_context(self.values.replaced_by(whole))
+            if self.outcome is None:
+                stack.enter_context(self.projections.applied())
             yield
 
     def over_site(self, sums: Sums) -> Sums:

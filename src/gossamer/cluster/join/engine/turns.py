@@ -188,6 +188,7 @@ class TurnEngine(UserEngine):
             self._checks.before_write(written)
             self._write(exchange, command.writes)
             self._written |= {part.slot for part in written} - self._behind
+            self.projections.note_merged(part.slot for part in written)
         reads = map(self._parts_in, command.reads)
         copies = [self.site.combine(exchange.read(parts), shapes_of(parts)) for parts in reads]
         then()
@@ -218,6 +219,7 @@ class TurnEngine(UserEngine):
         That function also returns the losses of the steps before the copies.
         """
         loss, num_steps = self._take_unread()
+        checked = self._take_loss_check()
 
         def finish_own() -> float:
             exchange.finish()
@@ -226,7 +228,7 @@ class TurnEngine(UserEngine):
         finish_all, size = self._deferred_wait(finish_own), self.site.size
 
         def finish() -> Losses:
-            return Losses(finish_all() / size, num_steps)
+            return Losses(checked(finish_all()) / size, num_steps)
 
         if self.site.is_leader:
             self._tell(Queued(copies, finish, size > 1 or self._device != _HOST, took_s))
@@ -267,6 +269,7 @@ class TurnEngine(UserEngine):
         """Wait for the device, and do the deferred work: read losses and buffers, run checks."""
         self._is_ahead = False
         loss, num_steps = self._take_unread()
+        checked = self._take_loss_check()
         if self.optimizer is not None:
             self.optimizer.mark_points()
         if command.method_is_new:  # its state replaces these steps
@@ -280,7 +283,7 @@ class TurnEngine(UserEngine):
         waited_s = time.monotonic() - began_s
         take_buffers()
         total, num_overwritten = self.site.sum([float(loss), self._checks.is_overwritten()])
-        self._losses = Losses(total / self.site.size, num_steps, waited_s)
+        self._losses = Losses(checked(total) / self.site.size, num_steps, waited_s)
         self._has_overwritten = num_overwritten > 0
         if self._checks.moves_frozen():
             self._warn_of_moves(self._checks.frozen[0])
@@ -309,6 +312,13 @@ class TurnEngine(UserEngine):
             site.announce(self._is_last)
         if done >= self._turn.tell_at:
             self._tell(self._report(self._num_samples // self.ranks_per_batch))
+
+    def _ends_turn(self) -> bool:
+        if not self._is_in_turn:
+            return super()._ends_turn()
+        if self.site.size > 1:
+            return self._was_announced_last()
+        return self._num_done + 1 >= self._turn.limit
 
     def _was_announced_last(self) -> bool:
         """Return rank 0's decision whether this step is the last of the requested ones."""

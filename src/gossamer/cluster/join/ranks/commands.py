@@ -17,6 +17,7 @@ Request = Literal[
     "predict",
     "probe",
     "zeros",
+    "project",
     "evaluate",
     "state",
     "save",

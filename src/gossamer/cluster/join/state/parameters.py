@@ -177,9 +177,13 @@ class UserParameters:
         """Copy all of the model's parameters and buffers to the flat vectors, as at the start."""
         if not self._views:  # also if a Trainer has moved the model to its device since
             private(self.flat, surely=True)
-        for slot, parameter in self._parameters().items():
-            self.pieces[slot].copy_(self._site.read(parameter))
+        self.read_exactly()
         self.take_buffers()
+
+    def read_exactly(self, slots: Slots = None) -> None:
+        """Copy the selected parameters to the flat vector, which loses its extra digits there."""
+        for slot, parameter in self._parameters(slots).items():
+            self.pieces[slot].copy_(self._site.read(parameter))
 
     def _split(self, vector: Tensor) -> Sequence[Tensor]:
         """Return a view for each parameter of a vector that is laid out like `flat`."""
@@ -437,19 +441,27 @@ class UserParameters:
         """
         (shares,) = self._site.divide([(whole, self.shapes)])
         tensors, pieces = self._parameters(), self._split(shares)
+        with self.set_aside():
+            for index, tensor in tensors.items():
+                self._site.write(tensor, pieces[index])
+                beat()
+            self.drop_stale_copies()
+            yield
+
+    @contextmanager
+    def set_aside(self, slots: Slots = None) -> Iterator[None]:
+        """Let the block overwrite the selected parameters, and restore their values afterwards."""
         with ExitStack() as restore:
             restore.callback(torch.clear_autocast_cache)
             restore.callback(self.drop_stale_copies)
-            for index, tensor in tensors.items():
+            for index, tensor in self._parameters(slots).items():
                 if self.is_view(tensor, index):
                     restore.callback(setattr, tensor, "data", tensor.data)
-                    tensor.data = torch.empty_like(tensor.data)
+                    tensor.data = tensor.data.clone()
                 else:
                     restore.callback(self._restorer(index))
-                self._site.write(tensor, pieces[index])
                 beat()
             restore.callback(named_parameters, self.model)  # `fully_shard` drops its whole copies
-            self.drop_stale_copies()
             torch.clear_autocast_cache()
             yield
 

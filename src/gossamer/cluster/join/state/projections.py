@@ -1,0 +1,247 @@
+"""Repeats a loop's own clamp, renormalisation or pruning after each merge.
+
+A loop enforces its bounds between `optimizer.step()` and `run.step`. A merge comes later, and may
+leave them: outer momentum overshoots, codecs round, and a mean of unit vectors is shorter. So that
+part of the loop is recorded now and then (`projection_trace`), and rerun on the merged weights.
+
+A recorded change counts as a *projection* only while it leaves the site's own weights as they are.
+That rules out weight decay and updates by hand, and masks or bounds that are out of date.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from threading import get_ident
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from gossamer.cluster.join.ranks.site import Site, local_part, notify_of_site
+from gossamer.cluster.join.state.parameters import UserParameters
+from gossamer.cluster.join.state.projection_trace import Projection, Recorder
+from gossamer.printing import tensors_named
+from gossamer.training.optimizer_state import layers_of
+
+_FIRST_STEPS = 2  # which are all recorded
+_SEARCH_EVERY_STEPS = 31  # a prime, so that a loop with several kinds of steps shows each
+_LAST_STEPS = 16  # in which the step before each merge is recorded
+_ROUNDING = 1e-5  # of a tensor's norm, by which a second projection may move it in fp32
+
+
+class Projections:
+    """The projections of a site's loop. All ranks make the same calls.
+
+    Args:
+        ends_turn: returns whether the weights may be merged after the step under way.
+    """
+
+    def __init__(self, values: UserParameters, site: Site, ends_turn: Callable[[], bool]) -> None:
+        self._values = values
+        self._site = site
+        self._ends_turn = ends_turn
+        self._weights: Mapping[int, Tensor] = {}
+        self._hooks: list[Any] = []
+        self._thread = get_ident()
+        self._depth = 0  # of the optimizer steps under way, as one may wrap another
+        self._recorder: Recorder | None = None
+        self._step = 1  # the one under way, of this process's steps
+        self._searches = True  # this step is recorded in any case
+        self._is_near_end = False
+        self._needs_check = False
+        self._has_held = False  # some projection has passed a check
+        self._recorded: list[Projection] = []
+        self._recorded_at: dict[int, int] = {}  # the step, by slot
+        self._hidden: set[int] = set()
+        self._warned_of: set[int] = set()
+        self._merged: set[int] = set()
+
+    def begin(self, optimizers: Iterable[Any]) -> None:
+        """Hook into all optimizers' steps, and into those of `optimizers` before their hooks."""
+        self._thread = get_ident()
+        self._weights = self._values.tensors()
+        self._hooks.append(register_optimizer_step_pre_hook(self._before_step))
+        self._hooks.append(register_optimizer_step_post_hook(self._after_step))
+        for layer in [layer for optimizer in optimizers for layer in layers_of(optimizer)]:
+            if vars(layer).get("_optimizer_step_post_hooks"):  # one of them may clamp
+                self._hooks.append(layer.register_step_post_hook(self._before_hooks))
+                layer._optimizer_step_post_hooks.move_to_end(self._hooks[-1].id, last=False)
+
+    def close(self) -> None:
+        """Remove the hooks, and release the program's masks."""
+        for hook in self._hooks:
+            hook.remove()
+        self.stop_recording()
+        self._recorded = []
+
+    @property
+    def _known(self) -> list[Projection]:
+        return [projection for projection in self._recorded if projection.is_checked]
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the parameters that the loop projects."""
+        return self._names_of(_slots_of(self._known))
+
+    # ------------------------------------------------------------------------------------ recording
+
+    def _is_in_loop(self) -> bool:
+        return not torch.compiler.is_compiling() and get_ident() == self._thread
+
+    def _before_step(self, *_: object) -> None:
+        if self._is_in_loop():
+            self._depth += 1
+            self.stop_recording()
+
+    def _before_hooks(self, *_: object) -> None:
+        if self._is_in_loop() and self._depth == 1:
+            self._record_if_due()
+
+    def _after_step(self, *_: object) -> None:
+        if self._is_in_loop():
+            self._depth -= 1
+            if not self._depth:
+                self._record_if_due()
+
+    def _record_if_due(self) -> None:
+        expects_changes = self._has_held or self._is_near_end or bool(self._recorded)
+        is_due = self._searches or (expects_changes and self._ends_turn())
+        if is_due and self._recorder is None:
+            self._recorder = Recorder(self._weights)
+            self._recorder.start()
+
+    def stop_recording(self) -> None:
+        """End a recording that is under way, and keep the changes that it has seen."""
+        if self._recorder is None:
+            return
+        trace = self._recorder.stop()
+        self._recorder = None
+        self._hidden.update(trace.hidden)
+        found = [projection for projection in trace.projections if not projection.is_random]
+        slots = _slots_of(found)
+        self._recorded = [old for old in self._recorded if slots.isdisjoint(old.results)] + found
+        self._recorded_at |= dict.fromkeys(slots, self._step)
+
+    def stepped(self, steps_left: float) -> None:
+        """End a step's recording, if it has one, and plan the next; call it in `run.step`."""
+        self.stop_recording()
+        self._thread = get_ident()
+        self._depth = 0  # also after a step that has raised an error
+        self._needs_check |= self._searches or self._has_held or self._is_near_end
+        self._is_near_end = steps_left <= _LAST_STEPS
+        self._step += 1
+        self._searches = self._step <= _FIRST_STEPS or self._step % _SEARCH_EVERY_STEPS == 0
+
+    # ------------------------------------------------------------------------------------- checking
+
+    def check(self) -> None:
+        """Drop the recordings that would change the site's own weights; call it before a merge.
+
+        This waits for the device, but only if the loop changes its weights itself.
+        """
+        if not self._needs_check:
+            return
+        self._needs_check = False
+        if not self._site.sum([len(self._recorded) + len(self._hidden)])[0]:
+            return
+        hidden = self._ranks_with(self._hidden)
+        recorded = self._ranks_with(_slots_of(self._recorded))
+        # A rerun may have collectives, so all ranks must make it, in the same order.
+        failed = {slot for slot, num_ranks in recorded.items() if num_ranks < self._site.size}
+        self._recorded.sort(key=lambda projection: min(projection.results))
+        common = [own for own in self._recorded if failed.isdisjoint(own.results)]
+        weights = self._values.tensors()
+        moving = _slots_of([own for own in common if not _holds(own, weights)])
+        failed.update(self._ranks_with(moving))
+        self._recorded = [own for own in common if failed.isdisjoint(own.results)]
+        for projection in self._recorded:
+            projection.is_checked = True
+        self._has_held |= bool(self._recorded)
+        # An older recording may only be out of date.
+        current = {slot for slot in failed if self._recorded_at.get(slot) == self._step - 1}
+        self._warn_of({*hidden, *current})
+        self._hidden.clear()
+
+    def _ranks_with(self, slots: Iterable[int]) -> dict[int, int]:
+        """Return, for each slot that some rank names, the number of those ranks."""
+        own = set(slots)
+        counts = self._site.sum([slot in own for slot in range(len(self._values.shapes))])
+        return {slot: round(count) for slot, count in enumerate(counts) if count}
+
+    def _warn_of(self, slots: set[int]) -> None:
+        if new := slots - self._warned_of:
+            self._warned_of |= new
+            names = tensors_named(self._names_of(new))
+            notify_of_site(
+                self._site,
+                "bound_not_kept",
+                f"the loop changes {names} after the optimizer's step, in a way that cannot be "
+                f"repeated after a merge. If that enforces a bound, such as a clamp, "
+                f"enforce it after `run.step` too",
+            )
+
+    def _names_of(self, slots: Iterable[int]) -> list[str]:
+        return [self._values.layout.names[slot] for slot in sorted(slots)]
+
+    # ----------------------------------------------------------------------------------- projecting
+
+    def note_merged(self, slots: Iterable[int]) -> None:
+        """Note parameters that the method has written, for `follow_merges`."""
+        if self._has_held:
+            self._merged.update(slots)
+
+    def follow_merges(self) -> None:
+        """Project the parameters that were written since the last call."""
+        if self._merged:
+            self._project([own for own in self._known if not self._merged.isdisjoint(own.inputs)])
+            self._merged = set()
+
+    def project_all(self) -> Collection[int]:
+        """Project the model's weights, and return the slots that were written."""
+        self._project(self._known)
+        return _slots_of(self._known)
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Within the block, project the model's weights, without a change to the flat vector."""
+        with ExitStack() as restore:
+            if self._known:
+                restore.enter_context(self._values.set_aside(_slots_of(self._known)))
+                self._project(self._known)
+            yield
+
+    def _project(self, projections: Sequence[Projection]) -> None:
+        weights = self._values.tensors()
+        for projection in projections:
+            try:
+                results = projection(weights)
+            except (RuntimeError, IndexError):
+                self._warn_of(set(projection.results))
+                continue
+            for slot, values in results.items():
+                local_part(weights[slot]).copy_(values)
+
+
+def _slots_of(projections: Iterable[Projection]) -> set[int]:
+    return {slot for projection in projections for slot in projection.results}
+
+
+def _holds(projection: Projection, weights: Mapping[int, Tensor]) -> bool:
+    """Return whether a projection leaves this rank's weights as they are, but for rounding."""
+    try:
+        results = projection(weights)
+    except (RuntimeError, IndexError):
+        return False
+    for slot, values in results.items():
+        shard = local_part(weights[slot])
+        wide = torch.promote_types(shard.dtype, torch.float32)
+        allowed = max(_ROUNDING, torch.finfo(shard.dtype).eps)
+        moved = torch.linalg.vector_norm(values - shard, dtype=wide)
+        if moved > allowed * torch.linalg.vector_norm(shard, dtype=wide):
+            return False
+    return True

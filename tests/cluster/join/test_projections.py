@@ -1,0 +1,217 @@
+"""A loop's own clamp or projection follows each merge, and holds in the final model."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from test_several_models import BOTH, at_two_sites, descend, layer, saved
+from torch import Tensor, nn
+from torch.nn import functional
+
+import gossamer as gm
+from gossamer.cluster.join.ranks.site import ALONE
+from gossamer.cluster.join.state.parameters import UserParameters
+from gossamer.cluster.join.state.projections import Projections
+
+WIDTH = 6
+MASK = torch.ones(WIDTH, WIDTH).tril()
+Change = Callable[[Tensor], object]
+
+
+def replace(weight: Tensor, values: Tensor) -> None:
+    weight.data = values
+
+
+def prune_half(weight: Tensor) -> None:
+    weight.data[weight.abs() <= weight.abs().median()] = 0
+
+
+def limit_rows(weight: Tensor) -> None:
+    lengths = weight.data.norm(dim=1)
+    weight.data[lengths > 0.1] *= 0.1 / lengths[lengths > 0.1, None]
+
+
+PROJECTIONS: dict[str, Change] = {
+    "clamp": lambda w: w.data.clamp_(-0.1, 0.1),
+    "clamp of a column": lambda w: w.data[:, 2].clamp_(min=0),
+    "foreach": lambda w: torch._foreach_clamp_min_([w.data], 0.0),
+    "out": lambda w: torch.clamp(w.data, min=0, out=w.data),
+    "new data": lambda w: replace(w, functional.normalize(w.data, dim=1)),
+    "sphere": lambda w: w.data.div_(w.norm().detach()).mul_(3),
+    "mask": lambda w: w.data.mul_(MASK),
+    "magnitude": prune_half,
+    "symmetric": lambda w: w.data.copy_((w + w.T) / 2),
+    "orthogonal": lambda w: replace(w, torch.linalg.qr(w.data)[0] * 1),
+    "longest rows": limit_rows,
+}
+
+
+class Loop:
+    """One site's loop, whose merges are made by hand."""
+
+    def __init__(self, dtype: torch.dtype = torch.float32) -> None:
+        self.model = layer(0, WIDTH).to(dtype)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1)
+        self.projections = Projections(UserParameters(self.model, None, ALONE), ALONE, lambda: True)
+
+    def train(self, change: Change, steps: int = 1) -> None:
+        for _ in range(steps):
+            descend(self.optimizer, self.model.weight - 1)
+            change(self.model.weight)
+            self.projections.stepped(steps_left=1000)
+
+    def merge(self) -> Tensor:
+        """Return the merged weights, as they were before any projection."""
+        self.projections.check()
+        merged = layer(1, WIDTH).weight.data.to(self.model.weight.dtype)
+        self.model.weight.data.copy_(merged)
+        self.projections.note_merged([0])
+        self.projections.follow_merges()
+        return merged
+
+
+@pytest.fixture
+def loop(request: pytest.FixtureRequest):
+    made = Loop(getattr(request, "param", torch.float32))
+    made.projections.begin([made.optimizer])
+    yield made
+    made.projections.close()
+
+
+@pytest.mark.parametrize("name", PROJECTIONS)
+def test_a_merge_is_followed_by_the_loops_own_code(name: str, loop: Loop, notices) -> None:
+    loop.train(PROJECTIONS[name], steps=3)
+    expected = nn.Parameter(loop.merge())
+    PROJECTIONS[name](expected)
+    assert torch.equal(loop.model.weight, expected)
+    assert not notices.problems
+
+
+@pytest.mark.parametrize("loop", [torch.bfloat16], indirect=True)
+def test_rounding_does_not_disqualify_a_projection(loop: Loop) -> None:
+    loop.train(PROJECTIONS["new data"])
+    assert torch.equal(functional.normalize(loop.merge(), dim=1), loop.model.weight)
+
+
+def test_nothing_but_the_projection_is_repeated(loop: Loop) -> None:
+    average = torch.zeros(WIDTH, WIDTH)
+    loop.train(lambda w: (w.data.clamp_(min=0), average.lerp_(w.data, 0.5)))
+    before = average.clone()
+    assert torch.equal(loop.merge().clamp(min=0), loop.model.weight)
+    assert torch.equal(average, before)
+
+
+def test_a_clamp_in_the_optimizers_hook_is_found() -> None:
+    loop = Loop()
+    loop.optimizer.register_step_post_hook(lambda *_: loop.model.weight.data.clamp_(min=0))
+    loop.projections.begin([loop.optimizer])
+    loop.train(lambda _: None)
+    merged = loop.merge()
+    loop.projections.close()
+    assert torch.equal(merged.clamp(min=0), loop.model.weight)
+
+
+def test_a_bound_is_followed_from_its_late_beginning_to_its_end(loop: Loop, notices) -> None:
+    loop.train(lambda _: None, steps=40)
+    assert torch.equal(loop.merge(), loop.model.weight)
+    for bound in (0.2, 0.1, 0.3):
+        loop.train(lambda w, bound=bound: w.data.clamp_(max=bound), steps=31)
+        assert torch.equal(loop.merge().clamp(max=bound), loop.model.weight)
+    loop.train(lambda _: None, steps=31)
+    assert torch.equal(loop.merge(), loop.model.weight)
+    assert not notices.problems
+
+
+UNREPEATABLE: dict[str, Change] = {
+    "decay": lambda w: w.data.mul_(0.99).clamp_(min=0),
+    "item": lambda w: w.data.div_(w.norm().item()),
+    "numpy in place": lambda w: np.clip(w.data.numpy(), 0, 1, out=w.data.numpy()),
+    "numpy copy": lambda w: w.data.copy_(torch.tensor(w.data.numpy().clip(0))),
+    "numpy data": lambda w: replace(w, torch.from_numpy(w.data.numpy().clip(0))),
+}
+
+
+@pytest.mark.parametrize("name", UNREPEATABLE)
+def test_a_change_that_cannot_be_repeated_is_named(name: str, loop: Loop, notices) -> None:
+    for _ in range(2):
+        loop.train(UNREPEATABLE[name])
+        assert torch.equal(loop.merge(), loop.model.weight)
+    (text,) = notices.texts("bound_not_kept")
+    assert "'weight'" in text and "bias" not in text
+
+
+@pytest.mark.parametrize(
+    "change",
+    [lambda w: w.data.copy_(MASK), lambda w: w.data.add_(1e-9 * torch.randn_like(w))],
+    ids=["restored copy", "noise"],
+)
+def test_copies_and_noise_are_no_bounds(change: Change, loop: Loop, notices) -> None:
+    loop.train(change)
+    state = torch.get_rng_state()
+    with torch.random.fork_rng():
+        assert torch.equal(loop.merge(), loop.model.weight)
+    assert torch.equal(state, torch.get_rng_state()) and not notices.problems
+
+
+def test_an_ordinary_step_is_not_recorded(loop: Loop) -> None:
+    modes = []
+    loop.train(lambda _: modes.append(torch._C._len_torch_dispatch_stack()), steps=40)
+    assert [step for step, count in enumerate(modes, 1) if count] == [1, 2, 31]
+
+
+@pytest.mark.extended
+@BOTH
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_each_step_each_evaluation_and_the_final_model_are_within_bounds(
+    method: gm.Method, dtype: torch.dtype, tmp_path: Path
+) -> None:
+    def excess(weight: Tensor, bias: Tensor) -> float:
+        return max(float((weight.float().norm(dim=1) - 1).abs().max()), float(-bias.min()))
+
+    def program(join, worker):
+        model, seen = layer(0, WIDTH).to(dtype), []
+        optimizer = torch.optim.SGD(model.parameters(), 2.0)
+
+        def evaluate(_: nn.Module) -> float:
+            seen.append(excess(model.weight.data, model.bias.data))
+            return 1.0
+
+        with join(model=model, optimizer=optimizer, evaluate=evaluate) as run:
+            while not run.over:
+                descend(optimizer, torch.cat([model.weight[:, worker] - 2, model.bias + 0.2]))
+                model.weight.data = functional.normalize(model.weight.data, dim=1)
+                model.bias.data.clamp_(min=0)
+                run.step(1.0)
+                evaluate(model)
+        return max(seen), model.weight.detach()
+
+    (first_excess, first), (second_excess, second) = at_two_sites(tmp_path, method, program, 5)
+    stored = saved(tmp_path / "worker-001/model")
+    assert torch.equal(first, second) and torch.equal(first, stored["weight"])
+    assert first[:, :2].min() > 0.3  # it has learnt from both sites
+    allowed = 2 * torch.finfo(dtype).eps
+    assert max(first_excess, second_excess, excess(stored["weight"], stored["bias"])) <= allowed
+
+
+@pytest.mark.extended
+@BOTH
+@pytest.mark.parametrize("bad", [None, float("nan")])
+def test_one_nan_among_missing_losses_is_reported(
+    method: gm.Method, bad: float | None, tmp_path: Path
+) -> None:
+    def program(join, worker):
+        model, codes = layer(0), []
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        listener = lambda kind, fields: codes.append(fields.get("code"))  # noqa: E731
+        losses = iter([1.0, None, bad if worker else 1.0])
+        with join(model=model, optimizer=optimizer, events=listener) as run:
+            while not run.over:
+                descend(optimizer, model.weight)
+                run.step(next(losses, 1.0))
+        return codes.count("loss_not_finite")
+
+    assert at_two_sites(tmp_path, method, program) == [0, int(bad is not None)]
