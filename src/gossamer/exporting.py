@@ -70,6 +70,7 @@ from gossamer.utils.run_files import (
     BEST_SIMULATED,
     DELIVERED,
     DELIVERED_RECIPE,
+    LAST_MERGE,
     PROGRAM_MODEL,
     TEMPLATE,
     WORKER_GLOB,
@@ -152,14 +153,15 @@ def _refuse_runs_in(folder: Path) -> None:
 def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exported:
     """Write the average of models in workers' folders; see `export_run`."""
     paths = list(selection.paths.values())
-    if paths[0].name == PROGRAM_MODEL:
+    if paths[0].name in (PROGRAM_MODEL, LAST_MERGE):
         _refuse_recipe(recipe)
         _merge_folders(paths, out)
         return Exported(selection, _statistics_note(out))
     if about := program_tensors_in(read_label(paths[0].parent)):
         _refuse_recipe(recipe)
         parameters, buffers = shapes_in(about)
-        templates = (path.parents[1] / name for name in (PROGRAM_MODEL, TEMPLATE) for path in paths)
+        names = LAST_MERGE, PROGRAM_MODEL, TEMPLATE
+        templates = (path.parents[1] / name for name in names for path in paths)
         with written_atomically(out) as folder:
             _write_by_name(selection, parameters, buffers, folder)
             if template := next(filter(Path.is_dir, templates), None):

@@ -33,7 +33,14 @@ from gossamer.notices import notify
 from gossamer.recipe.runtime_support import unplayed
 from gossamer.utils.files import HOSTS_JSON, PROGRAM_JSON
 from gossamer.utils.limits import LOCAL_WORKERS_MAX, check_limit
-from gossamer.utils.run_files import PROGRAM_MODEL, SUMMARY, WORKER_GLOB, worker_folder
+from gossamer.utils.run_files import (
+    LAST_MERGE,
+    PROGRAM_MODEL,
+    REVISED,
+    SUMMARY,
+    WORKER_GLOB,
+    worker_folder,
+)
 from gossamer.utils.shell import gossamer_command, print_note
 from gossamer.utils.units import format_bytes, format_workers
 
@@ -235,6 +242,7 @@ def _launch_program(
     metrics: str | None,
     verbose: bool,
 ) -> None:
+    from gossamer.cluster.storage.results import read_summary
     from gossamer.launch import program_session
     from gossamer.report.cluster_view import final_view
     from gossamer.report.tables import stdout_console
@@ -253,7 +261,14 @@ def _launch_program(
     finished = (row["worker"] for row in summary["status"]["workers"] if row["phase"] == "finished")
     folders = (worker_folder(plan.folder, worker) for worker in finished)
     # A worker without a summary came too late, and may hold the model of an earlier end.
-    _print_model(folder / PROGRAM_MODEL for folder in folders if (folder / SUMMARY).exists())
+    holders = [folder for folder in folders if (folder / SUMMARY).exists()]
+    if revised := [folder for folder in holders if REVISED in read_summary(folder)]:
+        print_note(
+            f"the trained model is in {revised[0] / PROGRAM_MODEL}, with the weights that the "
+            f"program has set after its loop; the last merge is in {revised[0] / LAST_MERGE}"
+        )
+    else:
+        _print_model(folder / PROGRAM_MODEL for folder in holders)
 
 
 def _print_model(candidates: Iterable[Path]) -> None:

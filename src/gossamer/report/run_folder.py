@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 from safetensors.torch import load, save
 from torch import Tensor
 
+from gossamer.cluster.storage.selection import newest_in, result_in, select_models
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.recipe.loading import (
     Recipe,
@@ -59,8 +60,9 @@ from gossamer.utils.files import (
     write_atomically,
 )
 from gossamer.utils.metrics_file import METRICS, MetricsFile, check_version
-from gossamer.utils.run_files import SUMMARY, WORKER_GLOB, round_of
+from gossamer.utils.run_files import DELIVERED, PROGRAM_MODEL, SUMMARY, WORKER_GLOB, round_of
 from gossamer.utils.shell import gossamer_command
+from gossamer.utils.stored_tensors import StoredTensors
 
 if TYPE_CHECKING:
     from gossamer.sim.simulate import SimulationResult
@@ -298,7 +300,13 @@ class RunFolder:
         return self.path / "model"
 
     def averaged_model(self) -> dict[str, Tensor]:
-        """Return the averaged model's tensors by name."""
+        """Return the tensors of the run's model by name; of a program's, as `export` has them."""
+        if (saved := self._program_model()) is not None:
+            return {
+                ".".join([*path.parent.relative_to(saved).parts, name]): tensor
+                for path in sorted(saved.rglob("*.safetensors"))
+                for name, tensor in StoredTensors(path).items()
+            }
         return self._tensors("model.safetensors")
 
     def worker_parameters(self) -> Tensor:
@@ -332,6 +340,15 @@ class RunFolder:
             advice = f"; give one of the runs in it: {', '.join(runs)}" if runs else ""
             raise ConfigError(f"{str(self.path)!r} is {reason}{advice}")
         check_folder_version(self.path)
+
+    def _program_model(self) -> Path | None:
+        """Return the folder of the model, if programs have trained it and finished."""
+        run = self.path.parent if self.path.match(WORKER_GLOB) else self.path
+        run = max((run / DELIVERED, run), key=newest_in)
+        if result_in(run) != PROGRAM_MODEL:
+            return None
+        selection = select_models(run, result=PROGRAM_MODEL)
+        return next(iter(selection.paths.values())) if selection.is_final else None
 
     def _tensors(self, name: str) -> dict[str, Tensor]:
         path = self.path / name

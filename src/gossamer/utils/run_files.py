@@ -4,6 +4,8 @@ RUN/summary.json                    the figures of the finished run
 RUN/checkpoints/round-NNNNNN/       a checkpoint of a simulated run
 RUN/worker-NNN/round-NNNNNN/        a checkpoint of a worker in a cluster
 RUN/worker-NNN/final.safetensors    the worker's model after the last round
+RUN/worker-NNN/model/               a program's model; last_merge/ has that of its loop's end, if
+                                    the program has changed its weights afterwards
 RUN/worker-NNN/summary.json         the figures of the finished worker
 RUN/syncer-NNN/                     a syncer's checkpoints and summary
 RUN/syncer-NNN/round-NNNNNN/        a merge that it keeps for rollbacks
@@ -27,6 +29,8 @@ OUTSIDE_MODEL, EMA_WEIGHTS = "outside_model", "ema_weights"  # a model's subfold
 EMA_STEPS = "ema_weights_steps"  # the kept tensor that counts an EMA's updates
 TEMPLATE = "template"  # see `gossamer.cluster.storage.pretrained`
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
+LAST_MERGE = "last_merge"  # beside it; see `gossamer.cluster.storage.revised_model`
+REVISED = "revised"  # the key in the summary of a worker that has both
 BEST: Final = "best"
 BEST_RECORD, BEST_SIMULATED = "best.json", "best.safetensors"
 DELIVERED = "delivered"

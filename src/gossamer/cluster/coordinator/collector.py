@@ -3,12 +3,16 @@
 Each worker holds a stream open (`cluster.process.delivery`), so no site has to be dialled. On it
 the coordinator sends `FileRequest`s, its own or those of an export, and gets the answers in order.
 A frame begins with a byte for its kind. A worker that is about to end waits for `RELEASE`.
+
+The first site's program may change its weights after its loop. That site therefore opens another
+stream once it is released, and the coordinator stays until it has ended that one in the same way.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -24,6 +28,7 @@ from gossamer.cluster.net.certs import COORDINATOR, Credentials
 from gossamer.cluster.net.channels import common_name_of, open_channel
 from gossamer.cluster.storage.mirror import SiteMirror, lack_of_room
 from gossamer.cluster.storage.model_files import FileRequest
+from gossamer.cluster.storage.revised_model import adopt_revised
 from gossamer.cluster.storage.selection import Selection, Which
 from gossamer.errors import CheckpointError, ConfigError
 from gossamer.membership.protocol import MAX_MESSAGE_BYTES, Counter, Message, Text
@@ -33,7 +38,14 @@ from gossamer.membership.state_machine import Membership
 from gossamer.notices import notify
 from gossamer.printing import printable
 from gossamer.utils.checkpoint_folders import remove, written_atomically
-from gossamer.utils.run_files import BEST, DELIVERED, DELIVERED_RECIPE
+from gossamer.utils.run_files import (
+    BEST,
+    DELIVERED,
+    DELIVERED_RECIPE,
+    PROGRAM_MODEL,
+    REVISED,
+    worker_name,
+)
 
 MODELS = "gossamer.Models"
 HELLO, REQUEST, ANSWER, FAILURE, RELEASE = b"h", b"q", b"a", b"f", b"r"
@@ -41,6 +53,7 @@ UNWANTED = b"u"  # the final model stays at the sites, which need no release
 RECONNECT_S = 30.0  # for which either end waits for the other
 _LIST_S, _ANSWER_S = 60.0, 3600.0  # a site reads a whole checkpoint before it describes it
 _POLL_S = 0.05
+_QUIET_S = 5.0
 
 
 class SiteHello(Message):
@@ -49,11 +62,15 @@ class SiteHello(Message):
     Args:
         need_bytes: the size of all workers' final models that differ.
         url: the run's URL, unless the worker's last copy to it has failed.
+        may_revise: its program goes on, and may yet change the final model.
+        is_revised: its program has done that.
     """
 
     need_bytes: Counter
     url: Text = ""
     is_ending: bool = False
+    may_revise: bool = False
+    is_revised: bool = False
 
 
 @dataclass
@@ -88,6 +105,8 @@ class ModelCollector:
         self._seen: set[int] = set()  # workers that are waited for if their stream breaks
         self._has_served = False
         self._collecting: asyncio.Task[bytes] | None = None
+        self._revisers: set[int] = set()  # workers that may yet change the final model
+        self._revising: asyncio.Task[bytes] | None = None
         self.failure = ""  # of the delivery
 
     def handlers(
@@ -169,9 +188,14 @@ class ModelCollector:
         self._sites[worker] = site
         if not self._collects:
             site.frames.put_nowait(UNWANTED)
+        if site.hello.may_revise:
+            self._revisers.add(worker)
+        elif not site.hello.is_revised:
+            self._revisers.discard(worker)
         if not site.hello.is_ending:
             return
         if worker not in self._holders():
+            self._revisers.discard(worker)
             self._seen.discard(worker)
             is_unheard = any(r.worker == worker and r.alive for r in self._membership().seats)
             site.frames.put_nowait(RELEASE + b"it has missed this worker's end" * is_unheard)
@@ -181,7 +205,9 @@ class ModelCollector:
             if not collected.cancelled():
                 site.frames.put_nowait(RELEASE + collected.result())
 
-        self.collect().add_done_callback(release)
+        if site.hello.is_revised and self._revising is None:
+            self._revising = asyncio.create_task(self._collect_revised(worker))
+        (self._revising or self.collect()).add_done_callback(release)
 
     def _announce(self, hello: SiteHello) -> None:
         """Say where the final model will be."""
@@ -212,6 +238,37 @@ class ModelCollector:
         if self._collecting is None:
             self._collecting = asyncio.create_task(self._collect())
         return self._collecting
+
+    async def finish(self) -> None:
+        """Wait until the model is fetched, and no site's program can change it any more."""
+        await self.collect()
+        began_s, has_told = time.monotonic(), False
+        while self._revisers and not self.failure and await self._is_connected(min(self._revisers)):
+            if not has_told and time.monotonic() > began_s + _QUIET_S:
+                has_told = True
+                text = "waiting until the first site's program ends, as it may change the model"
+                notify("waits_for_program", text, severity="info")
+            await asyncio.sleep(_POLL_S)
+
+    async def _collect_revised(self, worker: int) -> bytes:
+        """Fetch the model that a program has changed after its loop, and return any error."""
+        await self.collect()
+        staging, name = self._folder.with_name(f".{DELIVERED}.{REVISED}"), worker_name(worker)
+        try:
+            if not (await self._mirror(staging, [worker])).is_revised:
+                raise CheckpointError("its changed model has not arrived")
+            revised = staging / name / PROGRAM_MODEL
+            await asyncio.to_thread(adopt_revised, self._folder / name, revised)
+        except (CheckpointError, ConfigError, OSError) as error:
+            self.failure = not_delivered(error)
+            notify("model_not_delivered", self.failure, severity="error")
+            return str(error).encode()
+        finally:
+            remove(staging)
+            self._revisers.discard(worker)
+        text = f"the weights that worker {worker}'s program has set after its loop"
+        notify("model_delivered", f"{self._folder} now has {text}", severity="info")
+        return b""
 
     async def _collect(self) -> bytes:
         while any(own.alive and own.role == "worker" for own in self._membership().seats):

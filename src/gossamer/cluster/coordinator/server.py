@@ -1312,7 +1312,7 @@ async def serve(
                     coordinator.failed.result()
                 if coordinator.ended.is_set():
                     if models is not None:
-                        waits.append(models.collect())
+                        waits.append(asyncio.create_task(models.finish()))
                         await asyncio.wait(waits[1:], return_when="FIRST_COMPLETED")
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(linger_s):

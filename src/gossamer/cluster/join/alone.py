@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from gossamer.cluster.join.after_loop import AfterLoop, Destination, is_sharded, stop_watching
 from gossamer.cluster.join.alone_results import AloneResults
 from gossamer.cluster.join.engine.closure import Closure
 from gossamer.cluster.join.engine.engine import Optimizers, Schedulers
@@ -29,11 +30,13 @@ from gossamer.cluster.join.engine.evaluation import (
 )
 from gossamer.cluster.join.loop_exit import is_clean_exit, is_left_by_break
 from gossamer.cluster.join.options import NEEDS_ADDRESS
+from gossamer.cluster.join.ranks.site import named_parameters
 from gossamer.cluster.join.ranks.tensor_parallel import data_rank, ranks_per_batch
 from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.schedule.loop_rates import LoopRates
 from gossamer.cluster.join.state.ema import Ema
 from gossamer.cluster.join.state.models import Models, as_module, outside_parameters, with_outside
+from gossamer.cluster.join.state.optimizer import parameters_by_optimizer
 from gossamer.cluster.join.state.parameters import unwrapped
 from gossamer.cluster.join.state.user_state import Stateful
 from gossamer.cluster.join.state.zero_engines import optimizer_and_scheduler
@@ -143,6 +146,7 @@ class AloneRun(Run):
         queue = self._started()
         self._num_step_calls += 1
         if self.over:
+            self._watch_weights()  # anew: a step after the last one is no part of the result
             return False
         if callable(loss):
             loss = self._step_with(loss)
@@ -273,6 +277,7 @@ class AloneRun(Run):
         )
         self._step_queue = StepQueue(settings, lambda _: Grant())
         self._rates = self._schedules.rates_alone(self._optimizers, epochs, self._size)
+        stop_watching(self._model)
         self._results.begin(is_leader=self._rank == 0)
         if self._rank == 0:
             notify("trains_alone", self._announcement(), severity="info")
@@ -325,11 +330,36 @@ class AloneRun(Run):
         )
         if self._ends_early or self._started().is_over:
             self.over = True
-            outside = outside_parameters(self._given_model or self._model, self._optimizers)
-            self._results.finish(with_outside(self._model, outside, None), self._tokenizer)
+            self._results.finish(self._whole_model(), self._tokenizer)
             if self._rates is not None:
                 self._rates.close()
             self._sum([0.0])  # a barrier, as any rank may read the folder after the loop
+            self._watch_weights()
+
+    def _whole_model(self) -> nn.Module:
+        outside = outside_parameters(self._given_model or self._model, self._optimizers)
+        return with_outside(self._model, outside, None)
+
+    def _save_again(self) -> None:
+        """Save the model once more, after a Trainer has changed it."""
+        self._results.save(self._model, self._tokenizer)
+        self._watch_weights()
+
+    def _watch_weights(self) -> None:
+        """Let the program's changes to its model from now on become the run's model."""
+        home, summary = self._results.home, self._results.summary
+        if home is None or summary is None or self._is_exiting:
+            return
+        model, destination = self._whole_model(), Destination.of(home, summary)
+        stop_watching(model)
+        if is_sharded(model):
+            destination = Destination(*self._of_all_ranks(destination)[0])
+        elif self._rank:
+            return
+        stepped = {own for group in parameters_by_optimizer(self._optimizers) for own in group}
+        named = named_parameters(model).items()
+        trained = {name for name, own in named if own.requires_grad or own in stepped}
+        AfterLoop(model, trained, destination, rank=self._rank, num_ranks=self._size)
 
     def _of_all_ranks(self, value: Any) -> list[Any]:
         # `all_gather_object` would unpickle, so each rank fills its own range of a sum.

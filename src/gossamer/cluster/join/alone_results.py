@@ -10,7 +10,6 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import nullcontext
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +26,7 @@ from gossamer.cluster.process.evaluation import report_held_out
 from gossamer.cluster.process.logged import LoggedValues
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_summary, write_summary
+from gossamer.cluster.storage.revised_model import upload_results
 from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.errors import ConfigError
 from gossamer.events import Boundary, ProcessTotals
@@ -34,7 +34,8 @@ from gossamer.measure.overshoot import overshoot_warning
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import HeldOutLoss
 from gossamer.notices import notify
-from gossamer.utils.run_files import SUMMARY, worker_name
+from gossamer.utils.checkpoint_folders import remove
+from gossamer.utils.run_files import LAST_MERGE, SUMMARY, worker_name
 
 ALONE = "alone"  # the summary's method; also the folder, if a distributed run uses worker 0's
 
@@ -156,9 +157,10 @@ class AloneResults:
             else nullcontext(self._gathered(model))
         ) as state:
             if self._is_leader:
+                remove(self.home.folder / LAST_MERGE)
                 save_user_model(self.home.folder / "model", model, state, tokenizer)
                 write_summary(self.home.folder, self.summary)
-                _upload(self.home)
+                upload_results(self.home)
 
     def _output_home(self, run: Home) -> Home:
         """Return the output folder: worker 0's, or "alone" if a distributed run has used that."""
@@ -166,7 +168,9 @@ class AloneResults:
         try:
             names = [path.name for path in home.folder.glob("*")]
             names += [] if home.url is None else UrlStore(home.url).names()
-            has_more = any(name.split("/")[0] not in ("model", SUMMARY) for name in names)
+            has_more = any(
+                name.split("/")[0] not in ("model", LAST_MERGE, SUMMARY) for name in names
+            )
             if has_more or read_summary(home.folder).get("method", ALONE) != ALONE:
                 home = run.below(ALONE, run_id=self._run_id)
             home.folder.mkdir(parents=True, exist_ok=True)
@@ -204,10 +208,3 @@ class AloneResults:
             listener = ListenerThread(self._events)  # the callback's errors must not end training
             listener(kind, fields)
             listener.close()
-
-
-def _upload(home: Home) -> None:
-    if home.url is not None:
-        store = UrlStore(home.url)
-        for path in filter(Path.is_file, sorted(home.folder.rglob("*"))):
-            store.attempt(partial(store.put, path, path.relative_to(home.folder).as_posix()))

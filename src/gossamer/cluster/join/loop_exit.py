@@ -118,8 +118,14 @@ class ExitHandler:
         self.frame: FrameType | None = None
         self._calls = ExitStack()
 
-    def register(self, end: Callable[[BaseException | None, bool], None]) -> None:
-        """Call `end(uncaught_exception, is_clean_exit)` when the interpreter exits."""
+    def register(
+        self, end: Callable[[BaseException | None, bool], None], *, needs_return: bool = True
+    ) -> None:
+        """Call `end(uncaught_exception, is_clean_exit)` when the interpreter exits.
+
+        Args:
+            needs_return: without an exit code, the exit is clean only if `frame` has returned.
+        """
         pid, earlier, num_codes = os.getpid(), uncaught(), len(_exit_codes())
 
         def at_exit() -> None:
@@ -127,7 +133,7 @@ class ExitHandler:
                 return
             error = None if uncaught() is earlier else uncaught()
             codes = _exit_codes()[num_codes:]
-            has_returned = _instruction(self.frame).startswith("RETURN")
+            has_returned = not needs_return or _instruction(self.frame).startswith("RETURN")
             try:
                 end(error, error is None and (codes[-1] in (None, 0) if codes else has_returned))
             except Exception as failure:  # noqa: BLE001 - Python would print it and exit with 0
@@ -143,6 +149,16 @@ class ExitHandler:
         """Unregister the exit callback, which would keep the run's model in memory."""
         self._calls.pop_all()
         self.frame = None
+
+
+def call_at_exit(end: Callable[[bool], None]) -> None:
+    """Call `end(has_ended_well)` at the exit of a program whose run is over.
+
+    No other site depends on it any more, so a doubtful end counts as good. `sys.exit(main())` is
+    one: it has looked the function up before `main` could patch it.
+    """
+    handler = ExitHandler()
+    handler.register(lambda _, is_clean: end(is_clean), needs_return=False)
 
 
 class Loop(Iterator[int]):

@@ -27,6 +27,7 @@ from torch import Tensor, nn
 
 from gossamer.cluster.coordinator.reservations import free_port
 from gossamer.cluster.join import declaring
+from gossamer.cluster.join.after_loop import AfterLoop, Destination, is_sharded, stop_watching
 from gossamer.cluster.join.engine.closure import Closure, ClosureEngine
 from gossamer.cluster.join.engine.engine import Optimizers, Schedulers, UserEngine
 from gossamer.cluster.join.engine.handoff import EndOfPart
@@ -162,6 +163,8 @@ class SiteRun(Registration):
     _has_asked_to_end = _has_completed_round = _has_broken_off = False
     _lacks_outside = False  # see `gossamer.migrations.outside_parameters`
     _has_logged_late = False
+    _is_exiting = False  # Python's exit finishes the run
+    _is_watched = False  # see `_watch_weights`
     _concludes = False  # a Trainer evaluates and saves after its last step
     _is_at_boundary = True  # no step has been done in this round
     _noted_round: int | None = None  # the round of a Trainer's newest recorded evaluation
@@ -321,6 +324,7 @@ class SiteRun(Registration):
         self._fit_schedules(self._engine.rates)
         self._engine.own_data = self._own_data(self._state.loaders())
         self._watchdog = RankWatchdog(self._engine)
+        stop_watching(self._engine.values.runnable)
         self._phase = _Phase.INSIDE
         note_loop(self)
         try:
@@ -391,6 +395,8 @@ class SiteRun(Registration):
                 self._complete_round()
             if error is None:
                 self._conclude()
+            if cause is None or isinstance(cause, GeneratorExit):
+                self._watch_weights()
         finally:
             self._finish(error)
 
@@ -400,6 +406,42 @@ class SiteRun(Registration):
             self._engine.conclude(score)
             self._renew_held_out()
             self._raise_failure()
+
+    def _watch_weights(self) -> None:
+        """Once the model is final, let the program's later changes to it become the run's model."""
+        engine, site, summary = self._engine, self._site, self._summary()
+        is_final = summary is not None and not engine.is_concluding
+        if self._is_watched or self._is_exiting or not is_final:
+            return
+        self._is_watched = True
+        model = engine.values.runnable
+        if is_sharded(model):
+            found = site.broadcast(lambda: {"destination": self._destination()})["destination"]
+        else:
+            found = self._destination()
+        if found is None:
+            return
+        delivery = None if self._process is None else self._process.take_late_delivery()
+        AfterLoop(
+            model,
+            engine.layout.names,
+            Destination(*found),
+            rank=site.rank,
+            num_ranks=site.size,
+            on_end=None if delivery is None else delivery.end,
+        )
+
+    def _destination(self) -> Destination | None:
+        """Return, on rank 0, where this worker has saved the final model; None if it has not."""
+        process = self._process
+        if process is None or process.summary is None or process.result_home is None:
+            return None
+        refusal = ""
+        if process.first_site != process.worker:
+            refusal = f"the run's model is that of its first site, worker {process.first_site}"
+        elif not self._engine.steps_here:
+            refusal = "this process has not trained, so the run's model stays as it was"
+        return Destination.of(process.result_home, process.summary, refusal)
 
     def _complete_round(self) -> None:
         """Finish the current round without further steps, after the user's loop has ended early.
@@ -424,6 +466,7 @@ class SiteRun(Registration):
         self._raise_failure()
 
     def _finish_at_exit(self, error: BaseException | None, is_clean: bool) -> None:
+        self._is_exiting = True
         if not is_clean or self.over or self._watchdog._signals.was_told_to_stop():
             self._finish(error)  # a pre-empted program resumes later, whatever its exit code
             return
@@ -536,6 +579,7 @@ class SiteRun(Registration):
         if self._options.evaluate is not None and not had_ended:
             self._renew_held_out()
         self._has_reported_end = True
+        self._watch_weights()
         return False
 
     def _log(self, numbers: Mapping[str, Tensor | float]) -> None:
@@ -760,6 +804,8 @@ class SiteRun(Registration):
             self._in_network_thread(self._stop, error)
             self._engine.end(EndOfPart())
         self._thread.shutdown(wait=True)
+        if self._process is not None and (delivery := self._process.take_late_delivery()):
+            delivery.end(is_revised=False)  # the program has failed, or has not trained to the end
         if is_aborted and self._process is not None:
             notify("interrupted", f"interrupted: {self._process.stop_note()}", severity="info")
         if self._holder is not None:  # still open if the run was refused before its worker began
@@ -834,6 +880,7 @@ class SiteRun(Registration):
                     zero_masks=self._engine.zero_masks,
                     projected_names=self._engine.projected_names,
                     project=self._engine.project,
+                    may_revise=lambda: self._engine.steps_here > 0 and not self._is_exiting,
                     write_template=work.write_template,
                     await_conclusion=self._engine.await_conclusion if self._concludes else None,
                 ),

@@ -280,7 +280,7 @@ class TrainerRun:
             if keeps:
                 load()
             if keeps and run.over:  # otherwise `leave` saves it
-                run._results.save(run._model, run._tokenizer)
+                run._save_again()
             return True
         assert is_site(run)
         if not _reaches_end(run):
@@ -308,7 +308,7 @@ class TrainerRun:
         self.end_pause()
         if isinstance(run, AloneRun):
             if call_hooks():
-                run._results.save(run._model, run._tokenizer)
+                run._save_again()
             return
         assert is_site(run)
         has_result = _reaches_end(run)

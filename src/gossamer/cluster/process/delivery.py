@@ -7,9 +7,10 @@ see `coordinator.collector`.
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from gossamer.cluster.coordinator import collector
 from gossamer.cluster.coordinator.collector import ANSWER, FAILURE, HELLO, RELEASE, SiteHello
 from gossamer.cluster.net.channels import ProcessLink, cancellable
 from gossamer.cluster.storage.model_files import FileRequest, ModelFiles
+from gossamer.errors import RunFailed
 from gossamer.notices import notify
 from gossamer.printing import printable
 
@@ -26,6 +28,7 @@ _LISTINGS_MAX = 4
 _LISTING_S = 6 * 3600.0  # after which the files of an export that was killed are closed
 _PAUSE_S = 0.5
 _QUIET_S = 5.0
+_FAREWELL_S = 3.0  # for telling a coordinator, which may be gone, that the model is unchanged
 
 
 class ModelDelivery:
@@ -45,16 +48,19 @@ class ModelDelivery:
         self._writing = asyncio.Lock()
         self._serving = asyncio.create_task(self._serve())
 
-    async def finish(self, *, is_copied: bool) -> str:
+    async def finish(
+        self, *, is_copied: bool, may_revise: bool = False, is_revised: bool = False
+    ) -> str:
         """Wait until the coordinator has fetched the model, or does not want it.
 
         Returns why the delivery failed, or "" if it did not. With `is_copied` the model is already
-        at the run's URL, so no failure is returned.
+        at the run's URL, so no failure is returned. See `SiteHello` for the other arguments.
         """
         if not self.is_wanted:
             return ""
         url = self._hello.url if is_copied else ""
-        self._hello = self._hello.model_copy(update={"is_ending": True, "url": url})
+        news = {"is_ending": True, "url": url, "may_revise": may_revise, "is_revised": is_revised}
+        self._hello = self._hello.model_copy(update=news)
         if self._call is not None:
             await self._write(HELLO + self._hello.model_dump_json().encode())
         if not (await asyncio.wait([self._serving], timeout=_QUIET_S))[0]:
@@ -127,3 +133,34 @@ class ModelDelivery:
             return FAILURE + str(error).encode()
         except (KeyError, ValueError):
             return FAILURE + b"the worker no longer has this file"
+
+
+class LateDelivery:
+    """Keeps the coordinator waiting while a program that has finished may change its model.
+
+    The worker's event loop has ended by then, so this has a thread of its own.
+    """
+
+    def __init__(self, root: Path, link: ProcessLink) -> None:
+        self._is_revised: Future[bool] = Future()
+        self._failure = "the delivery has failed"
+        serving = self._serve(root, link)
+        self._thread = threading.Thread(
+            target=asyncio.run, args=[serving], name="gossamer-late-delivery", daemon=True
+        )
+        self._thread.start()
+
+    def end(self, is_revised: bool) -> None:
+        """Let the coordinator end, with the changed model if there is one. Raises `RunFailed`."""
+        self._is_revised.set_result(is_revised)
+        self._thread.join()
+        if is_revised and self._failure:
+            raise RunFailed(collector.not_delivered(self._failure))
+
+    async def _serve(self, root: Path, link: ProcessLink) -> None:
+        hello = SiteHello(need_bytes=0, may_revise=True)
+        async with aclosing(ModelDelivery(root, link, hello)) as delivery:
+            is_revised = await asyncio.wrap_future(self._is_revised)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if is_revised else _FAREWELL_S):
+                    self._failure = await delivery.finish(is_copied=False, is_revised=is_revised)

@@ -30,5 +30,6 @@ class ProgramHooks(NamedTuple):
     zero_masks: Callable[[], Masks | None] = dict
     projected_names: Callable[[], list[str]] = list
     project: Callable[[], None] = lambda: None
+    may_revise: Callable[[], bool] = lambda: False  # it has trained, and goes on after its loop
     write_template: Callable[[Path], None] | None = None
     await_conclusion: Callable[[dict[str, Any]], float | None] | None = None  # of a Trainer

@@ -14,14 +14,14 @@ from gossamer.cluster.coordinator import client
 from gossamer.cluster.coordinator.collector import SiteHello
 from gossamer.cluster.job import Work
 from gossamer.cluster.net.channels import ProcessLink
-from gossamer.cluster.process.delivery import ModelDelivery
+from gossamer.cluster.process.delivery import LateDelivery, ModelDelivery
 from gossamer.cluster.process.member import Member
 from gossamer.cluster.storage.remote import UrlCopy
 from gossamer.cluster.storage.results import read_summary
 from gossamer.comm.context import MethodState
 from gossamer.errors import RunFailed, TooLate
 from gossamer.membership.protocol import Entry, Peer, Role, View
-from gossamer.utils.run_files import FINAL, worker_name
+from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, REVISED, worker_name
 
 
 def finished_workers(view: View) -> list[Peer]:
@@ -65,6 +65,9 @@ class Results:
         self._root = root
         self._copies = copies
         self._delivery: ModelDelivery | None = None
+        self._link: ProcessLink | None = None
+        self.late_delivery: LateDelivery | None = None
+        """Set by `deliver` if the coordinator waits for the program's end, which must end it."""
 
     def serve(self, link: ProcessLink, need_bytes: int) -> None:
         """Start serving the folder's model files to the coordinator, until `deliver` ends that."""
@@ -74,20 +77,30 @@ class Results:
             )
             hello = SiteHello(need_bytes=need_bytes, url=url)
             self._delivery = ModelDelivery(self._root, link, hello)
+            self._link = link
 
-    async def deliver(self, summary: dict[str, Any] | None, *, is_drained: bool) -> None:
+    async def deliver(
+        self, summary: dict[str, Any] | None, *, is_drained: bool, may_revise: bool = False
+    ) -> None:
         """Wait for the coordinator to fetch this worker's model, and then stop serving its files.
 
         It waits if the run has finished (`summary`) or the coordinator has stopped the worker
         (`is_drained`), but not after a signal. Raises `RunFailed` if the final model has not
         reached the coordinator or the URL where the user expects it.
+
+        Args:
+            may_revise: the worker's program may yet change the final model.
         """
         delivery, self._delivery = self._delivery, None
         is_copied, failure = bool(self._copies and self._copies.is_complete), ""
         if delivery is not None:
+            comes_again = may_revise and delivery.is_wanted and not is_copied
             async with aclosing(delivery):
                 if summary is not None or is_drained:
-                    failure = await delivery.finish(is_copied=is_copied)
+                    failure = await delivery.finish(is_copied=is_copied, may_revise=comes_again)
+            if comes_again and not failure:
+                assert self._root is not None and self._link is not None
+                self.late_delivery = LateDelivery(self._root, self._link)
         if summary is None or summary.get("failure"):
             return
         if failure or (self._copies is not None and not is_copied):
@@ -103,6 +116,14 @@ class Results:
             return None
         summary = read_summary(self._root)
         return summary.get("failure") if summary.get("run_id") == member.run_id else None
+
+    def has_revised(self, member: Member, entry: Entry) -> bool:
+        """Return whether this worker restarts after finishing, and has a revised model."""
+        if self._root is None or not (self._root / PROGRAM_MODEL).is_dir():
+            return False
+        earlier = read_summary(self._root)
+        is_same_end = earlier.get("rounds_completed") == entry.round == member.last_round
+        return REVISED in earlier and is_same_end
 
     def saved_average(self, member: Member, state: MethodState) -> Path | None:
         """Return the file with the final averaged model, if this worker has finished before."""

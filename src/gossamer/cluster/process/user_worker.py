@@ -19,13 +19,16 @@ from typing import Any
 from gossamer.cluster.outcome import report_outcome
 from gossamer.cluster.process import late_sites
 from gossamer.cluster.process.data_claims import DataClaims
+from gossamer.cluster.process.delivery import LateDelivery
 from gossamer.cluster.process.evaluation import EVALUATION_S
 from gossamer.cluster.process.final_model import FinalModel
 from gossamer.cluster.process.idling import warn_of_idling
 from gossamer.cluster.process.position import Position
+from gossamer.cluster.process.run_end import finished_workers
 from gossamer.cluster.process.state_copies import StateCopySender
 from gossamer.cluster.process.worker import CLOSE_GRACE_S, WorkerProcess
 from gossamer.cluster.storage.checkpoint import Snapshot
+from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_final, read_summary, write_final, write_summary
 from gossamer.comm.context import MethodState
 from gossamer.errors import TooLate
@@ -33,6 +36,7 @@ from gossamer.events import cause_of_end
 from gossamer.membership.protocol import View
 from gossamer.notices import notify
 from gossamer.runtime.context import WorkerContext
+from gossamer.utils.run_files import worker_name
 
 
 class UserWorkerProcess(WorkerProcess):
@@ -101,6 +105,31 @@ class UserWorkerProcess(WorkerProcess):
             "train_loss": math.nan,  # programs print it
             **self.progress.totals(),
         }
+
+    @cached_property
+    def first_site(self) -> int:
+        """The lowest worker that takes part in the run's end; to be read once this one has."""
+        view = self._newest_view()
+        finished = [peer.worker for peer in finished_workers(view)]
+        return min([self.worker, *finished, *view.running_workers()])
+
+    @property
+    def _may_revise(self) -> bool:
+        if self.summary is None or self.summary["failure"]:
+            return False
+        return self.first_site == self.worker and self._program.may_revise()
+
+    @property
+    def result_home(self) -> Home | None:
+        """The folder of this worker's results, and its URL."""
+        if self._home is None:
+            return None
+        return self._home.below(worker_name(self.worker), run_id=self.run_id)
+
+    def take_late_delivery(self) -> LateDelivery | None:
+        """Return, once, the coordinator's wait for the program's end; the caller must end it."""
+        delivery, self._results.late_delivery = self._results.late_delivery, None
+        return delivery
 
     def _final_model(self) -> FinalModel:
         assert self._ctx is not None

@@ -82,8 +82,9 @@ from gossamer.runtime.syncer_start import serving_syncers
 from gossamer.runtime.worker import Worker
 from gossamer.training.engine import Engine
 from gossamer.training.trial_export import check_export
+from gossamer.utils.checkpoint_folders import remove
 from gossamer.utils.fingerprint import changes_line
-from gossamer.utils.run_files import FINAL, worker_name
+from gossamer.utils.run_files import FINAL, LAST_MERGE, REVISED, worker_name
 
 CLOSE_GRACE_S = 2.0
 REPORT_PAUSE_S = 0.05  # the least time between two reports
@@ -211,7 +212,14 @@ class WorkerProcess(Process, Worker):
         finally:
             await super()._leave_folder()
             is_drained = self.shutdown.leaving is Leaving.DRAINED
-            await self._results.deliver(self.summary, is_drained=is_drained)
+            await self._results.deliver(
+                self.summary, is_drained=is_drained, may_revise=self._may_revise
+            )
+
+    @property
+    def _may_revise(self) -> bool:
+        """Return whether what a program does after its loop can change the run's model."""
+        return False
 
     async def _join(self) -> None:
         await super()._join()
@@ -964,7 +972,11 @@ class WorkerProcess(Process, Worker):
         if pooled := self._client.held_out:
             summary["held_out"] = pooled[-1].model_dump(exclude={"sites"})
         if self.root is not None:
-            self.job.write_model(self.root, self._replica, self._anchored(state))
+            if self._results.has_revised(self._member, self._entered):
+                summary[REVISED] = True
+            else:
+                remove(self.root / LAST_MERGE)
+                self.job.write_model(self.root, self._replica, self._anchored(state))
             write_summary(self.root, summary)
             if self._copies is not None:
                 self._copies.push()

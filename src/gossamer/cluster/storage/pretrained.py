@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 
 from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.errors import CheckpointError
 from gossamer.utils.stored_tensors import StoredTensors
 
 _WEIGHTS = "model.safetensors"
@@ -28,10 +29,26 @@ def complete_from(template: Path, out: Path, parameters: Iterable[str]) -> None:
         part = path.parent.relative_to(out)
         if any((template / part).glob("*config.json")):
             names = {name.removeprefix(f"{part}.") for name in parameters}
-            _complete(template / part, StoredTensors(path), names)
+            complete_in_place(template / part, path, names)
 
 
-def _complete(template: Path, trained: StoredTensors, parameters: set[str]) -> None:
+def saved_tensor(model: Path, name: str) -> torch.Tensor:
+    """Return a program's tensor from the folder of its model. Raises `CheckpointError`."""
+    for path in sorted(model.rglob("*.safetensors")):
+        stored = StoredTensors(path)
+        inner = name.removeprefix(f"{path.parent.relative_to(model)}.")
+        for candidate in (inner, _ADAPTER.sub("", inner)):
+            if candidate in stored:
+                return stored[candidate]
+    raise CheckpointError(f"{model} has no tensor {name!r}")
+
+
+def complete_in_place(template: Path, weights: Path, parameters: set[str]) -> bool:
+    """Give a file of `weights` the template's names, other tensors and other files.
+
+    Returns False, and changes nothing, if the template has no place for one of the `parameters`.
+    """
+    trained = StoredTensors(weights)
     files = [StoredTensors(path) for path in template.glob("*.safetensors")]
     sources = {name: (file, name) for file in files for name in file}
     is_adapter = (template / "adapter_config.json").is_file()
@@ -41,7 +58,7 @@ def _complete(template: Path, trained: StoredTensors, parameters: set[str]) -> N
     elif not is_adapter and _numel(trained) >= sum(map(_numel, files)):  # nothing is frozen
         sources = {name: (trained, name) for name in trained}
     else:
-        return
+        return False
     forms = {new: file.form(name) for new, (file, name) in sources.items()}
     blank = {new: torch.empty(form[0], dtype=form[1], device="meta") for new, form in forms.items()}
     written = trained.path.with_suffix(".partial")
@@ -52,6 +69,7 @@ def _complete(template: Path, trained: StoredTensors, parameters: set[str]) -> N
     for path in template.iterdir():
         if path.is_file() and not re.search(r"\.(safetensors|bin|pth?)\b", path.name):
             shutil.copy(path, written.parent)
+    return True
 
 
 def _numel(file: StoredTensors) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -25,7 +25,15 @@ from gossamer.membership.records import MemberRecord, rounds_to_resume_from
 from gossamer.mixing.data_weights import shares_among
 from gossamer.notices import notify
 from gossamer.utils.checkpoint_folders import STATE, check_versions, complete, read_sealed
-from gossamer.utils.run_files import FINAL, PROGRAM_MODEL, WORKER_GLOB, WORKER_PREFIX, worker_name
+from gossamer.utils.run_files import (
+    FINAL,
+    LAST_MERGE,
+    PROGRAM_MODEL,
+    REVISED,
+    WORKER_GLOB,
+    WORKER_PREFIX,
+    worker_name,
+)
 
 Which = int | Literal["best"] | None
 """The round to export; None: the newest."""
@@ -43,6 +51,7 @@ class SavedModel:
         failure: why the worker considers its result spoilt.
         data_weights: the shares of all workers' own data by then, if the run has any.
         is_anchored: it is a learner's checkpoint that goes with the others' of any round.
+        is_revised: its program has changed the weights after its loop; see `revised_model`.
     """
 
     worker: int
@@ -55,6 +64,7 @@ class SavedModel:
     failure: str | None = None
     data_weights: tuple[float, ...] = ()
     is_anchored: bool = False
+    is_revised: bool = False
 
 
 @dataclass(frozen=True)
@@ -69,6 +79,7 @@ class Selection:
         weights: of the models in their average, in the order of `paths`; None: equal.
         is_named: the round was asked for, and may not be the newest.
         best: the round's record, if the best one was asked for.
+        is_revised: it is the one model whose program has changed the weights after its loop.
     """
 
     rounds: int | None
@@ -78,6 +89,7 @@ class Selection:
     weights: Sequence[float] | None = None
     is_named: bool = False
     best: BestRound | None = None
+    is_revised: bool = False
 
     def used_line(self) -> str:
         """Return which round and workers are used, in words."""
@@ -85,7 +97,9 @@ class Selection:
         if self.rounds is None:
             return f"the results of {workers}, whose round is unknown without their summary.json"
         state = "the end of the run" if self.is_final else "the run has not finished"
-        if self.is_final and any("best" in read_summary(p.parent) for p in self.paths.values()):
+        if self.is_revised:
+            state += ", with the weights that its program has set after its loop"
+        elif self.is_final and any("best" in read_summary(p.parent) for p in self.paths.values()):
             state += ", with its Trainers' best model"
         if self.best is not None:
             whose = " of the sites' own models" if self.best.replica else ""
@@ -119,7 +133,8 @@ def newest_in(run: Path) -> tuple[int, ...]:
     """Return a key that is highest for the folder with a run's newest model; empty without any."""
     folders, result = worker_folders_of(run).items(), result_in(run)
     models = (model for worker, own in folders for model in _saved_in(own, worker, result))
-    return max(((m.generation or 0, m.rounds or 0, m.is_final) for m in models), default=())
+    keys = ((m.generation or 0, m.rounds or 0, m.is_final, m.is_revised) for m in models)
+    return max(keys, default=())
 
 
 def select_models(
@@ -156,7 +171,7 @@ def select_models(
     picked = [m for m in models if m.is_final and "best" in read_summary(m.path.parent)]
     is_picked = any(not m.data_weights and m in _choose(models) for m in picked)
     if which is not None and not (which == "best" and is_picked):
-        models = [model for model in models if model not in picked]
+        models = _before_revisions([model for model in models if model not in picked])
         live = [m for m in models if not is_abandoned(back, m.generation or 0, m.rounds or 0)]
         final_round = max((m.rounds or 0 for m in live if m.is_final), default=0)
         wanted = which if isinstance(which, int) else best_in(home, of_run, final_round)
@@ -169,10 +184,12 @@ def select_models(
         damaged = [model for model in chosen if model not in verified and not is_valid(model)]
         if not damaged:
             paths = {model.worker: model.path for model in chosen}
+            merged = {m.worker for m in models if m.is_final and m.rounds == chosen[0].rounds}
+            replaced = merged if chosen[0].is_revised else set()
             left_out = {
                 worker: _why_left_out([m for m in models if m.worker == worker], chosen)
                 for worker in folders
-                if worker not in paths
+                if worker not in paths and worker not in replaced
             }
             for worker in {m.worker for m in abandoned} - {m.worker for m in models}:
                 to_round = back[-1].to_round
@@ -182,7 +199,8 @@ def select_models(
                 notify("rolled_back", text, severity="info")
             weights = shares_among(chosen[0].data_weights or None, paths)
             rounds = max(chosen, key=lambda model: model.rounds or 0).rounds
-            return Selection(rounds, chosen[0].is_final, paths, left_out, weights)
+            is_final, is_revised = chosen[0].is_final, chosen[0].is_revised
+            return Selection(rounds, is_final, paths, left_out, weights, is_revised=is_revised)
         verified.update(chosen)
         models = [model for model in models if model not in damaged]
     if abandoned:
@@ -196,6 +214,17 @@ def select_models(
         f"{run} has {no_result}no checkpoint of a worker; if the workers ran on "
         f"other machines, copy their folders to it"
     )
+
+
+def _before_revisions(models: Iterable[SavedModel]) -> list[SavedModel]:
+    """Return the models with the last merge in place of each revised one, if that is here."""
+    found = []
+    for model in models:
+        if not model.is_revised:
+            found.append(model)
+        elif (path := model.path.with_name(LAST_MERGE)).is_dir():
+            found.append(replace(model, path=path, is_revised=False))
+    return found
 
 
 def _select_round(
@@ -273,6 +302,7 @@ def _saved_in(folder: Path, worker: int, result: str | None) -> list[SavedModel]
             left_out=tuple(summary.get("left_out", ())),
             failure=summary.get("failure"),
             data_weights=tuple(summary.get("data_weights") or ()),
+            is_revised=bool(summary.get(REVISED)),
         )
         models.append(final)
     return models
@@ -328,7 +358,8 @@ def _choose(models: Sequence[SavedModel]) -> list[SavedModel]:
     if finals := [model for model in known if model.is_final and model.rounds == last]:
         if all(model.failure for model in finals):
             notify("no_sound_result", f"no worker has a sound result: {finals[0].failure}")
-        return [model for model in finals if not model.failure] or finals
+        sound = [model for model in finals if not model.failure] or finals
+        return [model for model in sound if model.is_revised][:1] or sound
     checkpoints = [model for model in known if not model.is_final]
     records = {model.worker: MemberRecord(model.worker, "worker") for model in checkpoints}
     for model in checkpoints:

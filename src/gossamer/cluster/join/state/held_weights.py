@@ -1,0 +1,187 @@
+"""Finds the values that a program has given its trained weights after its loop.
+
+By its end a program may have cast, quantised or freed its model, or merged its adapters. So each
+tensor is held in several ways, and the newest of these that is still usable counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from gossamer.cluster.join.ranks.site import named_parameters
+from gossamer.cluster.join.state.parameters import sampled
+from gossamer.cluster.join.state.projection_trace import is_plain, shard_of
+from gossamer.comm.checks import checksum
+from gossamer.training.layout import plain_name
+from gossamer.utils.tensors import is_finite
+
+
+class Reading(NamedTuple):
+    """One rank's tensors after the loop; empty if its trained weights have not changed.
+
+    Attributes:
+        shards: the values by name, in host memory and in the dtypes that they were trained in.
+        required: the names among them that a saved model must have; the others are buffers.
+        flaw: why changed weights cannot be used.
+    """
+
+    shards: dict[str, Tensor]
+    required: Collection[str] = ()
+    flaw: str = ""
+
+
+class _Entry:
+    """A parameter or buffer, as its module has it now, and a sample of it from the loop's end."""
+
+    def __init__(self, members: Any, key: str) -> None:
+        self._members = members  # outlives the module, and its place in the model
+        self._key = key
+        tensor = members[key]
+        self.whole_shape = tensor.shape
+        self.dtype = tensor.dtype
+        self._shape = shard_of(tensor).shape
+        self._is_sharded = shard_of(tensor) is not tensor
+        self.offsets = tensor.__create_chunk_list__()[0].offsets if self._is_sharded else None
+        self._sample = sampled(tensor).to("cpu", copy=True)
+
+    def values(self) -> Tensor | None:
+        """Return this rank's shard as it is now; None if it is freed, quantised or reshaped."""
+        return self._usable(self._members[self._key]) if self._key in self._members else None
+
+    def has_changed(self, values: Tensor) -> bool:
+        """Return whether `values` differ from those at the loop's end by more than a cast."""
+        return not _is_cast_of(sampled(values).cpu(), self._sample)
+
+    def _usable(self, tensor: Tensor | None) -> Tensor | None:
+        if tensor is None or (shard_of(tensor) is not tensor) != self._is_sharded:
+            return None  # `fully_shard` leaves whole copies in a module after a forward pass
+        shard = shard_of(tensor)
+        is_alike = is_plain(shard) and shard.is_floating_point() == self.dtype.is_floating_point
+        if not is_alike or shard.shape != self._shape:
+            return None
+        is_freed = shard.numel() > 0 and shard.untyped_storage().nbytes() == 0
+        return None if is_freed else shard.data
+
+
+class _LastingEntry(_Entry):
+    """An `_Entry` whose values outlast a cast or a replacement."""
+
+    def __init__(self, members: Any, key: str) -> None:
+        super().__init__(members, key)
+        self._original = members[key]
+        shard = shard_of(self._original).data
+        # A cast replaces this memory. On a GPU the program may need it back.
+        self._memory = shard if shard.is_cpu else None
+
+    def values(self) -> Tensor | None:
+        now = super().values()
+        if now is None:
+            now = self._usable(self._original)
+        if now is None or (self._memory is not None and _is_cast_of(now.cpu(), self._memory)):
+            return self._memory
+        return now
+
+
+class _TrainedEntry(_LastingEntry):
+    """A `_LastingEntry` that also notices a change outside its sample."""
+
+    def __init__(self, members: Any, key: str) -> None:
+        super().__init__(members, key)
+        self._checksum = checksum(shard_of(self._original).data.reshape(-1))
+
+    def has_changed(self, values: Tensor) -> bool:
+        is_as_sampled = values.dtype == self.dtype and sampled(values).cpu().equal(self._sample)
+        if is_as_sampled:
+            return checksum(values.reshape(-1)) != self._checksum
+        return super().has_changed(values)
+
+    def is_reset(self, values: Tensor) -> bool:
+        """Return whether the program has set the whole tensor to zero."""
+        return bool(self._sample.any()) and not values.to(self.dtype).any()
+
+
+class HeldWeights:
+    """A model's tensors from the end of its loop on, without a reference to the model itself.
+
+    Args:
+        trained: the names of the parameters that were trained.
+    """
+
+    def __init__(self, model: nn.Module, trained: Collection[str]) -> None:
+        named_parameters(model)  # which makes `fully_shard` drop its whole copies
+        self._trained: dict[str, _TrainedEntry] = {}
+        self._frozen: dict[str, _Entry] = {}
+        self._buffers: dict[str, _Entry] = {}
+        for name, members, key in _members(model, "_parameters"):
+            if name in trained:
+                self._trained[name] = _TrainedEntry(members, key)
+            else:
+                self._frozen[name] = _Entry(members, key)
+        for name, members, key in _members(model, "_buffers"):
+            self._buffers[name] = _LastingEntry(members, key)
+        entries = {**self._trained, **self._frozen, **self._buffers}
+        self.placements = {
+            name: Placement(entry.whole_shape, entry.offsets)
+            for name, entry in entries.items()
+            if entry.offsets is not None
+        }
+        """Where this rank's shards lie in the sharded tensors, by name."""
+
+    def read(self) -> Reading:
+        """Return the trained weights and the buffers, if the program has changed those weights."""
+        weights = _values_of(self._trained)
+        changed = [name for name in weights if self._trained[name].has_changed(weights[name])]
+        if not changed:
+            return Reading({})
+        if gone := sorted(self._trained.keys() - weights.keys()):
+            return Reading({}, flaw=f"{gone[0]!r} is freed, quantised or reshaped")
+        if any(self._trained[name].is_reset(weights[name]) for name in changed):
+            # An adapter that was merged by hand has left its training in the frozen weights.
+            frozen = _values_of(self._frozen).items()
+            weights |= {name: own for name, own in frozen if self._frozen[name].has_changed(own)}
+        entries = {**self._trained, **self._frozen, **self._buffers}
+        shards = {
+            name: values.to("cpu", entries[name].dtype)
+            for name, values in (weights | _values_of(self._buffers)).items()
+        }
+        if broken := [name for name in changed if not is_finite(shards[name])]:
+            return Reading({}, flaw=f"{broken[0]!r} is not finite")
+        return Reading(shards, list(weights))
+
+
+class Placement(NamedTuple):
+    """The shape of a sharded tensor, and the index in it at which a rank's shard begins."""
+
+    shape: torch.Size
+    offsets: torch.Size
+
+
+def _members(model: nn.Module, kind: str) -> Iterator[tuple[str, Any, str]]:
+    """Yield the name, and the module's dict and key, of each ordinary parameter or buffer, once."""
+    seen: set[int] = set()  # membership tests only
+    for prefix, module in model.named_modules():
+        members = getattr(module, kind)
+        unsaved = getattr(module, "_non_persistent_buffers_set", ())
+        for key, tensor in members.items():
+            if tensor is None or id(tensor) in seen or key in unsaved:
+                continue
+            seen.add(id(tensor))
+            if is_plain(shard_of(tensor)):
+                yield plain_name(f"{prefix}.{key}".removeprefix(".")), members, key
+
+
+def _values_of(entries: dict[str, Any]) -> dict[str, Tensor]:
+    found = {name: entry.values() for name, entry in entries.items()}
+    return {name: values for name, values in found.items() if values is not None}
+
+
+def _is_cast_of(now: Tensor, before: Tensor) -> bool:
+    """Return whether `now` is `before` in another dtype, perhaps by way of a 16-bit one."""
+    if not now.is_floating_point():
+        return now.equal(before.to(now.dtype))
+    casts = (before.to(dtype).to(now.dtype) for dtype in (now.dtype, torch.half, torch.bfloat16))
+    return any(cast.to(before.dtype).equal(now.to(before.dtype)) for cast in casts)

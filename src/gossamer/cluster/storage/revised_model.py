@@ -1,0 +1,97 @@
+"""Replaces a worker's final model by one with the weights that its program has set after its loop.
+
+Such a model is *revised*. The summary says so, and the model of the last merge stays beside it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from pathlib import Path
+
+from torch import Tensor
+
+from gossamer.cluster.storage.pretrained import complete_in_place
+from gossamer.cluster.storage.remote import Home
+from gossamer.cluster.storage.results import read_summary, write_summary
+from gossamer.cluster.storage.tensor_file import write_tensors
+from gossamer.cluster.storage.url_store import UrlStore
+from gossamer.errors import CheckpointError
+from gossamer.utils.checkpoint_folders import appear, written_atomically
+from gossamer.utils.run_files import LAST_MERGE, PROGRAM_MODEL, REVISED, SUMMARY
+
+
+def write_revised(
+    root: Path,
+    parts: Mapping[str, Mapping[str, Tensor]],
+    required: Collection[str],
+    values: Callable[[str], Tensor],
+) -> None:
+    """Write the model in the worker's folder `root` anew, with other values for some tensors.
+
+    The program's model may be gone, so frozen weights, names and configuration come from the files.
+
+    Args:
+        parts: the new tensors on the meta device, by the model's subfolder and by name.
+        required, values: the names that the files must have, and a function that makes a tensor.
+            These names begin with the subfolder.
+
+    Raises `CheckpointError` if the tensors do not fit the files, and `OSError`.
+    """
+
+    def values_in(prefix: str, name: str) -> Tensor:
+        return values(prefix + name)
+
+    merged = root / PROGRAM_MODEL
+    with written_atomically(root / f".{REVISED}") as out:
+        for part, tensors in parts.items():
+            prefix = f"{part}." if part else ""
+            path = out / part / "model.safetensors"
+            path.parent.mkdir(exist_ok=True)
+            write_tensors(path, tensors, partial(values_in, prefix))
+            names = {name for name in tensors if prefix + name in required}
+            if not complete_in_place(merged / part, path, names):
+                raise CheckpointError(f"they do not fit the tensors in {merged / part}")
+        for path in filter(Path.is_file, merged.rglob("*")):
+            name = path.relative_to(merged)
+            if "/".join(name.parent.parts) not in parts:  # such as an EMA's
+                (out / name).parent.mkdir(parents=True, exist_ok=True)
+                _link(path, out / name)
+    adopt_revised(root, root / f".{REVISED}")
+
+
+def adopt_revised(root: Path, revised: Path) -> None:
+    """Move the folder `revised` to the place of the model in a worker's folder. Raises `OSError`.
+
+    After each of the steps, an export gives either the last merge or the revised model.
+    """
+    with written_atomically(root / LAST_MERGE) as kept:
+        shutil.copytree(root / PROGRAM_MODEL, kept, copy_function=_link, dirs_exist_ok=True)
+    write_summary(root, read_summary(root) | {REVISED: True})
+    appear(revised, root / PROGRAM_MODEL)
+
+
+def upload_results(home: Home) -> None:
+    """Copy the models and the summary in a worker's folder to its URL, if it has one."""
+    if home.url is None:
+        return
+    store = UrlStore(home.url)
+
+    def replace(name: str) -> None:
+        if name != SUMMARY and name in store.names():  # the new model may have other files
+            store.remove(name)
+        top = home.folder / name
+        for path in filter(Path.is_file, [top, *sorted(top.rglob("*"))]):
+            store.put(path, path.relative_to(home.folder).as_posix())
+
+    for name in (LAST_MERGE, PROGRAM_MODEL, SUMMARY):
+        store.attempt(partial(replace, name))
+
+
+def _link(source: str | Path, target: str | Path) -> None:
+    try:
+        os.link(source, target)
+    except OSError:  # no links on this disk
+        shutil.copy(source, target)
