@@ -156,7 +156,8 @@ def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exp
     if paths[0].name in (PROGRAM_MODEL, LAST_MERGE):
         _refuse_recipe(recipe)
         _merge_folders(paths, out)
-        return Exported(selection, _statistics_note(out))
+        notes = _revision_note(selection), _statistics_note(out)
+        return Exported(selection, "; ".join(filter(None, notes)) or None)
     if about := program_tensors_in(read_label(paths[0].parent)):
         _refuse_recipe(recipe)
         parameters, buffers = shapes_in(about)
@@ -186,6 +187,15 @@ _TRAINED_ONLY = (
     "only the program can build this model, so the file has its trained parameters and buffers: "
     "load them with model.load_state_dict(safetensors.torch.load_file(FILE), strict=False)"
 )
+
+
+def _revision_note(selection: Selection) -> str | None:
+    if not selection.is_revised:
+        return None
+    return (
+        f"the program has set these weights after its loop, and `gossamer export` with --round "
+        f"{selection.rounds} writes the last merge"
+    )
 
 
 def _statistics_note(out: Path) -> str | None:

@@ -105,6 +105,21 @@ def test_nothing_but_the_projection_is_repeated(loop: Loop) -> None:
     assert torch.equal(average, before)
 
 
+@pytest.mark.extended
+def test_a_critics_clipping_is_found_before_a_compiled_generator_trains(loop: Loop) -> None:
+    generator, graphs = layer(2, WIDTH), []
+    optimizer = torch.optim.SGD(generator.parameters(), 0.1)
+    compiled = torch.compile(generator, backend=lambda graph, _: graphs.append(graph) or graph)
+
+    def clip_and_train_generator(weight: Tensor) -> None:
+        weight.data.clamp_(-0.1, 0.1)
+        descend(optimizer, loop.model(compiled(torch.eye(WIDTH))))
+
+    loop.train(clip_and_train_generator, steps=3)
+    assert torch.equal(loop.merge().clamp(-0.1, 0.1), loop.model.weight)
+    assert len(graphs) == 1
+
+
 def test_a_clamp_in_the_optimizers_hook_is_found() -> None:
     loop = Loop()
     loop.optimizer.register_step_post_hook(lambda *_: loop.model.weight.data.clamp_(min=0))

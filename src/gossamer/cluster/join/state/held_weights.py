@@ -170,7 +170,8 @@ def _members(model: nn.Module, kind: str) -> Iterator[tuple[str, Any, str]]:
             if tensor is None or id(tensor) in seen or key in unsaved:
                 continue
             seen.add(id(tensor))
-            if is_plain(shard_of(tensor)):
+            is_placeholder = hasattr(tensor, "ds_tensor")  # of ZeRO stage 3
+            if is_plain(shard_of(tensor)) and not is_placeholder:
                 yield plain_name(f"{prefix}.{key}".removeprefix(".")), members, key
 
 
