@@ -7,6 +7,8 @@ import shutil
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
+from torch.testing import assert_close
 
 import gossamer as gm
 from gossamer import cli
@@ -21,8 +23,8 @@ def test_a_run_with_a_death_and_a_resume_has_one_record(
     scenario = Scenario(tmp_path, "program", "diloco")
     scenario.play()
     scenario.check()
-    with pytest.raises(gm.ConfigError, match="gossamer export"):
-        gm.load(scenario.folder)[0].folder.averaged_model()
+    loaded = gm.load(scenario.folder)[0].folder.averaged_model()
+    assert_close(loaded, load_file(scenario.folder / "worker-000/model/model.safetensors"))
 
     other = shutil.copytree(scenario.folder, tmp_path / "other")
     assert cli.run(["report", str(scenario.folder), str(other), "--json"]) == 0
