@@ -254,6 +254,25 @@ def test_a_failed_host_stops_the_others_only_if_they_wait_for_it(
 
 
 @pytest.mark.usefixtures("no_pauses")
+@pytest.mark.parametrize("has_stepped", [False, True])
+def test_a_host_that_is_refused_before_its_first_step_stops_the_others(
+    has_stepped: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows = [{"worker": 0, "has_stepped": True}, {"worker": 1, "has_stepped": has_stepped}]
+    first = ScriptedNode(None, "running", {"phase": "running", "workers": rows})
+    healthy = ScriptedNode(0, "running")
+
+    def finish_after_warning(kind: str, *_: object, **__: object) -> None:
+        if kind == "host_failed":
+            first.now = healthy.now = "finished"
+
+    monkeypatch.setattr(monitor, "notify", finish_after_warning)
+    with nullcontext() if has_stepped else pytest.raises(ConfigError, match="gpu"):
+        Monitor([first, healthy, ScriptedNode(1, "refused")]).run()
+    assert healthy.now == ("finished" if has_stepped else "stopped")
+
+
+@pytest.mark.usefixtures("no_pauses")
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_killed_host_is_started_again_until_the_run_ends(has_ended: bool) -> None:
     first = ScriptedNode(None, "finished" if has_ended else "running")

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from gossamer.cluster.outcome import Outcome
-from gossamer.errors import Interrupted
+from gossamer.errors import ConfigError, Interrupted
 from gossamer.launch import program_session, session
 from gossamer.launch.program_session import ProgramSession, new_run
 from gossamer.launch.resources import Resources
@@ -120,11 +120,25 @@ async def test_a_refused_program_does_not_end_those_that_train(
 ) -> None:
     async with launched(tmp_path, 2) as launch:
         other, refused = launch.programs
+        await launch.clients[1].report(0, 0, steps_here=1)
         refused.outcome = Outcome("refused", "another model")
         refused.ended.set()
         await until(lambda: "another model" in caplog.text or launch.result.done())
         await launch.clients[0].report(1, 1)
         assert not other.was_killed and not launch.result.done()
+
+
+async def test_a_program_that_is_refused_before_its_first_step_stops_the_launch(
+    tmp_path: Path,
+) -> None:
+    async with launched(tmp_path, 2) as launch:
+        other, refused = launch.programs
+        await launch.clients[0].report(1, 1, steps_here=5)
+        refused.outcome = Outcome("refused", "another model")
+        refused.ended.set()
+        with pytest.raises(ConfigError, match="worker 1: another model"):
+            await launch.result
+        assert other.was_killed
 
 
 @pytest.mark.extended

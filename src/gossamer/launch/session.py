@@ -188,10 +188,14 @@ class Session(ABC):
                     await running
 
     async def _on_end(self, peer_id: int, process: StartedProcess, code: int) -> bool:
-        """Tell of a failure that no restart follows; a refused worker ends none that trains."""
+        """Tell of a failure that no restart follows.
+
+        A worker that is refused before its first step stops the launch, which would otherwise train
+        without a site that the user has asked for. One that is refused later ends none that trains.
+        """
         membership, name = self._coordinator.membership, self._name(peer_id)
         others = [s for s in membership.seats if s.role == "worker" and s.worker != peer_id]
-        continues = not membership.is_untouched and any(
+        continues = membership.seats[peer_id].has_stepped and any(
             other.phase in ("running", "finished") for other in others
         )
         match process.outcome:

@@ -869,6 +869,7 @@ class WorkerStatus(Figures):
     why: Text  # how it was lost; empty where it was not
     name: Short = ""  # of its site
     steps_per_s: float | None = None  # recently, waits included
+    has_stepped: bool = False  # any of its processes, since the coordinator started
     trouble: TroubleKind | Literal[""] = ""
     waits_for: tuple[Index, ...] = ()  # peers behind it in its round, or unreachable
     unreached: tuple[Index, ...] = ()

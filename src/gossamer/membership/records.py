@@ -106,6 +106,7 @@ class MemberRecord:
     pairs: tuple[PairRate, ...] = ()  # see `ProgressReport`
     pairs_left_out: int = 0
     steps_seen: tuple[tuple[int, float], ...] = ()  # the newest counts, each with its time
+    has_stepped: bool = False  # any process of this peer id, since the coordinator started
     saving: Saving = field(default_factory=Saving)
 
     @property
@@ -140,6 +141,7 @@ class MemberRecord:
         """Note a reported count of steps."""
         if step > (self.steps_seen[-1][0] if self.steps_seen else 0):
             self.steps_seen = (*self.steps_seen[-_REPORTS_TIMED:], (step, now_s))
+            self.has_stepped = True
 
     def label(self, plan: RunSpec) -> str:
         """Return the process's name for messages, with its machine."""

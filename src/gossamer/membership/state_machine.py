@@ -257,6 +257,7 @@ class Membership:
         fresh.refused_donor = record.refused_donor
         fresh.unreached = record.unreached  # until it reports its own
         fresh.never_saved = record.never_saved
+        fresh.has_stepped = record.has_stepped
         if request.run_id is not None:
             fresh.checkpoint_rounds = request.checkpoint_rounds
             fresh.generation = request.generation

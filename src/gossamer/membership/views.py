@@ -302,6 +302,7 @@ def _worker_status(
         address=record.address,
         name=record.machine,
         steps_per_s=record.steps_per_s,
+        has_stepped=record.has_stepped,
         trouble=trouble.kind if trouble else "",
         alive=record.alive,
         phase=record.phase,

@@ -42,6 +42,7 @@ class Monitor:
         self._vacant = set(range(record.workers)) - set(record.indices)  # their hosts have left
         self.last_round: int | None = None  # at which the coordinator has let the sites stop
         self._reported: set[Node] = set()  # sites whose failure the user was told
+        self._refused_at_start: list[Node] = []  # fails the launch, even if the run finishes
         self._lingers_until_s = math.inf
         self._signal: _Signal | None = None  # for all nodes
         self._is_interrupted = False
@@ -51,6 +52,7 @@ class Monitor:
     def run(self) -> None:
         """Return when the run has finished. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
         self._watch()
+        self.raise_failure(self._refused_at_start)
         if self.states[self._first] == "finished":
             return
         has_given_up = self._is_stopping and not self._is_interrupted
@@ -107,8 +109,8 @@ class Monitor:
             states = dict(self.states)
             self._drain_vacant_sites()
             if not self._is_stopping:
-                waits_in_vain = self._report_failed_sites(states)
-                if waits_in_vain or self._is_interrupted:
+                must_stop = self._report_failed_sites(states)
+                if must_stop or self._is_interrupted:
                     self._stop()
             self._end_lingering_nodes(states)
             self._is_done = self._is_ending() and "running" not in states.values()
@@ -121,12 +123,21 @@ class Monitor:
             self._ask("drain", str(index))
 
     def _report_failed_sites(self, states: dict[Node, State]) -> bool:
-        """Warn of sites that the run goes on without; return whether it waits for one instead."""
+        """Warn of sites that the run goes on without; return whether it must stop instead.
+
+        It must if it waits for a failed site, or if one was refused before its first step.
+        """
         for site in self._sites:
             if states[site] not in FAILED or site in self._reported:
                 continue
             # Without an answer, as just after the laptop has woken, the run may be well.
-            phase = self._ask("status").get("phase")
+            status = self._ask("status")
+            phase = status.get("phase")
+            rows = status.get("workers", ())
+            idle = [row["worker"] for row in rows if row.get("has_stepped") is False]
+            if states[site] == "refused" and site.index in idle:
+                self._refused_at_start = [site]
+                return phase != "ended"
             if states[self._first] == "finished" or phase in ("running", "ended"):
                 self._reported.add(site)
                 notify("host_failed", self._errors[site])
