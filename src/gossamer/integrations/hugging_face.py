@@ -131,6 +131,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         else:  # the run divides a stream over the ranks itself
             is_stream = isinstance(getattr(plain, "dataset", None), IterableDataset)
             given = plain if is_stream else loader
+            if not obstacle:
+                part.data.keep_equal_batches(loader)
             # Sizes that a Trainer has derived from its accumulation would no longer fit it.
             has_derived_sizes = hasattr(args, "generation_batch_size")
             prepared = part.data.prepare(

@@ -101,6 +101,8 @@ class LightningCallback:
             adds_sampler = trainer._data_connector._requires_distributed_sampler
             if isinstance(loader, DataLoader) and adds_sampler(loader):
                 part.data.divide_over_ranks()
+            elif not obstacle:
+                part.data.keep_equal_batches(loader)
             return _prepared_with_accumulation(part, trainer, loader, obstacle)
 
         source = trainer.fit_loop._data_source

@@ -89,6 +89,7 @@ class Registration(Run):
     _made_division: BatchDivision | None = None
     _yields_to_rounds = False  # see `Declaration`
     _declared_data: SiteData | None = None
+    _batch_groups: Sequence[int] = ()  # by rank, if some get equal batches from a Trainer's loader
     _unprepared: object = None  # a Trainer's loader that the run does not divide among sites
 
     @property
@@ -260,6 +261,8 @@ class Registration(Run):
         return self._site.rank
 
     def _data_rank(self) -> tuple[int, int]:
+        if self._batch_groups:
+            return self._batch_groups[self._site.rank], len(set(self._batch_groups))
         return data_rank(self._given[0], self._site.rank, self._site.size)
 
     def _of_all_ranks(self, value: Any) -> list[Any]:

@@ -322,6 +322,7 @@ class SiteRun(Registration):
         self._declare_start()
         self._engine.rates.is_of_trainer = self._concludes
         self._fit_schedules(self._engine.rates)
+        self._engine.ranks_per_batch = self._site.size // self._data_rank()[1]
         self._engine.own_data = self._own_data(self._state.loaders())
         self._watchdog = RankWatchdog(self._engine)
         stop_watching(self._engine.values.runnable)

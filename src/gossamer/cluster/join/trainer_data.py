@@ -18,6 +18,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from gossamer.cluster.join.declaring import declare
 from gossamer.cluster.join.loaders.batch_division import BatchDivision
 from gossamer.cluster.join.loaders.comparison import sample_of, sample_of_loader
+from gossamer.cluster.join.loaders.equal_batches import batch_groups
+from gossamer.cluster.join.loaders.rank_parts import collate_differently
 from gossamer.cluster.join.loaders.streams import length_of
 from gossamer.cluster.join.loaders.user_loader import UserLoader
 from gossamer.cluster.join.ranks.site import notify_of_site
@@ -125,6 +127,27 @@ class TrainerData:
             return self.division.divides(has_divided_epochs=False)
         has_shared = self._shard or self._has_shared(UserLoader(loader))
         return self.division.divides(has_divided_epochs=by_epochs and has_shared)
+
+    def keep_equal_batches(self, loader: Any) -> None:
+        """Make `prepare` give equal batches to ranks that get equal ones from `loader` itself.
+
+        `loader` is what the Trainer would iterate. All ranks must call this.
+        """
+        run = self._run
+        if not is_site(run) or run._loader is not None or run._data_rank()[1] == 1:
+            return
+        try:
+            user = UserLoader(loader)
+        except ConfigError:  # `prepare` leaves it as it is
+            return
+        if user.is_plain or run._began_before_0_7():
+            return
+        groups = batch_groups(user, run._of_all_ranks)
+        if len(set(groups)) >= run._data_rank()[1]:
+            return
+        # Ranks that each collate their part of the same examples are left to `rank_parts`.
+        if not collate_differently(user, run._rank, run._of_all_ranks):
+            run._batch_groups = groups
 
     def divide_over_ranks(self) -> None:
         """Make `prepare` shard the loader over the ranks without comparing the ranks' data.

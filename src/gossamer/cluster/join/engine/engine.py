@@ -125,7 +125,7 @@ class UserEngine:
     on_changes: Callable[[Changes], object] | None = None
     """Announces the program's changed hyperparameters; set on a site's rank 0."""
     ranks_per_batch = 1
-    """The number of ranks that train on the same batch (tensor parallelism); set by `begin`."""
+    """The number of ranks that train on the same batch, as tensor-parallel ones do."""
     is_concluding = False
     """True while training is over, and the network thread waits for a call of `conclude`."""
     tokenizer: object = None
@@ -398,9 +398,10 @@ class UserEngine:
         self.user_state.check()
         self.values.read()
         self.copies_parameters = not self.values.is_shared()
-        self.ranks_per_batch = ranks_per_batch(self.values.model, self.site.size)
+        tensor_parallel = ranks_per_batch(self.values.model, self.site.size)
+        self.ranks_per_batch = max(self.ranks_per_batch, tensor_parallel)
         # Tensor-parallel ranks average no gradients, so copies that differ would look like experts.
-        self._copies.begin(withholds=self.ranks_per_batch == 1)
+        self._copies.begin(withholds=tensor_parallel == 1)
         for warning in self._copies.frozen_warnings():
             notify_of_site(self.site, "frozen_copies", warning)
         self.replica.model = self.values.about(self.tokenizer)

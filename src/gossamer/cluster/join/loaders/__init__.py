@@ -12,6 +12,7 @@ in the code). A prepared loader turns these positions into the user's batches.
 - `user_loader` unwraps and copies the user's `DataLoader`.
 - `batch_division` lowers a site's accumulation and micro-batch.
 - `rank_parts` detects data that the program has already divided over its ranks.
+- `equal_batches` detects ranks that get equal batches from a Trainer's loader.
 """
 
 from __future__ import annotations

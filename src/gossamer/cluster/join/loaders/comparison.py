@@ -79,6 +79,38 @@ def sample_of_loader(user: UserLoader) -> DataSample:
     return DataSample(order=order, parts=sample.parts if sample else {})
 
 
+def sample_as_alone(user: UserLoader) -> DataSample | None:
+    """Return fingerprints of the examples with which this rank's loader would begin by itself.
+
+    Its seeds and its division over ranks stay as they are, and its position does not change.
+    Returns None if Accelerate deals them out, and for a stream whose examples look alike.
+    """
+    if user.is_dealt_out:
+        return None
+    if user.is_map_style:
+        with generators_kept():
+            keys_as_given = spare_copy(getattr(user.loader, user.keys_name))
+            sampler = sampler_at(keys_as_given, 0, seed=None)
+            if user.loader.batch_sampler is not None:
+                sampler = itertools.chain.from_iterable(sampler)
+            keys = list(itertools.islice(sampler, _KEYS_COMPARED))
+        return sample_of_keys(user, keys[:SAMPLED], zlib.crc32(repr(_parts_of(keys)).encode()))
+    examples = DataLoader(
+        spare_copy(user).dataset,
+        collate_fn=_parts_of_example,
+        num_workers=min(1, user.loader.num_workers),
+        worker_init_fn=user.loader.worker_init_fn,
+        generator=deepcopy(user.loader.generator),
+        multiprocessing_context=user.loader.multiprocessing_context,
+    )
+    start_on_cpu(examples)
+    with generators_kept():
+        first = list(itertools.islice(examples, SAMPLED))
+    parts = _repeated(first, first)
+    are_told_apart = any(len(set(column)) > 1 for column in parts.values())
+    return DataSample(parts=parts) if are_told_apart else None
+
+
 def sample_of_collation(user: UserLoader) -> DataSample | None:
     """Return fingerprints of one batch after the program's own `collate_fn`, if it has one.
 

@@ -6,7 +6,9 @@ read with one seed, and without the divisions that the run replaces, such as a D
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from typing import Any
 
 from gossamer.cluster.coordinator.declarations import difference
 from gossamer.cluster.join.loaders.comparison import (
@@ -37,7 +39,7 @@ def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
     }
     if (num_parts := len(set(parts.values()))) > 1 and not run.began_before_0_7:
         return replace(run, has_rank_parts=True, part=parts[run.rank], num_parts=num_parts)
-    if not run.began_before_0_7 and _collate_differently(run, user):
+    if not run.began_before_0_7 and collate_differently(user, run.rank, run.of_all_ranks):
         return replace(run, has_rank_parts=True)  # they need the same examples, so one part
     if num_parts > 1 and not run.rank:
         notify(
@@ -54,9 +56,11 @@ def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
     return run
 
 
-def _collate_differently(run: LoaderRun, user: UserLoader) -> bool:
+def collate_differently(
+    user: UserLoader, rank: int, of_all_ranks: Callable[[Any], list[Any]]
+) -> bool:
     """Return whether the ranks make different batches of the same examples, as by slicing them."""
     sample = sample_or_warn(lambda: sample_of_collation(user)) or DataSample(parts={})
-    by_rank = dict(run.of_all_ranks([run.rank, sample.model_dump_json()]))
+    by_rank = dict(of_all_ranks([rank, sample.model_dump_json()]))
     first, *others = map(DataSample.model_validate_json, by_rank.values())
     return any(other.order == first.order and difference(first, other) for other in others)

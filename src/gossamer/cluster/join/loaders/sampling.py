@@ -62,14 +62,17 @@ def stock_name(sampler: object) -> str | None:
 class _SamplerCopy:
     """A copy of a sampler with freshly seeded RNGs; it shares only its data with the original.
 
+    Without a `seed`, its RNGs continue from the states of the original's.
+
     Attributes:
         layers: the copy's inner samplers at any depth, and last the copy itself.
     """
 
-    def __init__(self, sampler: Any, seed: int) -> None:
+    def __init__(self, sampler: Any, seed: int | None) -> None:
+        self._keeps_states = seed is None
         self.layers: list[Any] = []
         self._copies: dict[int, Any] = {}  # so that a shared generator stays shared
-        self._seeds: dict[type, Iterator[int]] = defaultdict(lambda: itertools.count(seed))
+        self._seeds: dict[type, Iterator[int]] = defaultdict(lambda: itertools.count(seed or 0))
         self.sampler = self._copy_layer(sampler)
 
     def at(self, epoch: int, rank: int | None) -> Any:
@@ -104,7 +107,9 @@ class _SamplerCopy:
         if id(part) in self._copies:
             return self._copies[id(part)]
         new = part
-        if isinstance(part, torch.Generator):
+        if isinstance(part, _GENERATORS) and self._keeps_states:
+            new = deepcopy(part)
+        elif isinstance(part, torch.Generator):
             new = torch.Generator(part.device).manual_seed(next(self._seeds[type(part)]))
         elif isinstance(part, _GENERATORS):
             make: Any = np.random.default_rng if type(part) is np.random.Generator else type(part)
@@ -181,8 +186,8 @@ def spare_copy(source: Any) -> Any:
     return spare
 
 
-def sampler_at(sampler: Any, epoch: int, seed: int, rank: int | None = None) -> Any:
-    """Return a freshly seeded copy of a sampler, set to `epoch` and, if given, to `rank`."""
+def sampler_at(sampler: Any, epoch: int, seed: int | None, rank: int | None = None) -> Any:
+    """Return a copy of a sampler, set to `epoch` and, if these are given, to `seed` and `rank`."""
     return _SamplerCopy(sampler, seed).at(epoch, rank)
 
 

@@ -159,6 +159,12 @@ class UserLoader:
         self.is_map_style = not isinstance(self.dataset, IterableDataset)
         self.batch: int = max(1, (getattr(self.keys, "batch_size", None) or 1) // splits)
 
+    @property
+    def is_dealt_out(self) -> bool:
+        """True if Accelerate divides what the loader has read over the ranks, and not its keys."""
+        is_dispatcher = hasattr(self._accelerated, "split_batches")
+        return is_dispatcher or (self._accelerated is not None and not self.is_map_style)
+
     def _check_not_begun(self) -> None:
         if name := _begun_part(self.loader):
             raise ConfigError(
