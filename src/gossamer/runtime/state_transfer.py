@@ -13,13 +13,14 @@ import asyncio
 import hashlib
 import json
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
 from itertools import compress
 from types import MappingProxyType
 from typing import Any
 
+import safetensors.torch
 import torch
 from torch import Tensor
 
@@ -29,6 +30,7 @@ from gossamer.comm.delivery import recv_until_delivered, send_until_delivered
 from gossamer.comm.manifest import PART_VALUES, Item, Part, Writing, parts_of
 from gossamer.comm.state import (
     below,
+    kept_from,
     kept_of,
     moments_of,
     shared_tensors,
@@ -42,6 +44,7 @@ from gossamer.comm.traffic import CONTROL
 from gossamer.errors import ConfigError, EncodingError, OutOfSync, PayloadCorrupt
 from gossamer.membership.spec import Moments
 from gossamer.runtime.identity.description import check_model
+from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
 from gossamer.sharding import gathered
 from gossamer.sharding.crc import crc32
 from gossamer.training.replica import Replica
@@ -255,12 +258,19 @@ def _check_items(
         raise PayloadCorrupt(f"worker {donor} has a state that is larger than its model")
 
 
-async def share_start(ctx: Context, workers: Sequence[int]) -> None:
+KeepFrozen = Callable[[Sequence[str]], Awaitable[None]]
+"""Adds the frozen parameters of these names to `Replica.kept`, now and from now on."""
+
+
+async def share_start(
+    ctx: Context, workers: Sequence[int], keep_frozen: KeepFrozen | None = None
+) -> None:
     """Give all `workers` of the first round the first one's parameters and buffers.
 
     A seed is not enough: other versions of a library draw other weights from it. The first worker
     sends a description of its model and a digest of each vector, and a vector only to workers whose
-    own differs.
+    own differs. With `keep_frozen` it also sends small frozen parameters that differ; see
+    `identity.small_frozen`. Both sides then keep these, for checkpoints and joiners.
 
     Raises `OutOfSync` where nothing comes, and `ConfigError` where the models differ.
     """
@@ -271,12 +281,31 @@ async def share_start(ctx: Context, workers: Sequence[int]) -> None:
         hasher = _Hasher()
         await ctx.compute(hasher.add, tensor)
         own.append(hasher.digest())
-    if ctx.worker == first:
-        head = _as_bytes(json.dumps({"model": replica.model, "digest": own}))
-        async with ctx.task_group() as tasks:  # nobody trains on them before it ends
-            for peer in workers[1:]:
-                tasks.start(_give_start(ctx, peer, head, tensors))
+    if ctx.worker != first:
+        await _ask_for_start(ctx, first, tensors, own, takes_frozen=keep_frozen is not None)
         return
+    is_alone = len(workers) == 1
+    if is_alone and keep_frozen is not None:
+        await keep_frozen(likely_to_differ(replica.model, replica.layout.numel))
+    head = _as_bytes(json.dumps({"model": replica.model, "digest": own}))
+    async with ctx.task_group() as tasks:  # nobody trains on them before it ends
+        for peer in workers[1:]:
+            tasks.start(_give_start(ctx, peer, head, tensors, keep_frozen))
+
+
+async def _ask_for_start(
+    ctx: Context,
+    first: int,
+    tensors: Sequence[Tensor],
+    digests: Sequence[str | None],
+    *,
+    takes_frozen: bool,
+) -> None:
+    """Compare this worker's initial values with the first worker's, and fetch those that differ.
+
+    The answer has a flag for each vector, and then the names of the wanted frozen parameters.
+    """
+    replica = ctx.replica
     received = await recv_until_delivered(ctx, first, _START)
     if received is None:
         raise _no_start(first)
@@ -285,31 +314,80 @@ async def share_start(ctx: Context, workers: Sequence[int]) -> None:
         model, theirs = given["model"], list(given["digest"])
     except (KeyError, TypeError, ValueError) as error:
         raise PayloadCorrupt(f"worker {first} has sent no initial weights: {error!r}") from None
-    wants = [False] * len(own)
+    wants = [False] * len(digests)
+    frozen: list[str] = []
     try:
-        check_model(model, replica.model, f"worker {first}")
-        wants = [[each] != theirs[i : i + 1] for i, each in enumerate(own)]
+        small = (
+            small_differences(model, replica.model, replica.layout.numel) if takes_frozen else []
+        )
+        check_model(model, replica.model, f"worker {first}", small)
+        wants = [[each] != theirs[i : i + 1] for i, each in enumerate(digests)]
+        frozen = small
     finally:  # the first worker does not wait for one that is refused
-        answer = torch.tensor(wants, dtype=torch.uint8, device="cpu")
+        answer = torch.tensor(
+            [*wants, *"\n".join(frozen).encode()], dtype=torch.uint8, device="cpu"
+        )
         await send_until_delivered(ctx, first, _START._replace(phase=1), answer, CONTROL)
     for part, piece in enumerate(_wanted_pieces(tensors, wants)):
         await _take_start(ctx, first, part, piece)
+    if frozen:
+        await _take_frozen(ctx, first, frozen)
 
 
 def _wanted_pieces(tensors: Sequence[Tensor], wants: Sequence[int]) -> list[Tensor]:
     return [piece for tensor in compress(tensors, wants) for piece in _pieces(tensor)]
 
 
-async def _give_start(ctx: Context, peer: int, head: Tensor, tensors: Sequence[Tensor]) -> None:
-    """Send a peer the header of the initial values, and the vectors that it asks for."""
+async def _give_start(
+    ctx: Context, peer: int, head: Tensor, tensors: Sequence[Tensor], keep_frozen: KeepFrozen | None
+) -> None:
+    """Send a peer the header of the initial values, and those that it asks for."""
     if not await send_until_delivered(ctx, peer, _START, head, CONTROL):
         return
-    answer = await recv_until_delivered(ctx, peer, _START._replace(phase=1))
-    if answer is None or not answer.any():
+    received = await recv_until_delivered(ctx, peer, _START._replace(phase=1))
+    if received is None or not received.any():
         return
-    for part, piece in enumerate(_wanted_pieces(tensors, answer.reshape(-1).tolist())):
+    answer = received.reshape(-1).to(torch.uint8).tolist()
+    for part, piece in enumerate(_wanted_pieces(tensors, answer)):
         if not await send_until_delivered(ctx, peer, _START._replace(phase=2, part=part), piece):
             return
+    frozen = bytes(answer[len(tensors) :]).decode(errors="replace").splitlines()
+    if frozen and keep_frozen is not None:
+        await keep_frozen(frozen)
+        payload = await ctx.compute(_kept_as_bytes, ctx.replica, frozen)
+        await send_until_delivered(ctx, peer, _START._replace(phase=3), payload)
+
+
+def _kept_as_bytes(replica: Replica, names: Sequence[str]) -> Tensor:
+    """Return some of a replica's kept tensors as a payload, in the safetensors format."""
+    chosen = {
+        name: gathered(tensor).to("cpu", copy=True).contiguous()
+        for name, tensor in replica.kept.items()
+        if name in names
+    }
+    return torch.frombuffer(bytearray(safetensors.torch.save(chosen)), dtype=torch.uint8)
+
+
+async def _take_frozen(ctx: Context, first: int, names: Sequence[str]) -> None:
+    """Receive the first worker's frozen parameters of these names into `Replica.kept`."""
+    replica = ctx.replica
+    received = await recv_until_delivered(ctx, first, _START._replace(phase=3))
+    if received is None:
+        raise _no_start(first)
+
+    def take() -> None:
+        try:
+            sent = safetensors.torch.load(gathered(received).cpu().numpy().tobytes())
+        except safetensors.SafetensorError as error:
+            raise PayloadCorrupt(f"worker {first} has sent no frozen weights: {error}") from None
+        if missing := [name for name in names if name not in sent]:
+            raise ConfigError(
+                f"worker {first} has another model: it cannot send its frozen {missing[0]!r}, "
+                f"which differs; set the same seed at all sites before building the model"
+            )
+        replica.kept = kept_from({f"kept.{name}": sent[name] for name in names}, replica)
+
+    await ctx.compute(take)
 
 
 async def _take_start(ctx: Context, first: int, part: int, tensor: Tensor) -> None:

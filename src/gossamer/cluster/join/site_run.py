@@ -882,6 +882,7 @@ class SiteRun(Registration):
                     projected_names=self._engine.projected_names,
                     project=self._engine.project,
                     may_revise=lambda: self._engine.steps_here > 0 and not self._is_exiting,
+                    keep_frozen=self._engine.keep_frozen,
                     write_template=work.write_template,
                     await_conclusion=self._engine.await_conclusion if self._concludes else None,
                 ),

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,5 +31,6 @@ class ProgramHooks(NamedTuple):
     projected_names: Callable[[], list[str]] = list
     project: Callable[[], None] = lambda: None
     may_revise: Callable[[], bool] = lambda: False  # it has trained, and goes on after its loop
+    keep_frozen: Callable[[Sequence[str]], None] | None = None  # see `share_start`
     write_template: Callable[[Path], None] | None = None
     await_conclusion: Callable[[dict[str, Any]], float | None] | None = None  # of a Trainer

@@ -658,7 +658,11 @@ class WorkerProcess(Process, Worker):
             await self._in_thread("building its model again", self._start_afresh)
         assert self._ctx is not None
         if not has_one_start:
-            await share_start(self._ctx, self._log.of_round(0).workers)
+            keep = self._program.keep_frozen
+            keep_frozen = (
+                None if keep is None else partial(self._in_thread, "reading weights", keep)
+            )
+            await share_start(self._ctx, self._log.of_round(0).workers, keep_frozen)
         return await self._ctx.compute(self.job.method.init, self._replica)
 
     def _start_afresh(self) -> None:

@@ -7,9 +7,11 @@ of a library has other settings, and checkpoints up to 0.3.0 have neither table.
 
 from __future__ import annotations
 
+import ast
 import json
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -17,6 +19,7 @@ from torch import Tensor, nn
 
 from gossamer.comm.checks import checksum
 from gossamer.errors import ConfigError, PayloadCorrupt
+from gossamer.notices import notify
 from gossamer.printing import printable
 from gossamer.runtime.identity.settings import is_of_transformers, settings_of
 from gossamer.runtime.identity.weights import (
@@ -32,6 +35,9 @@ from gossamer.training.tensor_kinds import dense_parts, unusual_kind
 
 SETTINGS, VALUES = "settings", "values"
 _OF_TASK = "of_task"  # which can build the model again, unlike a user's program
+_FROZEN = "frozen parameter "  # begins a key, before the quoted name
+_NAMES_SHOWN = 8
+_MALFORMED = (ArithmeticError, AttributeError, KeyError, TypeError, ValueError)
 _ROTARY = ("inv_freq", "freqs", "freqs_cis")  # other unsaved buffers may be caches, or a site's own
 
 
@@ -67,7 +73,7 @@ def describe(
     trained = set(map(plain_name, layout.names))
     for name, frozen in model.named_parameters():
         if plain_name(name) not in trained:
-            key = f"frozen parameter {plain_name(name)!r}"
+            key = _frozen_key(plain_name(name))
             about[key] = f"of checksum {checksum_of(frozen):016x}"
             if frozen.is_floating_point() and not frozen.is_meta and unusual_kind(frozen) is None:
                 values[key] = summary_of(totals(frozen), frozen.numel())
@@ -94,6 +100,30 @@ def start_digest(engine: Engine, description: Mapping[str, Any]) -> str:
     trained = (own for own in engine.model.parameters() if own.requires_grad)
     sums = [checksum(part) for own in (*trained, *buffers.values()) for part in dense_parts(own)]
     return f"{zlib.crc32(json.dumps([description, sums]).encode()):08x}"
+
+
+def _frozen_key(name: str) -> str:
+    return f"{_FROZEN}{name!r}"
+
+
+def frozen_summaries(description: Mapping[str, Any]) -> dict[str, Summary]:
+    """Return the summaries of the frozen floating-point parameters in an own description."""
+    return {
+        ast.literal_eval(key.removeprefix(_FROZEN)): summary
+        for key, summary in description.get(VALUES, {}).items()
+        if key.startswith(_FROZEN)
+    }
+
+
+def differing_frozen(theirs: Any, mine: Mapping[str, Any]) -> list[str]:
+    """Return the names of the frozen parameters that have the same size, and other values."""
+    differing = []
+    with suppress(*_MALFORMED):  # `check_model` reports that
+        for name, here in frozen_summaries(mine).items():
+            there = theirs.get(VALUES, {}).get(_frozen_key(name), here)
+            if there["numel"] == here["numel"] and distance_beyond_rounding(there, here):
+                differing.append(name)
+    return differing
 
 
 def _ties(model: nn.Module) -> Iterator[tuple[str, str]]:
@@ -124,19 +154,29 @@ def check_model(
     Args:
         theirs, mine: descriptions; nothing is compared if `mine` is empty.
         whose: "worker 2", or where else theirs comes from.
-        tensors: the names in their state. Frozen parameters that it brings along may differ.
+        tensors: the names in their state. Frozen parameters that it brings along may differ, and
+            a warning names those that do.
     """
     if not mine or theirs == mine:
         return
-    brought = {f"frozen parameter {name.removeprefix('kept.')!r}" for name in tensors}
+    brought = {_frozen_key(name.removeprefix("kept.")) for name in tensors}
     try:
         difference = next(_differences(theirs, mine, brought), None)
-    except (ArithmeticError, AttributeError, KeyError, TypeError, ValueError):
+    except _MALFORMED:
         raise PayloadCorrupt(f"{whose} does not say what its model is") from None
     if difference is not None:
         raise ConfigError(
             f"{whose} has another model: {printable(difference)}; all workers must build the same "
             f"model, with the same settings, in the same order, on the same frozen weights"
+        )
+    if replaced := differing_frozen(theirs, mine):
+        shown = ", ".join(map(repr, replaced[:_NAMES_SHOWN]))
+        if len(replaced) > _NAMES_SHOWN:
+            shown += f" and {len(replaced) - _NAMES_SHOWN} more"
+        notify(
+            "frozen_replaced",
+            f"this site has built other values for the frozen {shown}, and takes those of {whose}. "
+            f"That is right for random values, as of a new head; loaded ones should be the same",
         )
 
 

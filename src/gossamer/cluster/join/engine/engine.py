@@ -364,6 +364,11 @@ class UserEngine:
         """Apply the loop's own projections to the flat parameters, as for the final model."""
         self._ask(SiteCommand("project"))
 
+    def keep_frozen(self, names: Sequence[str]) -> None:
+        """Add these frozen parameters to `Replica.kept`, although they have not changed."""
+        if names:
+            self._ask(SiteCommand("keep", names=names))
+
     def take_user_state(self) -> RankStates:
         """Return a copy of each `state=` object's state, by name and rank, for a checkpoint."""
         states: RankStates = self._ask(SiteCommand("save"))
@@ -715,6 +720,12 @@ class UserEngine:
             with self.copying():
                 self.values.give(self._all_slots - self._behind)
                 self.values.read_exactly(self.projections.project_all())
+            self._answer(None)
+        if command.what == "keep":
+            assert self._kept is not None
+            self._kept.include(command.names)
+            with self.copying():
+                self.replica.kept = self._own_kept = self._kept.take()
             self._answer(None)
         if command.what == "save":
             self._answer(self.user_state.take())

@@ -22,6 +22,7 @@ Request = Literal[
     "state",
     "save",
     "load",
+    "keep",
     "conclude",
 ]
 Ranges = Sequence[tuple[int, int]]
@@ -38,6 +39,7 @@ class SiteCommand:
         method_is_new: the flat parameter vector is current, and overwrites the model's weights.
         kept: shapes of the tensors that are saved but not averaged, if new ones have come from
             another worker or a checkpoint.
+        names: the frozen parameters that are to be saved, and sent to workers that join.
         slots, to_write: the indices of the parameters to copy from the model (None: all), and
             whether the method will change them; see `Context.refresh_parameters`.
         share_of_run: the fraction of the token budget that is used; None without a budget.
@@ -57,6 +59,8 @@ class SiteCommand:
     what: Request | Literal["wait", "over"]
     method_is_new: bool = False
     kept: dict[str, list[int]] | None = None
+    # "keep"
+    names: Sequence[str] = ()
     # "refresh"
     slots: Sequence[int] | None = None
     to_write: bool = False

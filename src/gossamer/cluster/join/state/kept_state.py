@@ -4,6 +4,8 @@ A frozen parameter may still change, for example as a moving average of the trai
 restart would lose its values. From the round in which it first changes it is therefore *kept*:
 saved in checkpoints and sent to joining workers, by name. It is not averaged, so the flat vectors
 keep their layout, and the workers need not agree on which tensors have changed.
+
+Small frozen parameters that a restarted program would draw anew are kept from the start.
 """
 
 from __future__ import annotations
@@ -44,6 +46,7 @@ class KeptState:
         self._watch = StateWatch(model, exchanged)
         self._shapes = {name: tuple(tensor.shape) for name, tensor in self._tensors().items()}
         self._kept: set[str] = set()  # membership tests only
+        self._has_warned = False
         self._lost_kinds: set[str] = set()  # membership tests only
         for warning in warnings_of_averages(model):
             notify_of_site(site, "averaged_state", warning)
@@ -61,6 +64,10 @@ class KeptState:
             if watched.kind in ("frozen parameter", "buffer") and isinstance(watched.value, Tensor)
             if unusual_kind(watched.value) is None and is_sendable(watched.value.dtype)
         }
+
+    def include(self, names: Collection[str]) -> None:
+        """Keep these frozen parameters from now on, as far as they can be serialized."""
+        self._kept.update(self._shapes.keys() & names)
 
     def take(self) -> dict[str, Tensor]:
         """Return the non-averaged tensors that have changed so far, by name and not copied.
@@ -81,8 +88,9 @@ class KeptState:
         tensors = self._tensors().items()
         fitting = {n: tensor for n, tensor in tensors if tensor.shape == self._shapes.get(n)}
         self._warn_of_lost([change for name, change in changes.items() if name not in fitting])
-        new = [name for name in changed if name in fitting]
-        if new and not self._kept:
+        new = [name for name in changed if name in fitting and name not in self._kept]
+        if new and not self._has_warned:
+            self._has_warned = True
             notify_of_site(
                 self._site,
                 "state_not_averaged",

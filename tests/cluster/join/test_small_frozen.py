@@ -1,0 +1,135 @@
+"""Small frozen tensors that sites have drawn at random come from one site, as under DDP."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+from torch import nn
+
+import gossamer as gm
+from gossamer.cluster.join.engine.engine import UserEngine
+from gossamer.errors import ConfigError
+from gossamer.runtime.identity import small_frozen
+from gossamer.runtime.identity.small_frozen import likely_to_differ, small_differences
+from harnesses.joining import PATIENCE_S, coordinator_and_syncers
+from harnesses.notices import Notices
+
+LOCAL_SGD = gm.LocalSGD(inner_steps=2)
+COPY = "head.original_module.weight"
+
+
+def classifier(*, head: float, base: float = 1.0) -> nn.Module:
+    """A frozen base of 400 values, a trained head of 20, and PEFT's frozen copy of that."""
+    layers = {"original_module": nn.Linear(20, 1, bias=False), "trained": nn.Linear(20, 1, False)}
+    model = nn.ModuleDict({"base": nn.Linear(20, 20, bias=False), "head": nn.ModuleDict(layers)})
+    for name, value in (("base.weight", base), (COPY, head)):
+        nn.init.constant_(model.get_parameter(name).requires_grad_(False), value)
+    return model
+
+
+def about(model: nn.Module) -> dict[str, Any]:
+    return UserEngine(model).values.about()
+
+
+def train(folder: Path, method: Any, models: list[nn.Module], rounds: int) -> list[float]:
+    """Run a site for each model; return the value in each one's frozen copy at the end."""
+
+    def site(worker: int) -> float:
+        model = models[worker]
+        with gm.join(address, method=method, model=model, worker=worker, folder=folder) as run:
+            while run.step():
+                pass
+        assert run.rounds_completed == rounds
+        return model.get_parameter(COPY).unique().item()
+
+    count = len(models)
+    with (
+        ThreadPoolExecutor(count) as threads,
+        coordinator_and_syncers(folder, method, workers=count, rounds=rounds) as address,
+    ):
+        return list(threads.map(site, range(count), timeout=PATIENCE_S))
+
+
+def test_only_a_small_part_of_a_model_may_differ(monkeypatch: pytest.MonkeyPatch) -> None:
+    own = about(classifier(head=1))
+    assert small_differences(about(classifier(head=2)), own, 20) == [COPY]
+    assert small_differences(about(classifier(head=1).bfloat16()), own, 20) == []
+    assert small_differences(about(classifier(head=2, base=2)), own, 20) == []
+    assert small_differences({"values": None}, own, 20) == []
+    monkeypatch.setattr(small_frozen, "VALUES_MAX", 19)
+    assert small_differences(about(classifier(head=2)), own, 20) == []
+
+
+def test_a_lone_site_keeps_pefts_copies_or_a_small_frozen_part() -> None:
+    own = about(classifier(head=1))
+    assert likely_to_differ(own, 20) == [COPY]
+    assert likely_to_differ(own, 4000) == ["base.weight", COPY]
+
+
+@pytest.mark.standard("local_sgd")
+@pytest.mark.extended
+@pytest.mark.parametrize("method", [LOCAL_SGD, gm.DecoupledDiLoCo()], ids=lambda m: m.name)
+def test_all_sites_have_the_first_ones_values_also_after_a_resume(
+    method: Any, notices: Notices, tmp_path: Path
+) -> None:
+    first = [classifier(head=value) for value in (1, 2, 3)]
+    assert train(tmp_path, method, first, rounds=2) == [1, 1, 1]
+    assert {*notices.codes} & {"frozen_replaced", "state_not_averaged"} == {"frozen_replaced"}
+    assert all(COPY in text and "worker 0" in text for text in notices.texts("frozen_replaced"))
+    restarted = [classifier(head=value) for value in (4, 5, 6)]
+    assert train(tmp_path, method, restarted, rounds=4) == [1, 1, 1]
+
+
+@pytest.mark.extended
+def test_a_site_that_is_added_to_a_lone_one_takes_its_values(tmp_path: Path) -> None:
+    assert train(tmp_path, LOCAL_SGD, [classifier(head=1)], rounds=2) == [1]
+    restarted = [classifier(head=2), classifier(head=3)]
+    assert train(tmp_path, LOCAL_SGD, restarted, rounds=8) == [1, 1]
+
+
+@pytest.mark.extended
+def test_another_base_is_refused(notices: Notices, tmp_path: Path) -> None:
+    models = [classifier(head=1), classifier(head=2, base=2)]
+    with pytest.raises(ConfigError, match=r"another model: frozen parameter 'base\.weight'"):
+        train(tmp_path, LOCAL_SGD, models, rounds=2)
+    assert "frozen_replaced" not in notices.codes
+
+
+SHARDED_SITE = """
+import os, sys, torch, torch.distributed as dist, gossamer as gm
+from torch.distributed.fsdp import fully_shard
+address, store, worker = *sys.argv[1:3], int(sys.argv[3])
+child = os.fork()
+dist.init_process_group("gloo", f"file://{store}", rank=int(not child), world_size=2)
+tensors = dict(trained=torch.zeros(400, 2), drawn=torch.arange(8.0) + worker)
+model = torch.nn.ParameterDict(tensors)
+model["drawn"].requires_grad_(False)
+model = fully_shard(torch.nn.Sequential(model))
+given = dict(model=model, worker=worker, site=dist.group.WORLD)
+with gm.join(address, method=gm.LocalSGD(inner_steps=2), **given) as run:
+    while run.step():
+        pass
+assert model[0]["drawn"].full_tensor().tolist() == list(range(8))
+os._exit(bool(child and os.wait()[1]))
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.processes
+@pytest.mark.usefixtures("warm_python")
+def test_sites_of_several_ranks_send_and_take_sharded_values(tmp_path: Path) -> None:
+    def site(worker: int) -> None:
+        arguments = [address, str(tmp_path / f"store-{worker}"), str(worker)]
+        command = [sys.executable, "-c", SHARDED_SITE, *arguments]
+        subprocess.run(command, check=True, timeout=PATIENCE_S)
+
+    with (
+        ThreadPoolExecutor(2) as threads,
+        coordinator_and_syncers(tmp_path, LOCAL_SGD, workers=2, rounds=2) as address,
+    ):
+        list(threads.map(site, range(2)))
