@@ -44,6 +44,8 @@ PAIRS_REPORTED = 64  # with their rates, by one process
 PAIRS_SHOWN = 1024  # in a status: all those of 32 processes
 EVENTS_SENT = 256  # for the history, in one message
 RATES_REPORTED = 8  # a worker's newest learning rates
+GROUPS_REPORTED = 1024  # parameter groups, in each of these
+RATES_APART = 2.0  # learning rates that differ by a larger factor are of different schedules
 STATE_COPY_BYTES = 1 << 17  # of a site's `state=`, over its ranks
 EVENT_BYTES_MAX = 1 << 14
 SERIES_REPORTED = 1024  # of a process's checkpoints, the newest
@@ -685,11 +687,12 @@ class Blame(Message):
 
 
 class UsedRate(Message):
-    """The learning rate that a program has trained with at a point of the run."""
+    """The learning rates that a program has trained with at a point of the run."""
 
     step: float
     epoch: Counter | None = None
-    rate: float
+    rates: Annotated[tuple[float, ...], Field(max_length=GROUPS_REPORTED)]  # by parameter group
+    is_exact: bool = True  # False: its schedulers may rightly be a few steps ahead or behind
 
 
 class ProgressReport(Figures):
@@ -741,6 +744,22 @@ class EarlyLosses(FromProcess):
     """The losses of a worker's first steps; see `cluster.coordinator.same_batches`."""
 
     losses: Annotated[tuple[float, ...], Field(min_length=8, max_length=256)]
+
+
+class SchedulerMetric(FromProcess):
+    """A site's metric for a scheduler; see `cluster.coordinator.scheduler_metrics`."""
+
+    step: Counter
+    scheduler: Index  # among those of its program that follow a metric
+    value: float | None  # None: not finite
+    waits: bool  # False: it has waited long enough for the other sites' values
+
+
+class MeanMetric(Message):
+    """The answer to a `SchedulerMetric`."""
+
+    is_fixed: bool = False
+    value: float | None = None  # None: no site's is finite
 
 
 class StateContent(Message):
@@ -1043,6 +1062,8 @@ KINDS: dict[str, type[Message]] = {
     "report": Report,
     "sketch": Sketch,
     "early_losses": EarlyLosses,
+    "scheduler_metric": SchedulerMetric,
+    "mean_metric": MeanMetric,
     "data_claim": DataClaim,
     "state_copy": StateCopy,
     "state_content": StateContent,

@@ -56,6 +56,7 @@ from gossamer.membership.protocol import (
     LeaveCause,
     LeaveRequest,
     MalformedMessage,
+    MeanMetric,
     Message,
     Mixing,
     OwnData,
@@ -75,6 +76,7 @@ from gossamer.membership.protocol import (
     Roster,
     RunSettings,
     Saving,
+    SchedulerMetric,
     Series,
     SettingsRequest,
     Sketch,
@@ -111,6 +113,7 @@ _TEMPORARY = frozenset(
         grpc.StatusCode.ABORTED,
     }
 )
+_METRIC_POLL_S = 0.05
 _log = logging.getLogger(__name__)
 
 M = TypeVar("M", bound=Message)
@@ -426,6 +429,29 @@ class Client:
         except (_Away, ConfigError, OutOfSync, RunFailed) as error:
             _log.debug("the first losses are not delivered: %s", error)
             return ()
+
+    async def average_metric(
+        self, step: int, scheduler: int, value: float, patience_s: float
+    ) -> float:
+        """Return the sites' mean of a `SchedulerMetric`; this site's `value` if there is none."""
+        until_s = time.monotonic() + patience_s
+        while self.connected:
+            request = SchedulerMetric(
+                **self._identity(),
+                step=step,
+                scheduler=scheduler,
+                value=value if math.isfinite(value) else None,
+                waits=time.monotonic() < until_s,
+            )
+            try:
+                mean = await self._call("AverageMetric", request, MeanMetric)
+            except (_Away, ConfigError, OutOfSync, RunFailed) as error:
+                _log.debug("the scheduler's metric is not averaged: %s", error)
+                break
+            if mean.is_fixed:
+                return value if mean.value is None else mean.value
+            await asyncio.sleep(_METRIC_POLL_S)
+        return value
 
     async def claim_data(self, claim: Claim) -> Answer | None:
         """Send a `DataClaim`, without retries; return None if it fails."""

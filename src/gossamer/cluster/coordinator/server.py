@@ -20,6 +20,7 @@ from base64 import b64decode, b64encode
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import cached_property
 from itertools import accumulate
 from typing import Any, TypeVar, cast
 
@@ -55,6 +56,7 @@ from gossamer.cluster.coordinator.relaying import Relaying
 from gossamer.cluster.coordinator.reservations import Reservations
 from gossamer.cluster.coordinator.restarts import Restart
 from gossamer.cluster.coordinator.run_settings import settings_to_share
+from gossamer.cluster.coordinator.scheduler_metrics import SchedulerMetrics
 from gossamer.cluster.coordinator.site_sizes import SiteSizes, are_shares_in_use
 from gossamer.cluster.coordinator.step_offsets import StepOffsets
 from gossamer.cluster.coordinator.store import Store, address_file
@@ -108,6 +110,7 @@ from gossamer.membership.protocol import (
     JoinReply,
     JoinRequest,
     LeaveRequest,
+    MeanMetric,
     Message,
     Place,
     PlaceRequest,
@@ -121,6 +124,7 @@ from gossamer.membership.protocol import (
     RollbackRequest,
     Roster,
     RunSettings,
+    SchedulerMetric,
     SettingsRequest,
     Sketch,
     Stage,
@@ -780,6 +784,7 @@ class Coordinator:
             "Restore": (RestoreRequest, self._restore),
             "Report": (Report, self._report),
             "Sketch": (Sketch, self._sketch),
+            "AverageMetric": (SchedulerMetric, self._average_metric),
             "Compare": (EarlyLosses, self._compare_losses),
             "ClaimData": (DataClaim, self._claim_data),
             "CopyState": (StateCopy, self._copy_state),
@@ -1081,6 +1086,15 @@ class Coordinator:
         self.membership.living(request)
         self._adviser.compare(request)
         return Accepted(revision=self.membership.revision, advice=self.advice)
+
+    @cached_property
+    def _scheduler_metrics(self) -> SchedulerMetrics:
+        return SchedulerMetrics()
+
+    async def _average_metric(self, request: SchedulerMetric, context: Any) -> MeanMetric:
+        self._certified(context, request.worker)
+        self.membership.living(request)
+        return self._scheduler_metrics.answer(request, self.membership)
 
     async def _claim_data(self, request: DataClaim, context: Any) -> DataAnswer:
         self._certified(context, request.worker)

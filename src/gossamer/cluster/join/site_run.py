@@ -331,6 +331,9 @@ class SiteRun(Registration):
         try:
             self._engine.begin()
             self._engine.rates.begin(self._method.inner_steps, self._engine.position)
+            schedule = self._engine.rates.schedule
+            if schedule is not None and not self._method.is_asynchronous(self.num_workers):
+                schedule.agree_on_metrics(lambda: self.steps_completed, self._mean_of_sites)
             self._watchdog.watch_ranks()
             if self._site.is_leader:
                 if note := self._engine.values.device_note:
@@ -625,6 +628,30 @@ class SiteRun(Registration):
             with contextlib.suppress(RuntimeError, CancelledError, TimeoutError):
                 asyncio.run_coroutine_threadsafe(report, self._loop).result(2 * DELIVERY_S)
         self._renew_held_out()
+
+    def _mean_of_sites(self, scheduler: int, step: int, value: float) -> float:
+        """Return the sites' mean of a metric that the loop gives a scheduler on rank 0.
+
+        Without the coordinator, or after the run, it is this site's own value.
+        """
+        if self._phase is not _Phase.INSIDE or self._engine.outcome is not None:
+            return value
+        patience_s = self._run_settings().deadline_s
+
+        def ask() -> float:
+            assert self._process is not None and self._loop is not None
+            averaging = self._process._client.average_metric(step, scheduler, value, patience_s)
+            # The network thread may have ended, which the next step reports.
+            with (
+                self._busy("waiting for the other sites' metric", 2 * patience_s),
+                contextlib.suppress(RuntimeError, CancelledError, TimeoutError),
+            ):
+                asked = asyncio.run_coroutine_threadsafe(averaging, self._loop)
+                return asked.result(2 * patience_s)
+            return value
+
+        # Some programs step the scheduler on rank 0 alone, and broadcast the learning rate.
+        return self._site.publish(ask)
 
     def _renew_held_out(self) -> None:
         """Broadcast rank 0's evaluation results to `held_out`, so that all ranks decide alike."""

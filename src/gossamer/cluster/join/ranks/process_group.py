@@ -10,6 +10,7 @@ import atexit
 import json
 import os
 import threading
+import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -168,6 +169,9 @@ class GroupSite(Site):
             self._flags = connect_channels(self._control, _FLAGS_TAG) if self.size > 1 else {}
             if self.size > 1:
                 self.heartbeat_channels = connect_channels(self._control, _HEARTBEATS_TAG)
+        # The group's store may outlast this site.
+        self._token = self.broadcast(lambda: {"token": uuid.uuid4().hex})["token"]
+        self._num_published = 0
         self._shards: sharding.ShardGroup | None = None  # from the first `combine` on
         self._checked: set[DeviceMesh] = set()  # membership tests only
         self._ranks_by_rows = cache(_ranks_by_rows)  # a mesh recomputes its ranks on each call
@@ -405,6 +409,18 @@ class GroupSite(Site):
             raise
         self._tell({"value": value, "error": None})
         return value
+
+    def publish(self, work: Callable[[], float]) -> float:
+        store = dist.distributed_c10d._get_process_group_store(self._group)
+        self._num_published += 1
+        key = f"gossamer/{self._token}/{self._num_published}"
+        if self.is_leader:
+            value = work()
+            store.set(key, repr(value))
+            return value
+        with self._peers_alive():
+            store.wait([key], timedelta(seconds=LONGEST_BUSY_S))
+            return float(store.get(key))
 
     def gather(self, value: Any) -> list[Any]:
         if self.is_leader:

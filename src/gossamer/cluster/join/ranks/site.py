@@ -150,6 +150,13 @@ class Site(ReleasedSiteNames):
         """
         return work()
 
+    def publish(self, work: Callable[[], float]) -> float:
+        """Call `work` on rank 0 only, and return its result on each rank that calls this.
+
+        Unlike `broadcast` it does no harm if the other ranks never call it.
+        """
+        return work()
+
     def gather(self, value: Any) -> list[Any]:
         """Gather each rank's JSON value on rank 0; the other ranks get an empty list."""
         return [value]

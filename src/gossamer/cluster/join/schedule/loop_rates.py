@@ -30,14 +30,13 @@ from gossamer.cluster.join.schedule.schedule_pacing import PacedSchedule
 from gossamer.cluster.join.schedule.scheduler_kinds import stated_length
 from gossamer.cluster.join.schedule.schedules import EpochPlan
 from gossamer.cluster.join.schedule.watched_scheduler import take_new_scheduler
-from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
+from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule, groups_of
 from gossamer.cluster.process.position import Position
-from gossamer.membership.protocol import RATES_REPORTED, UsedRate
+from gossamer.membership.protocol import GROUPS_REPORTED, RATES_APART, RATES_REPORTED, UsedRate
 from gossamer.notices import notify, notify_once
 
 _STEPS_SEEN = 3  # steps that it takes to see how a loop calls its schedulers
-RATES_APART = 2.0
-"""Learning rates that differ by a larger factor are assumed to be from different schedules."""
+_VALUES_REPORTED = 256  # with many parameter groups, a report has fewer rounds
 
 
 def has_former_schedule(label: Mapping[str, Any]) -> bool:
@@ -52,7 +51,7 @@ class LoopRates:
     Each rank has one, in its training thread.
 
     Attributes:
-        used: the first learning rate of each recent round, which the coordinator compares.
+        used: the first learning rates of each recent round, which the coordinator compares.
         is_former: the schedule began before release 0.6.0.
         is_of_trainer: a Trainer steps the schedulers, so the loop does not switch between them.
         reads_progress: the program uses `Run.progress`.
@@ -316,20 +315,26 @@ class LoopRates:
         `within` is added to the step, so that only comparable records of sites share a step.
         """
         step = self._step if self.schedule is None else int(self._step)
-        if self.schedule is not None and self.schedule.is_by_steps:
-            if self.schedule.now.has_gaps or self.schedule.now.time != self._time(step):
-                return  # other sites may rightly differ at this step
-            if (clock := self._clock) and set(clock.batching.sizes) != {clock.size}:
-                within += 1 / (2 + clock.size)  # other batches round otherwise
         is_noted = (
             self.used and self.used[-1].step // self._inner_steps == step // self._inner_steps
         )
-        if self._optimizer is None or is_noted:
+        if self._optimizer is None or (is_noted and self.used[-1].is_exact):
             return
-        rate, saved, self._saved_rate = self._optimizer.learning_rate, self._saved_rate, 0.0
-        if math.isfinite(rate):
-            used = UsedRate(step=step + within, epoch=self._epoch, rate=rate)
-            self.used = (*self.used, used)[-RATES_REPORTED:]
+        is_exact = True
+        if self.schedule is not None and self.schedule.is_by_steps:
+            now = self.schedule.now
+            is_exact = not now.has_gaps and now.time == self._time(step)
+            if (clock := self._clock) and set(clock.batching.sizes) != {clock.size}:
+                within += 1 / (2 + clock.size)  # other batches round otherwise
+        if is_noted and not is_exact:
+            return
+        groups = groups_of(self._optimizer.optimizers)[:GROUPS_REPORTED]
+        rates = tuple(float(f"{float(group.get('lr') or 0):.6g}") for group in groups)
+        if all(map(math.isfinite, rates)):
+            used = UsedRate(step=step + within, epoch=self._epoch, rates=rates, is_exact=is_exact)
+            num_kept = min(RATES_REPORTED, max(2, _VALUES_REPORTED // len(rates)))
+            self.used = (*self.used, used)[-num_kept:]
+        rate, saved, self._saved_rate = rates[0], self._saved_rate, 0.0
         # If all sites have begun their schedules again, the coordinator sees no difference.
         if saved > 0 and max(rate, saved) > RATES_APART * min(rate, saved):
             notify_of_site(

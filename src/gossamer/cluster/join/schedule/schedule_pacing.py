@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any
 
 from gossamer.cluster.join.schedule.call_counts import OVERFLOWS_MAX, CallCount, Progress
+from gossamer.cluster.join.schedule.metric_agreement import MetricAgreement
 from gossamer.cluster.join.schedule.scheduler_kinds import (
     count_of,
     is_at_end,
@@ -65,6 +66,18 @@ class PacedSchedule:
         """Stop intercepting the schedulers' calls."""
         for watched in self._watched:
             watched.close()
+
+    def agree_on_metrics(
+        self, current_step: Callable[[], int], mean_of_sites: Callable[[int, int, float], float]
+    ) -> None:
+        """Give schedulers that follow a metric its mean over the sites; see `MetricAgreement`.
+
+        `mean_of_sites` takes a scheduler's number, and the arguments of `MeanOfSites`.
+        """
+        following = (watched for watched in self._watched if watched.needs_metric)
+        for number, watched in enumerate(following):
+            mean = partial(mean_of_sites, number)
+            watched.agreement = MetricAgreement(watched.scheduler, current_step, mean)
 
     def state(self) -> dict[str, Any]:
         """Return the schedulers' states and the counts of their calls, as JSON data."""
@@ -178,8 +191,9 @@ class PacedSchedule:
 
     @property
     def is_by_steps(self) -> bool:
-        """Return whether the loop calls any scheduler within its epochs."""
-        return any(watched.count.is_by_steps for watched in self._watched)
+        """Return whether the loop calls a scheduler within its epochs, other than with a metric."""
+        paced = (watched for watched in self._watched if not watched.needs_metric)
+        return any(watched.count.is_by_steps for watched in paced)
 
     @property
     def has_begun_phase(self) -> bool:

@@ -18,6 +18,7 @@ import torch
 from torch.optim.lr_scheduler import LRScheduler
 
 from gossamer.cluster.join.schedule.call_counts import CallCount, Progress
+from gossamer.cluster.join.schedule.metric_agreement import MetricAgreement
 from gossamer.cluster.join.schedule.scheduler_kinds import accepts, needs_metric, stepping_method
 
 _watched: WeakValueDictionary[tuple[int, str], WatchedScheduler] = WeakValueDictionary()
@@ -35,14 +36,16 @@ class WatchedScheduler:
     in_advance = 0  # the loop's next calls to skip, as the run has made them after a restart
     argument: float | None = None  # the time in the loop's newest call
     result: Any = None  # of the newest call
+    agreement: MetricAgreement | None = None  # on its metric, with the other sites
     _earlier: tuple[float, int] | None = None  # an `argument`, and its step
 
     def __init__(self, scheduler: Any, on_call: Callable[..., Any]) -> None:
         self.scheduler, self.on_call, self._name = scheduler, on_call, stepping_method(scheduler)
         method = getattr(scheduler, self._name, None)
-        self.takes_time = accepts(method, 0) and not needs_metric(scheduler)
+        self.needs_metric = needs_metric(scheduler)
+        self.takes_time = accepts(method, 0) and not self.needs_metric
         self.is_told_steps = self._name == "step_update"
-        self.count = CallCount(is_repeatable=accepts(method) and not needs_metric(scheduler))
+        self.count = CallCount(is_repeatable=accepts(method) and not self.needs_metric)
         _watched[id(scheduler), self._name] = self
         _hook_class(type(scheduler), self._name)
 
@@ -155,12 +158,16 @@ def _hook_class(kind: type, name: str) -> None:
 
     @wraps(method)
     def _hooked(scheduler: Any, *args: Any, **named: Any) -> Any:
-        call = partial(method, scheduler, *args, **named)
         if (watched := _watched.get((id(scheduler), name))) is None:
-            return call()
+            return method(scheduler, *args, **named)
+        is_outermost = getattr(type(scheduler), name) is hooked  # not a call of `super().step`
+        if watched.agreement is not None and is_outermost:
+            args, named = watched.agreement.agreed(args, named)
+        call = partial(method, scheduler, *args, **named)
         given = [value for value in (*args, *named.values()) if value is not None]
         return watched.on_call(watched, call, given)
 
     vars(_hooked)["is_watched"] = True
     never_compiled: Callable[..., Any] = torch.compiler.disable
-    setattr(kind, name, never_compiled(_hooked))
+    hooked = never_compiled(_hooked)
+    setattr(kind, name, hooked)
