@@ -25,6 +25,7 @@ from gossamer.cluster.storage.url_store import UrlStore
 from gossamer.cluster.storage.user_state import USER_FILE
 from harnesses.checkpoints import trained
 from harnesses.joining import PATIENCE_S, coordinator, with_syncers
+from harnesses.notices import Notices
 from harnesses.polling import wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:this worker has left the run")
@@ -137,6 +138,19 @@ def test_an_exception_that_quotes_own_data_is_reported_by_its_type(tmp_path: Pat
     run_two_sites(tmp_path, LOCAL_SGD, by_adapter, fails=True)
     assert machines_with(mark(1), tmp_path) == {"site-1"}
     assert "coordinator" in machines_with("KeyError", tmp_path)
+
+
+@pytest.mark.extended
+def test_a_site_is_told_that_its_state_goes_to_its_bucket(notices: Notices, tmp_path: Path) -> None:
+    folder = f"{tmp_path}/site -> file://{tmp_path}/bucket"
+    with coordinator(tmp_path, LOCAL_SGD, workers=1, rounds=2, data_weights="equal") as address:
+        given: dict[str, Any] = {"model": nn.Linear(1, 1), "state": {"data": Packed(0)}}
+        with gm.join(address, method=LOCAL_SGD, folder=folder, **given) as run:
+            while run.step():
+                pass
+    assert machines_with(mark(0), tmp_path) == {"site", "bucket"}
+    (text,) = notices.texts("state_in_bucket")
+    assert f"{tmp_path}/bucket" in text
 
 
 def test_a_borrowed_checkpoint_comes_without_the_lenders_state(

@@ -30,11 +30,12 @@ from gossamer.cluster.process.worker import CLOSE_GRACE_S, WorkerProcess
 from gossamer.cluster.storage.checkpoint import Snapshot
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.results import read_final, read_summary, write_final, write_summary
+from gossamer.cluster.storage.user_state import GENERATORS, SHARDS
 from gossamer.comm.context import MethodState
 from gossamer.errors import TooLate
 from gossamer.events import cause_of_end
 from gossamer.membership.protocol import View
-from gossamer.notices import notify
+from gossamer.notices import notify, notify_once
 from gossamer.runtime.context import WorkerContext
 from gossamer.utils.run_files import worker_name
 
@@ -288,7 +289,16 @@ class UserWorkerProcess(WorkerProcess):
 
     def _snapshot(self, state: MethodState, left_out: Sequence[int]) -> Snapshot:
         snapshot = super()._snapshot(state, left_out)
-        return snapshot.with_user_state(self._state_copies.take(snapshot.number))
+        states = self._state_copies.take(snapshot.number)
+        has_objects = bool(states.keys() - {GENERATORS, SHARDS})
+        if has_objects and self.has_own_data and self._copies is not None:
+            notify_once(
+                "state_in_bucket",
+                f"this site's checkpoints go to {self._copies.url} with the objects of `state=`, "
+                f"which may hold examples of its own data; whoever can read that URL can read them",
+                severity="info",
+            )
+        return snapshot.with_user_state(states)
 
     async def _pass_unsaved(self, state: MethodState) -> None:
         """After a round without a checkpoint, also back up the user's `state=`.
