@@ -106,13 +106,13 @@ def comparison(run: Path, alone: Path, longer: Path) -> str:
     from gossamer.report.run_folder import RunFolder
 
     ours, short, long = (RunFolder(folder).summary() for folder in (run, alone, longer))
-    steps, workers = ours["rounds"] * ours["inner_steps"], ours["workers"]
+    workers = ours["workers"]
     return (
         f"Loss on held-out text (lower is better):\n"
-        f"  {ours['eval_loss']:.3f}  {workers} workers, about {steps} steps each\n"
-        f"  {short['eval_loss']:.3f}  one worker alone, as many steps\n"
-        f"  {long['eval_loss']:.3f}  one worker alone, as much text: {workers * steps} steps\n"
-        f"All runs have the same seed, learning rate and batch size per worker."
+        f"  {ours['eval_loss']:.3f}  {workers} workers, which divide the text and each batch\n"
+        f"  {short['eval_loss']:.3f}  one worker alone, in the same time: 1/{workers} of the text\n"
+        f"  {long['eval_loss']:.3f}  one worker alone, as much text: {workers} times as long\n"
+        f"All runs have the same seed, global batch and peak learning rate."
     )
 
 
@@ -133,20 +133,20 @@ def main(changes: Sequence[str]) -> None:
 
     say(f"{recipe.train.workers} worker processes train one language model on Shakespeare's plays.")
     train, longer = recipe.train, folder / "alone-longer"
-    all_rounds = train.workers * train.rounds
-    tokens = all_rounds * recipe.method.inner_steps * train.batch_size * train.sequence_length
+    tokens = train.rounds * recipe.method.inner_steps * train.batch_size * train.sequence_length
     # With a budget, the others make up for the killed worker.
     budget = [f"train.tokens={tokens}"] if recipe.method.ends_by_tokens else []
     launch_with_crash(run, [*changes, *budget], train.rounds)
 
-    say("For comparison, one worker trains alone: on as much text, and for as many steps.")
+    say("For comparison, one worker trains alone: on as much text, and for the same time.")
     baseline = with_changes(with_one_worker(recipe), ["run.world=sim", "run.play=false"])
     (file := folder / "alone.toml").write_text(dump_recipe(baseline))
-    options = f"--set=train.rounds={all_rounds}", "--set=measure.every=0"
-    with in_background(longer.with_suffix(".log"), "train", file, *options, "--out", longer):
-        gossamer("train", file, "--out", alone)
+    unmeasured = "--set=measure.every=0"
+    with in_background(longer.with_suffix(".log"), "train", file, unmeasured, "--out", longer):
+        rounds = max(1, train.rounds // train.workers)
+        gossamer("train", file, f"--set=train.rounds={rounds}", "--out", alone)
 
-        say("The report shows the crash, the return, and one worker alone for as many steps.")
+        say("The report shows the crash, the return, and one worker alone in the same time.")
         gossamer("report", run, alone, "--out", page)
 
         say("The workers' model writes. A model this small learns short words, but no grammar.")

@@ -12,6 +12,7 @@ from gossamer.report.run_folder import RunFolder
 
 DEMO = Path(__file__).parents[2] / "examples" / "demo.py"
 SHORT = ["train.workers=2", "train.rounds=6", "task.model=llama-pico", "train.sequence_length=16"]
+SHORT += ["train.batch_size=8", "timing.step_time=60ms"]
 LETTER_ENTROPY = 3.3  # about the loss of a model that knows only how frequent each byte is
 
 pytestmark = pytest.mark.processes
@@ -38,13 +39,13 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
     has_returned = any(e["worker"] == 1 and e["time_s"] > died_s for e in run.events("activity"))
     assert "Worker 1 was killed, and " + "trained again" * has_returned in done.stdout
 
-    assert alone.summary()["tokens"] == 6 * 30 * 4 * 16 < run.summary()["tokens"]
+    assert alone.summary()["tokens"] == 3 * 30 * 8 * 16 < run.summary()["tokens"]
     longer = RunFolder(folder / "alone-longer")
     assert longer.summary()["tokens"] == 2 * alone.summary()["tokens"]
     assert run.summary()["tokens"] == pytest.approx(longer.summary()["tokens"], rel=0.2)
     for label, result in (
         ("2 workers", run),
-        ("one worker alone, as many steps", alone),
+        ("one worker alone, in the same time", alone),
         ("one worker alone, as much text", longer),
     ):
         loss = result.summary()["eval_loss"]
@@ -57,7 +58,7 @@ def test_the_demo_survives_its_kill_and_shows_the_results(
     page = (folder / "report.html").read_text()
     assert "decoupled_diloco" in page and "local_sgd, one worker alone" in page
     assert "worker 1 lost" in page and ("worker 1 back" in page or not has_returned)
-    assert [event["round"] for event in alone.events("measure")][-3:] == [2, 4, 6]
+    assert [event["round"] for event in alone.events("measure")][-2:] == [2, 3]
 
 
 @pytest.mark.scheduled

@@ -455,7 +455,9 @@ def with_one_worker(recipe: Recipe) -> Recipe:
         )
     step_time = timing.step_time / max(timing.speeds or (1.0,))
     alone = {
-        "train": train.model_copy(update={"workers": 1, "batch_sizes": None, "tokens": None}),
+        "train": train.model_copy(
+            update={"workers": 1, "batch_sizes": None, "global_batch": None, "tokens": None}
+        ),
         "timing": timing.model_copy(update={"speeds": None, "step_time": step_time}),
         "method": parse_method({"name": "local_sgd", "inner_steps": recipe.method.inner_steps}),
         "network": Network(),
