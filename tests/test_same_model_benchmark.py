@@ -57,6 +57,12 @@ def test_the_page_has_the_table_of_the_stored_runs() -> None:
     assert headline in (ROOT / "docs" / "performance.md").read_text("utf-8")
 
 
+def test_the_page_has_the_tables_of_usual_batches() -> None:
+    tables = output_of(str(FOLDER / "usual_batches.py"), "--show").strip()
+    assert "transformer_64" in tables
+    assert tables in (ROOT / "docs" / "performance.md").read_text("utf-8")
+
+
 def test_the_picture_and_its_table_come_from_the_stored_curves(tmp_path: Path) -> None:
     table = output_of(str(FOLDER / "curves.py"), "--show", "--out", str(tmp_path / "curves.svg"))
     assert "Gossamer, four sites" in table

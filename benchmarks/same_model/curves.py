@@ -4,7 +4,7 @@
 
 Stored runs are not repeated, and `--show` uses only those. Each point is a whole run with its own
 schedule, on a part or a multiple of the task's epochs. One machine and DDP each have their best
-learning rate for the task's own length; Gossamer gets one machine's, and its default settings.
+learning rate for the task's own length; Gossamer gets one machine's, and 0.7.0's defaults.
 The speed-up is one machine's time, divided by the time to its loss. That time is interpolated
 between two points, on a logarithmic axis.
 """
