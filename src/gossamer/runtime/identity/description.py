@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from gossamer.comm.checks import checksum
 from gossamer.errors import ConfigError, PayloadCorrupt
 from gossamer.notices import notify
-from gossamer.printing import printable
+from gossamer.printing import printable, tensors_named
 from gossamer.runtime.identity.settings import is_of_transformers, settings_of
 from gossamer.runtime.identity.weights import (
     Summary,
@@ -170,9 +170,7 @@ def check_model(
             f"model, with the same settings, in the same order, on the same frozen weights"
         )
     if replaced := differing_frozen(theirs, mine):
-        shown = ", ".join(map(repr, replaced[:_NAMES_SHOWN]))
-        if len(replaced) > _NAMES_SHOWN:
-            shown += f" and {len(replaced) - _NAMES_SHOWN} more"
+        shown = tensors_named(replaced, _NAMES_SHOWN)
         notify(
             "frozen_replaced",
             f"this site has built other values for the frozen {shown}, and takes those of {whose}. "
