@@ -119,7 +119,8 @@ def _flags(replica: Replica, masks: Masks, batch: Sequence[int]) -> Flags:
 
 def _set_zeros(replica: Replica, batch: Sequence[int], is_zero: Flags) -> None:
     sizes = [replica.layout.slots[slot].numel for slot in batch]
-    for slot, mask in zip(batch, torch.from_numpy(is_zero).split(sizes), strict=True):
+    masks = torch.split(torch.from_numpy(is_zero), sizes)
+    for slot, mask in zip(batch, masks, strict=True):
         weights = _weights(replica, slot)
         weights.copy_(gathered(weights).masked_fill(mask.to(replica.parameters.device), 0))
 
