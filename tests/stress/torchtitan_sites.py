@@ -40,13 +40,14 @@ PACKAGES = {
     "renderers==0.1.12 grain==0.2.18 array-record cloudpickle etils portpicker "
     "importlib_resources zipp openai-harmony openai jiter prime-pydantic-config tiktoken",
 }
-# Release, method, and the ranks and the degree of tensor parallelism of site 0. Site 1 is FSDP2.
+# Release, method, `train.global_batch`, and the ranks and the degree of tensor parallelism of
+# site 0. Site 1 is FSDP2.
 CASES = [
-    ("0.4.0", "factored_gossip", 2, 1),
-    ("0.4.0", "gasloc", 1, 1),
-    ("0.4.0", "recommended", 2, 1),
-    ("0.3.0", "factored_gossip", 2, 2),
-    ("0.2.2", "diloco", 2, 1),
+    ("0.4.0", "factored_gossip", "grow", 2, 1),
+    ("0.4.0", "gasloc", "keep", 1, 1),
+    ("0.4.0", "recommended", "auto", 2, 1),
+    ("0.3.0", "factored_gossip", "keep", 2, 2),
+    ("0.2.2", "diloco", "keep", 2, 1),
 ]
 INNER_STEPS, ROUNDS = 4, 12
 STEPS = INNER_STEPS * ROUNDS
@@ -92,12 +93,13 @@ def torchrun(ranks: int, tensor_degree: int) -> list[str]:
     return ["--listen", "127.0.0.1:0", "--", sys.executable, *options.split(), *program]
 
 
-def train(folder: Path, path: str, method: str, first_site: list[str]) -> None:
+def train(folder: Path, path: str, method: str, global_batch: str, first_site: list[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     prepare = (
         f"prepare --method {method}:inner_steps={INNER_STEPS} --workers 2 --rounds {ROUNDS} --out "
-        f"files --coordinator {address} --set network.keepalive=40s --set network.deadline=10min"
+        f"files --coordinator {address} --set network.keepalive=40s --set network.deadline=10min "
+        f"--set train.global_batch={global_batch}"
     )
     subprocess.run([*GOSSAMER, *prepare.split()], cwd=folder, check=True, stdout=subprocess.DEVNULL)
     variables = os.environ | {"PYTHONPATH": path, "HF_HOME": str(folder), "HF_HUB_OFFLINE": "1"}
@@ -125,7 +127,7 @@ def by_process(rows: Rows) -> list[Rows]:
     return [list(own) for _, own in groupby(rows, lambda row: row["pid"])]
 
 
-def check_data(folder: Path) -> str:
+def check_data(folder: Path, divisor: int) -> str:
     """No batch is read by two sites, and the killed one repeats only what it had not saved."""
     first, second = (
         {
@@ -140,13 +142,14 @@ def check_data(folder: Path) -> str:
         attempts = by_process(rows_of(folder / f"site-1-rank-{rank}.jsonl", "batch"))
         before, after = ([row["batch"] for row in own] for own in attempts)
         position = before.index(after[0]) if after[0] in before else len(before)
-        assert position > 0 and position % (2 * INNER_STEPS) == 0, f"resumed at batch {position}"
+        round_batches = 2 // divisor * INNER_STEPS
+        assert position > 0 and position % round_batches == 0, f"resumed at batch {position}"
         assert after[: len(before) - position] == before[position:]
         assert set(after).isdisjoint(before[:position])
     return f"killed after batch {len(before)}, went on after batch {position}"
 
 
-def check_reports(folder: Path, site: int) -> None:
+def check_reports(folder: Path, site: int, divisor: int) -> None:
     """The run has torchtitan's losses and tokens, and torchtitan the run's steps and schedule."""
     records = folder / f"site-{site}-rank-0.jsonl"
     journal = rows_of(folder / f"site-{site}/worker-00{site}/metrics.jsonl", "kind")
@@ -164,7 +167,7 @@ def check_reports(folder: Path, site: int) -> None:
     for event in rounds:
         logged = [loss for index, loss in means if index == event["round"]]
         assert is_among(event["train_loss"], logged), (event, logged)
-    assert rounds[0]["samples_total"] == INNER_STEPS * STEP_TOKENS, rounds[0]
+    assert rounds[0]["samples_total"] == INNER_STEPS * STEP_TOKENS // divisor, rounds[0]
     validated = [row["held_out"] for row in rows_of(records, "held_out")]
     held_out = [own["loss_sum"] / own["count"] for own in journal if own["kind"] == "held_out"]
     assert held_out and all(is_among(loss, validated) for loss in held_out)
@@ -194,15 +197,16 @@ def main() -> None:
     cases = [case for case in CASES if options.only in f"{case[0]} {case[1]}"]
     if not cases:
         parser.error(f"--only: no case has {options.only!r} in its name")
-    for version, method, *layout in cases:
+    for version, method, global_batch, *layout in cases:
         path = install(options.packages.resolve(), version)
         folder, began = Path(tempfile.mkdtemp(prefix="torchtitan-")), time.monotonic()
         print(f"{version} {method}, in {folder} (kept if it fails)", flush=True)
         write_assets(folder)
-        train(folder, path, method, torchrun(*layout))
-        resumed = check_data(folder)
+        train(folder, path, method, global_batch, torchrun(*layout))
+        divisor = 2 if global_batch == "keep" else 1
+        resumed = check_data(folder, divisor)
         for site in (0, 1):
-            check_reports(folder, site)
+            check_reports(folder, site, divisor)
         check_model(folder)
         print(f"  passed in {time.monotonic() - began:.0f} s: {resumed}", flush=True)
         shutil.rmtree(folder)
