@@ -14,11 +14,13 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
+from gossamer.commands import launch_hosts
 from gossamer.errors import ConfigError
 from gossamer.launch.rank_launchers import ranks_started_by
 from gossamer.launch.ssh import (
     data_paths,
     gpu_use,
+    growth,
     login,
     node,
     own_wheel,
@@ -26,7 +28,14 @@ from gossamer.launch.ssh import (
     supplies,
     transfer,
 )
-from gossamer.launch.ssh.host import code_copy, environment, folders, host_packages, storage
+from gossamer.launch.ssh.host import (
+    authorized_keys,
+    code_copy,
+    environment,
+    folders,
+    host_packages,
+    storage,
+)
 from gossamer.launch.ssh.host.dependency_files import dependency_files
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
@@ -133,6 +142,37 @@ def test_an_environment_depends_on_what_its_command_names(
     put(work, files)
     expected = {"requirements.txt", *filter(None, named.split(","))}
     assert set(dependency_files(work, list(files), command)) == expected
+
+
+@pytest.mark.parametrize("changed", ["command", "Gossamer", "host's Python"])
+def test_an_environment_is_not_reused_after_a_change(
+    changed: str, work: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def build(place: Path, *_: object) -> None:
+        put(place, {environment._READY: "[]"})
+
+    monkeypatch.setattr(environment, "_build", build)
+    site = code_of("a").parent
+    (site / "code").mkdir(parents=True)
+    setup = environment.Setup(command="true", site=site.name, wheel_name="a.whl", variables={})
+    environment.make(site, setup, "")
+    assert environment.reuse(site, setup)
+    if changed == "command":
+        setup["command"] = "pip install helper"
+    elif changed == "Gossamer":
+        setup["wheel_name"] = "b.whl"
+    else:
+        monkeypatch.setattr(host_packages, "identity", lambda: ["another"])
+    assert not environment.reuse(site, setup)
+
+
+def test_an_edit_that_keeps_a_files_size_makes_another_version_of_data(work: Path) -> None:
+    put(work, {"data/labels": "0 1"})
+    os.utime("data/labels", (1000, 1000))
+    before = data_paths.scan("data", work / "data").version
+    assert data_paths.scan("data", work / "data").version == before
+    put(work, {"data/labels": "1 0"})
+    assert data_paths.scan("data", work / "data").version != before
 
 
 def test_results_are_no_environments_caches_or_data(work: Path) -> None:
@@ -423,6 +463,55 @@ def test_clean_removes_ended_runs_but_no_model_that_was_not_fetched(
     assert re.search(r"runs/done +removed +fetched", capsys.readouterr().out)
     assert cli.run(["launch", "--resume=runs/stopped"]) == 2
     assert "has removed runs/stopped" in capsys.readouterr().err
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_clean_leaves_the_key_of_a_run_that_trains(work: Path) -> None:
+    trains = stored_run("trains", None, is_under_way=True)
+    stored_run("crashed", None, is_under_way=True)
+    for name in ("trains", "crashed"):
+        authorized_keys._add(f"gossamer:project/{name}", "ssh-ed25519 AAAA", 7700)
+    with folders.wait_for_lock(trains / "coordinator/lock"):
+        assert cli.run(["clean"]) == 0
+    lines = (Path.home() / ".ssh/authorized_keys").read_text().splitlines()
+    assert [line.split()[-1] for line in lines] == ["gossamer:project/trains"]
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_clean_keeps_a_run_that_was_resumed_after_its_model_was_fetched(
+    work: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(Node, "start", lambda _: None)
+    monkeypatch.setattr(launch_hosts, "follow", lambda *_: None)
+    assert cli.run(["launch", "--hosts=localhost", "--out=run", "--", "x"]) == 0
+    # As `gossamer stop` leaves it.
+    there = folders.root() / HostsRecord.read(work / "run").remote
+    put(there, {"site-0/run/worker-000/round-000001/state.json": "", "coordinator/exit": "130"})
+    put(work, {"run/model/model.safetensors": ""})
+    HostsRecord.update(work / "run", {"is_under_way": False, "has_model_here": True})
+
+    assert cli.run(["launch", "--resume=run"]) == 0
+    put(there, {"coordinator/exit": "0"})
+    assert cli.run(["clean", "run"]) == 2
+    assert "its model has not been fetched" in capsys.readouterr().err
+    assert there.is_dir()
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+def test_a_run_that_trains_takes_only_hosts_beside_all_of_its_own(
+    work: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(growth, "add", lambda *_: pytest.fail("a host is added"))
+    there = stored_run("trains", None, is_under_way=True)
+    with folders.wait_for_lock(there / "coordinator/lock"):
+        assert cli.run(["launch", "--resume=runs/trains", "--hosts=new"]) == 2
+    assert "only further hosts, as in --hosts localhost,NEW" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("link", ["project", "project/run", "project/data", "project/environments"])
