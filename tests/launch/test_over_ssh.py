@@ -79,10 +79,23 @@ def test_hosts_come_from_a_list_or_a_hostfile(tmp_path: Path) -> None:
         ("me@n[09-10,12].lab:2222,b", "me@n09.lab:2222 me@n10.lab:2222 me@n12.lab:2222 b"),
         ("r[1-2]n[1-2]", "r1n1 r1n2 r2n1 r2n2"),
         ("[fe80::1]:22,fe80::2", "[fe80::1]:22 fe80::2"),
+        ("::1,me@lab@gpu,ssh://me@[::1]:8", "::1 me@lab@gpu ssh://me@[::1]:8"),
     ],
 )
 def test_ranges_stand_for_their_hosts(given: str, names: str) -> None:
     assert [host.name for host in parse_hosts(given)] == names.split()
+
+
+@pytest.mark.parametrize("given", ["me@", "@gpu1", ":2222", "gpu[1-4", "gpu[a-c]", "-" * 300])
+def test_a_malformed_name_is_refused_before_ssh_gets_it(given: str) -> None:
+    with pytest.raises(ConfigError, match=r"^--hosts: .{1,200} is not a host"):
+        parse_hosts(given)
+
+
+def test_a_file_is_no_runs_folder(tmp_path: Path) -> None:
+    put(tmp_path, {"train.py": ""})
+    with pytest.raises(ConfigError, match="has no run that began with --hosts"):
+        HostsRecord.read(tmp_path / "train.py")
 
 
 @pytest.mark.parametrize(
@@ -145,6 +158,10 @@ def test_the_coordinators_address_goes_with_its_host(now: str, address: str | No
         ("--hosts localhost --data absent -- x", "no such file or folder"),
         ("--hosts localhost --data . -- x", "holds the working folder"),
         ("--workers 2 --tunnel --setup true -- x", "--tunnel, --setup: such options need --hosts"),
+        ("--hosts localhost gpu2 -- x", "gpu2 counts as a RECIPE"),
+        ("--hosts localhost python train.py", "python: a program's command needs `--`"),
+        ("--hosts localhost --attach python train.py", "python: a program's command needs `--`"),
+        ("--hosts localhost --setup python", "either a RECIPE"),
         ("--hosts localhost", "either a RECIPE"),
         ("--hosts localhost --workers 2 -- x", "--workers"),
         ("--hosts localhost --cpus 2 -- x", "--cpus"),

@@ -68,7 +68,7 @@ class CommandWithProgram(CommandWithExamples):
                 "--method is for a program of your own: end the line with `--` and its command, "
                 "such as `-- python train.py`; for a recipe use --set method.name=NAME"
             )
-        elif self.name == "start" and "--help" not in args and (word := _program_in(args)):
+        elif "--help" not in args and (word := _program_in(args, self._options_with_values())):
             raise ConfigError(
                 f"{word}: a program's command needs `--` before it, as in `-- python train.py`"
             )
@@ -79,12 +79,16 @@ class CommandWithProgram(CommandWithExamples):
         """Add the program to the usage line."""
         return [*super().collect_usage_pieces(ctx), "[-- PROGRAM ...]"]
 
+    def _options_with_values(self) -> set[str]:
+        options = (option for option in self.params if not getattr(option, "is_flag", True))
+        return {name for option in options for name in option.opts}
 
-def _program_in(words: list[str]) -> str | None:
+
+def _program_in(words: list[str], options_with_values: set[str]) -> str | None:
     """Return the first word that names a usual launcher of scripts, and is no option's value."""
     for before, word in pairwise(words):
         is_launcher = re.fullmatch(r"python[\d.]*|torchrun|accelerate|deepspeed", word)
-        if is_launcher and not before.startswith("-"):
+        if is_launcher and before not in options_with_values:
             return word
     return None
 

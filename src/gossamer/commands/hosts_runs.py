@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 FoldersArgument = Annotated[
     list[Path] | None,
     typer.Argument(
-        metavar="[RUN]...", help="Folders of `launch --hosts`; default: those in this folder."
+        metavar="RUN", help="Folders of `launch --hosts`; default: those in this folder."
     ),
 ]
 AllOption = Annotated[

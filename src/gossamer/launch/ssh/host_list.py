@@ -6,8 +6,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossamer.errors import ConfigError
+from gossamer.utils.limits import shortened
 
 _NAME = re.compile(r"(?:ssh://)?[^\s/-][^\s/]*")
+# A name after its ranges are expanded: brackets remain only around an address.
+_LOGIN = re.compile(r"(?:.+@)?(?!:\d+$)(?:[^@\[\]]+|\[[^@\[\]]+\](?::\d+)?)")
 _COUNT = re.compile(r"(?P<key>slots|max[-_]slots)=(?P<number>[1-9]\d*)")
 _WITH_PORT = re.compile(r"(?P<login>(?:.*@)?(?:[^:\[\]]+|\[.*\])):(?P<port>[^:]*)")
 _RANGES = re.compile(r"\[(\d+(?:-\d+)?(?:,\d+(?:-\d+)?)*)\]")  # as in gpu[1-4,7]
@@ -55,12 +58,19 @@ def _hosts_of(entry: str) -> list[Host]:
     pattern, *words = entry.split() or [""]
     counts = [_COUNT.fullmatch(word) for word in words]
     if not (_NAME.fullmatch(pattern) and pattern.isprintable() and all(counts)):
-        wanted = "names such as gpu[1-4],me@gpu5:2222, or a file of lines like `gpu1 slots=8`"
-        raise ConfigError(f"--hosts: {entry!r} is not a host; give {wanted}")
+        raise _no_host(entry)
     _check_port(pattern)
+    names = _expanded(pattern)
+    if not all(_LOGIN.fullmatch(name.removeprefix("ssh://")) for name in names):
+        raise _no_host(entry)
     numbers = {count["key"].replace("-", "_"): int(count["number"]) for count in counts if count}
     slots = numbers.get("slots", numbers.get("max_slots"))
-    return [Host(name, slots) for name in _expanded(pattern)]
+    return [Host(name, slots) for name in names]
+
+
+def _no_host(entry: str) -> ConfigError:
+    wanted = "names such as gpu[1-4],me@gpu5:2222, or a file of lines like `gpu1 slots=8`"
+    return ConfigError(f"--hosts: {shortened(repr(entry))} is not a host; give {wanted}")
 
 
 def _check_port(name: str) -> None:

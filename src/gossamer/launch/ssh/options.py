@@ -54,6 +54,11 @@ def _check_options(given: dict[str, Any], record: HostsRecord) -> None:
         raise ConfigError("--on and --cpus do not go with --hosts; leave them out")
     if given.get("workers") not in (None, len(record.hosts)):
         raise ConfigError("--workers: each host is one")
+    if "hosts" in given and "words" in given and "recipe" in given:
+        raise ConfigError(
+            f"{given['recipe']} counts as a RECIPE, which does not go with a program; leave it "
+            f"out, or join it to --hosts by a comma if it is a host"
+        )
     if bool(record.words) == bool(record.recipe):
         raise ConfigError("give either a RECIPE, or `--` and a program")
     if record.recipe and record.recipe.startswith("../"):

@@ -52,7 +52,7 @@ class HostsRecord(BaseModel):
         path = folder / HOSTS_JSON
         try:
             return cls(**_migrated(json.loads(path.read_bytes())))
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):
             raise ConfigError(f"{folder} has no run that began with --hosts") from None
         except (ValueError, TypeError, KeyError):
             raise ConfigError(f"{path} is damaged, or needs a later release of Gossamer") from None
