@@ -29,7 +29,7 @@ from gossamer.outer.rule import OuterValues
 from gossamer.runtime.guard.updates import _distance_of_copy
 from gossamer.sharding import ShardGroup, gathered
 from gossamer.training.layout import gather
-from harnesses.kernels import using_kernels
+from harnesses.compiled_kernels import using_kernels
 from harnesses.shard_groups import shard_groups, sharded
 from harnesses.tiers import by_tier
 

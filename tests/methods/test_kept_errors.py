@@ -17,8 +17,8 @@ import gossamer as gm
 from gossamer.codec.kernels import Kernels
 from gossamer.comm.syncers.precision import codec_of_payload, deserves_precision, is_overdue
 from gossamer.training.layout import BLOCK_VALUES
+from harnesses.compiled_kernels import using_kernels
 from harnesses.decoupled_runs import FAST, QUIET
-from harnesses.kernels import using_kernels
 
 RATE, H, START = 2.0**-17, 30, 2.0**-6
 

@@ -36,7 +36,7 @@ from gossamer.runtime.context import WorkerContext
 from gossamer.sim.run_state import RunState
 from gossamer.tasks.causal_lm import CausalLMSettings
 from gossamer.training.settings import Training
-from harnesses.kernels import using_kernels
+from harnesses.compiled_kernels import using_kernels
 from harnesses.notices import Notices
 from harnesses.ports import reserve_address
 

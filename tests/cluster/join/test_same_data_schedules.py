@@ -187,7 +187,8 @@ class Site:
         schedules, optimizer = ProgramSchedules(), UserOptimizer(program.optimizer)
         schedules.prepare(program.schedulers)
         loader = SimpleNamespace(batching=lambda: batching, optimizer_steps=1, shown_length=None)
-        loader.accumulate, loader.site_batch = program.accumulate, 1
+        loader.accumulate = loader.program_accumulate = program.accumulate
+        loader.site_batch = loader.program_batch = 1
         schedules.note_loader(range(case.steps * program.accumulate), loader)
         self.rates = LoopRates(optimizer, ZeroSchedule(program.schedulers, optimizer), ALONE)
         self.rates.pace(*schedules.fit(EPOCHS, 2))

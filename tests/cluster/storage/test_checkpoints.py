@@ -278,7 +278,9 @@ async def test_a_worker_answers_while_it_reads_its_checkpoints(
     member = Mock(job=JOB, in_thread=process._in_thread)
     saved = SavedStates(Mock(), WorkerCheckpoints(tmp_path), Mock(), None)
     entry = Entry(worker=0, incarnation=1, start="checkpoint", round=1)
-    source = StateFetcher(member, entry, saved, process._engine, has_loader=False)
+    source = StateFetcher(
+        member, entry, saved, process._engine, copy_store=Mock(), has_loader=False
+    )
     await source.complete_donation(process._replica, 1)
     await source.load_checkpoint(process._replica)
     assert names(tmp_path) == ["abandoned-000002", "round-000001"]
