@@ -156,7 +156,7 @@ def test_a_resumed_syncer_tells_of_what_it_has_merged_for_another() -> None:
     assert Schedule(3, H).due(state.step) == 2
     ctx = mock.MagicMock(
         worker=M, num_workers=M, syncers=(M, M + 1, M + 2), continues=True, tokens=None,
-        replica=replica, encoding=method.encoding(state), num_rounds=4,
+        replica=replica, encoding=method.encoding(state), num_rounds=4, batch_divisor=1,
         connected=lambda: (0, 1, 2), joining=tuple, present_syncers=lambda: (M,),
         now=lambda: 0.0, poll=lambda *_: None, arrived=tuple,
         mail=mock.AsyncMock(side_effect=Interrupted),

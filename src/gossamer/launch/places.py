@@ -30,6 +30,7 @@ from gossamer.utils.signals import signals_call
 
 ENDED_S = 20.0  # without a coordinator, after which the run's files are asked for its end
 _MARK = "machine.txt"
+_LEAVE_S = 2 * RENEW_S  # for telling the coordinator that the place is free
 _TOGETHER_S = 10.0  # places that were left within this time have equally new checkpoints
 
 
@@ -77,7 +78,7 @@ class Tenant:
             return place
         finally:
             with suppress(ConfigError, TimeoutError):  # the lease also ends by itself
-                await asyncio.wait_for(self._ask(leaves=True), 2 * RENEW_S)
+                await asyncio.wait_for(self._ask(leaves=True), _LEAVE_S)
             await self._client.close()
 
     async def _await_place(self) -> int | Outcome:
