@@ -34,7 +34,9 @@ ONES: Any = torch.ones(3, 1)
 
 @pytest.fixture(autouse=True)
 def equal_weights(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(joining, "Training", lambda **own: gm.Training(data_weights="equal", **own))
+    monkeypatch.setattr(
+        joining, "Training", lambda **own: gm.Training(**own | {"data_weights": "equal"})
+    )
 
 
 class Point(pl.LightningModule):
