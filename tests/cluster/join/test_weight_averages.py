@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 
 import pytest
 import pytorch_lightning as pl
@@ -212,7 +211,9 @@ def test_with_data_weights_the_average_is_validated_and_not_the_shared_model(tmp
             super().on_validation_epoch_start(trainer, module)
             swapped_in.setdefault(module, []).append(module.weight.item())
 
-    monkeypatch.setattr(joining, "Training", partial(gm.Training, data_weights="equal"))
+    monkeypatch.setattr(
+        joining, "Training", lambda **own: gm.Training(**own | {"data_weights": "equal"})
+    )
     modules, _ = at_two_sites(
         tmp_path, lambda ours, _: [Averaging(decay=0.9), ours], gm.DiLoCo(inner_steps=3)
     )

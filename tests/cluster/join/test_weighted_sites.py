@@ -27,7 +27,9 @@ PLAIN = {"inner_steps": 2, "outer_learning_rate": 1.0, "outer_momentum": 0.0}
 
 
 def set_weights(monkeypatch: pytest.MonkeyPatch, shares: tuple[float, ...]) -> None:
-    monkeypatch.setattr(joining, "Training", lambda **own: gm.Training(data_weights=shares, **own))
+    monkeypatch.setattr(
+        joining, "Training", lambda **own: gm.Training(**own | {"data_weights": shares})
+    )
 
 
 @pytest.mark.parametrize(
