@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from gossamer.codec import decoded, encoded
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers import downlink, syncer
+from gossamer.comm.syncers import syncer
 from gossamer.comm.syncers.block_merge import merge_by_blocks
 from gossamer.measure.settings import Measure
 from gossamer.methods import DecoupledDiLoCo
@@ -132,7 +132,6 @@ def test_a_run_differs_by_rounding_and_an_old_tape_s_not_at_all(
     old = Rules(merges_by_blocks=rules_of({})["merges_by_blocks"])
     monkeypatch.setattr(WorkerContext, "rules", old)
     replayed = run()
-    for module in (syncer, downlink):
-        monkeypatch.setattr(module, "has_blocks", lambda _: False)
+    monkeypatch.setattr(syncer, "has_blocks", lambda _: False)
     assert torch.equal(replayed, run())
     assert float((by_blocks - replayed).abs().mean()) < 1e-4
