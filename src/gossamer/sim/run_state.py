@@ -248,8 +248,8 @@ class RunState:
             num_rounds=self.num_rounds,
         )
 
-    def _count_lost_letter(self, receiver: int) -> None:
-        self.stats[receiver].count_failed_transfer()
+    def _count_lost_letter(self, sender: int) -> None:
+        self.stats[sender].count_failed_transfer()
 
     def _new_endpoint(self, peer_id: int) -> SimEndpoint:
         return SimEndpoint(

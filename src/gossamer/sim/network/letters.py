@@ -33,7 +33,8 @@ class SentLetter:
         fingerprint: a hash of the payload.
         snapshot: the newest that its sender had saved its state for.
         before: the state of the flow when the next snapshot began; None: it was sent later.
-        was_had: it has arrived, and is in the state that its receiver has saved since.
+        was_had: its arrival is in the state that its receiver has saved since, or its loss in
+            that of its sender.
     """
 
     src: int
@@ -56,7 +57,7 @@ class SimLetters:
     Args:
         num_peers: number of workers and syncers.
         is_alive: whether a peer id has a process.
-        on_lost: called with the receiver of each letter whose transfer has failed.
+        on_lost: called with the sender of each letter whose transfer has failed.
     """
 
     def __init__(
@@ -64,7 +65,7 @@ class SimLetters:
         network: SimNetwork,
         num_peers: int,
         is_alive: Callable[[int], bool],
-        on_lost: Callable[[int], None] = lambda receiver: None,
+        on_lost: Callable[[int], None] = lambda sender: None,
     ) -> None:
         self._network = network
         self._is_alive = is_alive
@@ -111,13 +112,14 @@ class SimLetters:
                 f"send a copy"
             )
         if self._noted is not None and sent.snapshot < self._snapshot:
-            sent.was_had = self._saved[dst] < self._snapshot
+            affected = dst if error is None else src
+            sent.was_had = self._saved[affected] < self._snapshot
             kept = NOTHING if sent.was_had else letter.payload.clone()
             sent.letter = replace(letter, payload=kept)
         if not self._is_alive(dst):
             return
         if error is not None:
-            self._on_lost(dst)  # at the receiver, as a snapshot then has it like an arrival
+            self._on_lost(src)
             return
         if letter.traffic.is_checked and not is_finite(letter.payload):
             return
