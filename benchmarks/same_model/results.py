@@ -32,17 +32,18 @@ class Results:
 
     def score(self, run: Run) -> Score | None:
         """Return a run's score; None if it is missing, and not to be trained now."""
+        wanted = asdict(run)
         for row in map(
             json.loads, self.path.read_text().splitlines() if self.path.exists() else ()
         ):
-            if row["run"] == asdict(run):
+            if row["run"] == wanted:
                 return dict(row["score"])
         is_installed = run.method == DDP or (run.method == FORMER) == (gm.__version__ == FORMER)
         if not (self.trains and is_installed):
             return None
         score = _train(run)
         with self.path.open("a") as file:
-            print(json.dumps({"run": asdict(run), "score": score}), file=file)
+            print(json.dumps({"run": wanted, "score": score}), file=file)
         return score
 
     def best_rate(self, task: str, sites: int = 1) -> float:
