@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import asdict, dataclass, replace
+from functools import lru_cache
 from pathlib import Path
 
 import torch
@@ -33,11 +34,9 @@ class Results:
     def score(self, run: Run) -> Score | None:
         """Return a run's score; None if it is missing, and not to be trained now."""
         wanted = asdict(run)
-        for row in map(
-            json.loads, self.path.read_text().splitlines() if self.path.exists() else ()
-        ):
-            if row["run"] == wanted:
-                return dict(row["score"])
+        stored = _scores_in(self.path.read_text() if self.path.exists() else "")
+        if (key := frozenset(wanted.items())) in stored:
+            return dict(stored[key])
         is_installed = run.method == DDP or (run.method == FORMER) == (gm.__version__ == FORMER)
         if not (self.trains and is_installed):
             return None
@@ -72,6 +71,13 @@ class Results:
     def tuned(self, run: Run) -> Run:
         """Return a run whose `rate` is a multiple of one machine's best learning rate."""
         return replace(run, rate=run.rate * self.best_rate(run.task))
+
+
+@lru_cache(maxsize=1)
+def _scores_in(text: str) -> dict[frozenset[tuple[str, object]], Score]:
+    """Return a file's scores by the fields of their runs; of a repeated run, the first."""
+    rows = map(json.loads, reversed(text.splitlines()))
+    return {frozenset(row["run"].items()): row["score"] for row in rows}
 
 
 def _train(run: Run) -> Score:
