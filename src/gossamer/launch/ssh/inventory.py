@@ -66,14 +66,14 @@ class RunOnHosts:
 
     @property
     def has_model_here(self) -> bool:
-        """Whether this machine has the model of its last end."""
+        """True if this machine has the model of the run's last end."""
         if self.folder is None or self.record is None:
             return False
         return self.record.has_model_here and (self.folder / MODEL).is_dir()
 
     @property
     def has_model_there(self) -> bool:
-        """Whether a host has a model of it."""
+        """True if a host has a model of the run."""
         return any(part["has_model"] for part in self.parts.values())
 
     def reason_to_keep(self) -> str | None:

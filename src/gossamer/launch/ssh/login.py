@@ -109,7 +109,7 @@ class Login:
 
     @property
     def is_open(self) -> bool:
-        """Whether ssh still runs."""
+        """True while ssh still runs."""
         return self._process.poll() is None
 
     def close(self) -> None:

@@ -72,12 +72,12 @@ class Node:
 
     @property
     def is_tunnelled(self) -> bool:
-        """Whether it reaches the coordinator through a tunnel."""
+        """True if the node reaches the coordinator through a tunnel."""
         return self.record.tunnel and self.host != self.record.first_host
 
     @property
     def is_connected(self) -> bool:
-        """Whether the connection is open."""
+        """True while the connection is open."""
         return self._login is not None and self._login.is_open
 
     def connect(self, *options: str) -> None:

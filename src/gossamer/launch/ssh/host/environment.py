@@ -36,7 +36,7 @@ _LAST_LINES = 8
 
 
 class Setup(TypedDict):
-    """What an environment is made from.
+    """The inputs from which an environment is made.
 
     Args:
         site: the name of the node in whose code the command runs.

@@ -43,7 +43,7 @@ _TAIL_BYTES = 2000
 
 
 class Command(TypedDict):
-    """How a node starts.
+    """The settings with which a node starts.
 
     Args:
         words: those after `gossamer start FILE`.
