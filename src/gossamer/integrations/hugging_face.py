@@ -125,7 +125,7 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         by_epochs = args.max_steps <= 0 and not part.first_step
         part.data.division.is_offloaded |= has_offloaded_optimizer(trainer)
         if has_rollouts(trainer) and not (
-            obstacle or part.data.is_ordered or part.began_before_0_6
+            obstacle or part.data.is_ordered or part.began_before("0.6.0")
         ):
             prepared = prepare_rollouts(part, trainer, plain, by_epochs=by_epochs)
         else:  # the run divides a stream over the ranks itself

@@ -30,6 +30,7 @@ from gossamer.measure.site_shares import SiteShare
 from gossamer.membership.member_log import EPOCH_BITS, MemberLog
 from gossamer.membership.sent_events import SENT
 from gossamer.membership.settings import CHECKPOINTS_KEPT, FIRST_STEP_S, Interval, StateOn
+from gossamer.migrations.releases import NEWEST, Release
 from gossamer.order.messages import Answer, Claim
 from gossamer.printing import printable
 from gossamer.settings import explain
@@ -1020,7 +1021,7 @@ class RunSettings(Message):
     keepalive_s: Seconds
     rejoin_moments: Literal["donor", "reset", "keep"]
     state_on: StateOn = "auto"
-    began_before_0_6: bool = False  # as far as the coordinator's store shows
+    began_with: Release = NEWEST  # as far as the coordinator's store shows
 
 
 class Declared(Message):

@@ -13,7 +13,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self, TypeGuard
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from gossamer.methods.base import SHARED, Method, outer_learning_rate, outer_momentum
-from gossamer.migrations.releases import NEWEST, Release, with_release
+from gossamer.migrations.releases import NEWEST, MethodRelease, Release, with_release
 from gossamer.outer.rule import OuterValues, outer_rule, outer_values_in
 from gossamer.settings import Scope
 
@@ -41,7 +41,7 @@ class OuterMethod(Method):
         'training from scratch, which "auto" does only with frequent merges; "off": use the '
         "learning rate as it is",
     )
-    began_with: Release | None = Field(
+    began_with: MethodRelease | None = Field(
         None,
         description="set by a resumed run: the release with which it began, whose rules for the "
         'batch, the fragments, the outer step and the scaling it keeps; "0.6.0" stands for '

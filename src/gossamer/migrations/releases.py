@@ -9,8 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Literal, get_args
 
-Release = Literal["0.6.0", "0.7.0", "0.8.0"]
-"""The releases that have changed such rules, in order. "0.6.0" stands for earlier ones too."""
+Release = Literal["0.5.0", "0.6.0", "0.7.0", "0.8.0"]
+"""The releases that differ in such rules, in order. "0.5.0" stands for earlier ones too."""
+
+MethodRelease = Literal["0.6.0", "0.7.0", "0.8.0"]
+"""Those that differ in a method's rules. Here "0.6.0" stands for earlier ones too."""
 
 NEWEST: Release = "0.8.0"
 BEGAN_WITH = "began_with"

@@ -365,7 +365,7 @@ def test_a_sampler_over_the_ranks_of_all_sites_is_divided_once(kind):
 
 
 def test_a_run_of_an_earlier_release_keeps_its_division_with_a_warning(notices):
-    site = Site(DIVIDED["subset"], Program(ranks=2, batch=2), 0, 2, began_before_0_7=True)
+    site = Site(DIVIDED["subset"], Program(ranks=2, batch=2), 0, 2, began_with="0.6.0")
     assert site.steps(version=0)[0] == [0, 4, 9, 13] and notices.codes == ["rank_parts_divided"]
 
 

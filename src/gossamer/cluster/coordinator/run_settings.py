@@ -14,12 +14,13 @@ from gossamer.errors import ConfigError
 from gossamer.membership.protocol import RunSettings
 from gossamer.methods import FORMER_METHODS, METHODS
 from gossamer.methods.base import Method
+from gossamer.migrations.releases import NEWEST, Release
 
 _BUILT_IN = METHODS | FORMER_METHODS
 
 
 def settings_to_share(
-    settings: CoordinatorSettings, *, began_before_0_6: bool = False
+    settings: CoordinatorSettings, *, began_with: Release = NEWEST
 ) -> RunSettings:
     """Return a coordinator's answer to a request for the run's settings."""
     configuration, given = settings.configuration, settings.given_method
@@ -49,7 +50,7 @@ def settings_to_share(
         keepalive_s=settings.keepalive_s,
         rejoin_moments=configuration.get("rejoin_moments", "donor"),
         state_on=settings.state_on,
-        began_before_0_6=began_before_0_6,
+        began_with=began_with,
     )
 
 

@@ -143,6 +143,8 @@ from gossamer.membership.state_machine import Membership
 from gossamer.membership.troubles import TroubleWatch
 from gossamer.membership.views import Notes, note_of, status_of, view_of
 from gossamer.methods.auto_outer import outer_note
+from gossamer.migrations.programs import release_in_store, store_marks
+from gossamer.migrations.releases import NEWEST, Release
 from gossamer.notices import Channel, NoticeRecord, notify
 from gossamer.order.ledger import DataLedger, Sites
 from gossamer.runtime.guard.alarms import GUARD_EVENTS
@@ -183,7 +185,7 @@ class Coordinator:
     Raises `ConfigError`, or `CheckpointError` if the store is damaged.
     """
 
-    _began_before_0_6 = False
+    _began_with: Release = NEWEST
     _told_interval = -1  # rounds between checkpoints, as last printed
     _told_lag_s = 0.0  # of the uploads, likewise
     _places: PlaceLeases | None = None  # from the start on
@@ -298,7 +300,7 @@ class Coordinator:
                 return self._without_store(self.settings.run_id, history=True)
             run_id = (uuid.uuid4().hex + self._stamp.replace("-", ""))[-32:]
             return Membership(self._plan, run_id, now_s=now)
-        self._began_before_0_6 = saved.get("began_before_0_6", True)
+        self._began_with = release_in_store(saved)
         if self.settings.change(saved):
             return self._without_store(saved["membership"]["run_id"], history=True)
         membership = stored.load(self._plan, saved["membership"], now_s=now)
@@ -618,7 +620,7 @@ class Coordinator:
             document = {
                 "saves": self._saves,
                 "bucket": without_secrets(self.settings.bucket or ""),  # for an offline rollback
-                "began_before_0_6": self._began_before_0_6,
+                **store_marks(self._began_with),
                 "identity": self.settings.identity(),
                 "membership": stored.dump(membership),
                 "takes_over": self._takes_over,
@@ -865,7 +867,7 @@ class Coordinator:
                 self.membership.revision += 1
         return Declared(
             agreement=agreement,
-            settings=settings_to_share(self.settings, began_before_0_6=self._began_before_0_6),
+            settings=settings_to_share(self.settings, began_with=self._began_with),
             data_warning=declarations.data_warning(request),
             is_finished=is_finished,
         )
@@ -1219,7 +1221,7 @@ class Coordinator:
         return self.status()
 
     async def _run_settings(self, request: SettingsRequest, context: Any) -> RunSettings:
-        shared = settings_to_share(self.settings, began_before_0_6=self._began_before_0_6)
+        shared = settings_to_share(self.settings, began_with=self._began_with)
         return shared if self._has_length else shared.model_copy(update={"rounds": 0})
 
     async def _announce(self, request: Announcement, context: Any) -> Roster:

@@ -20,6 +20,7 @@ from gossamer.cluster.join.schedule.program_schedules import ProgramSchedules
 from gossamer.cluster.join.schedule.scheduler_kinds import is_scheduler
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import SiteData
+from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.notices import notify
 from gossamer.order.queue import StepQueue
 
@@ -51,8 +52,12 @@ class Loops(ABC):
     _declares_own_data = False  # a Trainer was given `shard=False`, or torchtitan --own-data
     _compares_ranks = True  # see `LoaderRun`
 
-    def _began_before_0_7(self) -> bool:
-        return False
+    def _began_with(self) -> Release:
+        """Return the release with which the run began; all ranks must call this together."""
+        return NEWEST
+
+    def _began_before(self, release: Release) -> bool:
+        return is_before(self._began_with(), release)
 
     @property
     def _has_data_weights(self) -> bool:
@@ -246,7 +251,7 @@ class Loops(ABC):
             busy=lambda reason: self.busy(reason, at_most=_READING_PAST_S),
             of_all_ranks=self._of_all_ranks,
             compares_ranks=self._compares_ranks,
-            began_before_0_7=ranks > 1 and self._began_before_0_7(),
+            began_with=self._began_with() if ranks > 1 else NEWEST,
             division=self._division,
             is_alone=self.is_alone,
         )

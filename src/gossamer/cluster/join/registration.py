@@ -10,7 +10,7 @@ import os
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from torch import nn
 
@@ -28,13 +28,13 @@ from gossamer.cluster.join.options import (
 from gossamer.cluster.join.ranks.site import Site, notify_of_site
 from gossamer.cluster.join.ranks.tensor_parallel import data_rank
 from gossamer.cluster.join.run import Run
-from gossamer.cluster.join.schedule.loop_rates import LoopRates, has_former_schedule
+from gossamer.cluster.join.schedule.loop_rates import LoopRates
 from gossamer.cluster.join.schedule.program_plan import batch_divisor_of, plan_of_program
 from gossamer.cluster.join.schedule.schedules import check_pace
 from gossamer.cluster.join.state.offloading import is_offloaded
 from gossamer.cluster.join.state.zero_engines import set_accumulation
 from gossamer.cluster.net.certs import Credentials, own_credentials
-from gossamer.cluster.process.position import ENDLESS, DataPlan, has_former_division
+from gossamer.cluster.process.position import ENDLESS, DataPlan
 from gossamer.cluster.program_fingerprint import PROGRAM_VARIABLE
 from gossamer.cluster.storage.remote import Home
 from gossamer.cluster.storage.selection import read_label
@@ -52,21 +52,14 @@ from gossamer.membership.protocol import (
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.migrations.defaults import with_former_defaults
-from gossamer.migrations.outside_parameters import lacks_outside
-from gossamer.migrations.releases import is_before, release_in
+from gossamer.migrations.programs import release_in_checkpoint
+from gossamer.migrations.releases import Release, is_before
 from gossamer.order.division import Batching
 from gossamer.training.step_plan import StepPlan
 from gossamer.utils.checkpoint_folders import complete
 from gossamer.utils.run_files import worker_folder
 
-
-def _keeps_whole_batch(label: Mapping[str, Any]) -> bool:
-    """Return whether a checkpoint's metadata is of a run that began before batches were divided."""
-    settings = label.get("settings")
-    if not settings:  # up to 0.3.0
-        return True
-    release = release_in(settings.get("method", {}))
-    return release is not None and is_before(release, "0.8.0")
+T = TypeVar("T")
 
 
 class Registration(Run):
@@ -142,7 +135,7 @@ class Registration(Run):
     def _divides_by_default(self) -> bool:
         """Return whether the method divides batches, with the rules of the run's first release."""
         method = with_former_defaults(self._method, self._run_settings().former_defaults)
-        return method.divides_batch and not self._began_before(_keeps_whole_batch, default=False)
+        return method.divides_batch and not self._began_before("0.8.0")
 
     def accumulation(self, count: int, *, by_epochs: bool = True) -> int:
         model, optimizers, _ = self._given
@@ -224,37 +217,35 @@ class Registration(Run):
     def tokens(self) -> float | None:
         return self._reservation().tokens
 
-    def _began_without_outside(self) -> bool:
-        """Return True for a run from before 0.6.0, which omits parameters outside the model."""
-        return self._began_before_0_6(lacks_outside)
+    def _began_with(self) -> Release:
+        return self._ask_checkpoint(release_in_checkpoint, default=self._run_settings().began_with)
 
-    def _keeps_former_schedule(self) -> bool:
-        return self._began_before_0_6(has_former_schedule)
+    def _has_layout_of_0_5(self, shows: Callable[[Mapping[str, Any]], bool]) -> bool:
+        """Return whether the run stores a part of its state as 0.5.0 did, as `shows` finds.
 
-    def _began_before_0_7(self) -> bool:
-        return self._began_before_0_6(has_former_division) or self._keeps_former_schedule()
+        The release alone does not tell, as a resumed program may have gained that part later.
+        """
+        is_of_0_5 = is_before(self._run_settings().began_with, "0.6.0")
+        return self._ask_checkpoint(shows, default=is_of_0_5)
 
-    def _began_before_0_6(self, shows: Callable[[Mapping[str, Any]], bool]) -> bool:
-        return self._began_before(shows, default=self._run_settings().began_before_0_6)
+    def _ask_checkpoint(self, read: Callable[[Mapping[str, Any]], T], *, default: T) -> T:
+        """Return what `read` finds in the metadata of one of the run's checkpoints.
 
-    def _began_before(self, shows: Callable[[Mapping[str, Any]], bool], *, default: bool) -> bool:
-        """Return True if an earlier release began this run, as `shows` finds in a checkpoint.
-
-        `shows` gets the checkpoint's metadata. The coordinator's knowledge, `default`, counts only
-        if there is no checkpoint, as a resume clears the coordinator's store.
+        The coordinator's knowledge, `default`, counts only if there is no checkpoint, as a resume
+        clears the coordinator's store. All ranks must call this together.
         """
         folder = self._options.folder
         worker = self.worker
 
-        def look() -> dict[str, bool]:
+        def look() -> dict[str, T]:
             homes = (
                 [worker_folder(Home.of(folder).folder, n) for n in (worker, 0)] if folder else []
             )
             saved = (checkpoint for home in homes for checkpoint in complete(home).values())
             label = next(filter(None, map(read_label, saved)), None)
-            return {"is_old": shows(label) if label else default}
+            return {"found": read(label) if label else default}
 
-        return bool(self._site.broadcast(look)["is_old"])
+        return cast(T, self._site.broadcast(look)["found"])
 
     @property
     def _rank(self) -> int:
@@ -340,9 +331,9 @@ class Registration(Run):
         """Set the pace at which the run advances the program's learning-rate schedulers."""
         if rates.schedule is None:
             return
-        is_old = rates.is_former = self._keeps_former_schedule()
+        rates.began_with = self._began_with()
         epochs = None if self._wanted is None else self._wanted[1]
-        rates.pace(*self._schedules.fit(epochs, self._site.size, began_before_0_6=is_old))
+        rates.pace(*self._schedules.fit(epochs, self._site.size, began_with=rates.began_with))
 
     def _data_plan(self) -> DataPlan:
         loader, inner_steps = self._loader, self._method.inner_steps

@@ -66,7 +66,7 @@ from gossamer.errors import ConfigError, Interrupted, without_data
 from gossamer.measure.pooled import Sums
 from gossamer.membership.protocol import HeldOutLoss
 from gossamer.methods.base import Method
-from gossamer.migrations.outside_parameters import STAYS_LOCAL
+from gossamer.migrations.outside_parameters import STAYS_LOCAL, lacks_outside
 from gossamer.notices import notify
 from gossamer.order.queue import StepQueue
 from gossamer.training.devices import own_stream
@@ -263,7 +263,7 @@ class SiteRun(Registration):
         did not exchange them.
         """
         found = self._find_outside()
-        if found and self._began_without_outside():
+        if found and self._has_layout_of_0_5(lacks_outside):
             notify_of_site(self._site, "outside_parameters_stay", STAYS_LOCAL)
             self._lacks_outside = True
         if self._lacks_outside or {*found} - {*self._outside}:
@@ -296,7 +296,7 @@ class SiteRun(Registration):
         if self._wanted is not None or self._loader is not None:
             self._declare_length()
             if self._loader is not None and self._options.folder is not None:
-                has_cursor = self._loader.cursor or self._began_before_0_6(reads_by_cursor)
+                has_cursor = self._loader.cursor or self._has_layout_of_0_5(reads_by_cursor)
                 self._state.add(self._loader.saved_objects() if has_cursor else {})
             data = self._data_plan()
             self._engine.position = Position(data, self._site.broadcast, self._site.gather)

@@ -77,7 +77,7 @@ class TrainerData:
                 obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
             try:
                 is_unsupported = (user_loader := UserLoader(loader)).is_plain and (
-                    run._began_before_0_7() or not _reads_one_loader(loader)
+                    run._began_before("0.7.0") or not _reads_one_loader(loader)
                 )
             except ConfigError:
                 is_unsupported = True
@@ -140,7 +140,7 @@ class TrainerData:
             user = UserLoader(loader)
         except ConfigError:  # `prepare` leaves it as it is
             return
-        if user.is_plain or run._began_before_0_7():
+        if user.is_plain or run._began_before("0.7.0"):
             return
         groups = batch_groups(user, run._of_all_ranks)
         if len(set(groups)) >= run._data_rank()[1]:
@@ -155,11 +155,6 @@ class TrainerData:
         The Trainer would do the same with its `DistributedSampler`.
         """
         self._run._compares_ranks = False
-
-    @property
-    def began_before_0_7(self) -> bool:
-        """Return whether the run keeps an earlier release's division of the data."""
-        return self._run._began_before_0_7()
 
     def warn_of_own_order(self, obstacle: str) -> None:
         """Warn that the run cannot divide the Trainer's data among the sites, due to `obstacle`."""

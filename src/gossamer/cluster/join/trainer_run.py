@@ -20,6 +20,7 @@ from gossamer.cluster.join.run import Run
 from gossamer.cluster.join.site_run import SiteRun, is_site
 from gossamer.cluster.join.trainer_data import TrainerData
 from gossamer.errors import ConfigError
+from gossamer.migrations.releases import Release
 
 MARK = "gossamer"  # the key of `TrainerRun.mark` in a Trainer's checkpoints
 
@@ -75,10 +76,9 @@ class TrainerRun:
         """The run's total steps if --rounds has set them; otherwise None."""
         return self.run.num_steps if is_site(self.run) and self.run._has_given_rounds else None
 
-    @property
-    def began_before_0_6(self) -> bool:
-        """Return whether the run keeps the schedule and data order of an earlier release."""
-        return is_site(self.run) and self.run._keeps_former_schedule()
+    def began_before(self, release: Release) -> bool:
+        """Return whether the run keeps the rules from before `release`."""
+        return self.run._began_before(release)
 
     def mark(self) -> dict[str, Any]:
         """Return the metadata that marks a Trainer's checkpoint as written during this run."""
@@ -395,7 +395,7 @@ class TrainerSchedule:
         other sites, and in runs that began before 0.6.0.
         """
         is_set = self._part.first_step or self._part.given_steps or self._part.run.tokens
-        return bool(is_set or self._part.run.is_alone or self._part.began_before_0_6)
+        return bool(is_set or self._part.run.is_alone or self._part.began_before("0.6.0"))
 
     def batches_alone(self) -> int | None:
         """Return the batches per epoch that this site would have without other sites.

@@ -125,12 +125,6 @@ def reads_by_cursor(label: Mapping[str, Any]) -> bool:
     return bool(saved and has_cursors(Ranges.of(saved["done"])))
 
 
-def has_former_division(label: Mapping[str, Any]) -> bool:
-    """Return whether a checkpoint's metadata has a data order from a release before 0.7.0."""
-    saved = (label.get("schedule") or {}).get(ORDER)
-    return bool(saved and not saved["division"].get("version"))
-
-
 class Position:
     """Tracks the global step and the next data of a user's training loop, on one rank of a site.
 

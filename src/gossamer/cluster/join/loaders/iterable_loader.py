@@ -181,7 +181,7 @@ class UnshardedLoader(IterableLoader):
             the whole run. In a later one, the coordinator hands out ranges of the stream's shards.
     """
 
-    _is_former = False  # the run began up to 0.6.0
+    _has_former_order = False  # the division of the data has no version, as up to 0.6.0
 
     def __init__(self, user: UserLoader, run: LoaderRun, fixed: StreamLoader) -> None:
         self._is_batched = stock_name(user.keys) == BatchSampler.__name__ and not user.of_library
@@ -216,8 +216,8 @@ class UnshardedLoader(IterableLoader):
         self._fixed.close()
 
     def _fetch(self, queue: StepQueue, epoch: int, first: int) -> Iterator[tuple[QueuedStep, Any]]:
-        if not (queue.settings.division.version or self._is_former):
-            self._is_former, self._first = True, None
+        if not (queue.settings.division.version or self._has_former_order):
+            self._has_former_order, self._first = True, None
             self._items.close()
         former = self._former_reader(queue)
         return former._fetch(queue, epoch, first) if former else super()._fetch(queue, epoch, first)
@@ -300,7 +300,7 @@ class UnshardedLoader(IterableLoader):
             pipeline.pipeline[0], loader = loader, pipeline
         for epoch in itertools.count():
             set_pass(stream, epoch)
-            turns = _shuffled_turns(loader, 1 if self._is_former else max(1, processes))
+            turns = _shuffled_turns(loader, 1 if self._has_former_order else max(1, processes))
             examples = itertools.chain.from_iterable(turns) if processes else stream
             yield turns if user.of_library else examples
 

@@ -22,6 +22,7 @@ from gossamer.cluster.join.loaders.user_loader import SiteLoader, UserLoader
 from gossamer.cluster.process.position import ENDLESS
 from gossamer.errors import ConfigError
 from gossamer.membership.protocol import DataSample, SiteData
+from gossamer.migrations.releases import NEWEST, Release, is_before
 from gossamer.order.cursor import Cursor
 from gossamer.order.division import Batching
 from gossamer.order.queue import QueuedStep, StepQueue
@@ -49,6 +50,7 @@ class LoaderRun:
         part, num_parts: the first rank that has this rank's part; the number of different parts.
         compares_ranks: False if the standalone program would still divide the loader over its
             ranks, so that their data need not be compared.
+        began_with: the release whose division of the data over several ranks the run keeps.
     """
 
     seed: int
@@ -67,7 +69,11 @@ class LoaderRun:
     part: int = 0
     num_parts: int = 1
     compares_ranks: bool = True
-    began_before_0_7: bool = False
+    began_with: Release = NEWEST
+
+    def began_before(self, release: Release) -> bool:
+        """Return whether the ranks keep a division of the data from before `release`."""
+        return is_before(self.began_with, release)
 
 
 class PreparedLoader(DataLoader[Any], ABC):

@@ -8,7 +8,7 @@ moves them to the run's step, and records the learning rates for the coordinator
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from fractions import Fraction
 from typing import Any
@@ -33,16 +33,12 @@ from gossamer.cluster.join.schedule.watched_scheduler import take_new_scheduler
 from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule, groups_of
 from gossamer.cluster.process.position import Position
 from gossamer.membership.protocol import GROUPS_REPORTED, RATES_APART, RATES_REPORTED, UsedRate
+from gossamer.migrations.programs import schedule_marks
+from gossamer.migrations.releases import NEWEST, Release
 from gossamer.notices import notify, notify_once
 
 _STEPS_SEEN = 3  # steps that it takes to see how a loop calls its schedulers
 _VALUES_REPORTED = 256  # with many parameter groups, a report has fewer rounds
-
-
-def has_former_schedule(label: Mapping[str, Any]) -> bool:
-    """Return whether a checkpoint's metadata has an LR schedule begun before release 0.6.0."""
-    saved = label.get("schedule") or {}
-    return bool(saved.get("is_former", "schedulers" in saved and label.get("steps_completed")))
 
 
 class LoopRates:
@@ -52,12 +48,14 @@ class LoopRates:
 
     Attributes:
         used: the first learning rates of each recent round, which the coordinator compares.
-        is_former: the schedule began before release 0.6.0.
+        began_with: the release with which the run began.
         is_of_trainer: a Trainer steps the schedulers, so the loop does not switch between them.
         reads_progress: the program uses `Run.progress`.
     """
 
-    is_former = is_of_trainer = reads_progress = False
+    began_with: Release = NEWEST
+    is_of_trainer = False
+    reads_progress = False
     _position: Position | None = None
     _length: RunLength | None = None
     _hooks: Sequence[RemovableHandle] = ()
@@ -122,7 +120,7 @@ class LoopRates:
     def state(self, worker: int) -> dict[str, Any]:
         """Return schedule and hyperparameters as JSON data, for checkpoints and joining workers."""
         assert self._program is not None
-        state = self.schedule.state() | {"is_former": self.is_former} if self.schedule else {}
+        state = self.schedule.state() | schedule_marks(self.began_with) if self.schedule else {}
         if self._length is not None:
             state["length"] = [self._length.tokens, self._length.num_steps]
         if self._clock is not None:

@@ -20,6 +20,7 @@ from gossamer.cluster.join.schedule.scheduler_kinds import calls_by_wrapper, sch
 from gossamer.cluster.join.schedule.schedules import EpochPlan, MadeFor, evaluate_within
 from gossamer.cluster.join.state.optimizer import UserOptimizer, UserSchedule
 from gossamer.cluster.join.state.zero_engines import is_engine
+from gossamer.migrations.releases import NEWEST, Release, is_before
 
 
 class ProgramSchedules:
@@ -75,7 +76,7 @@ class ProgramSchedules:
         self.made_for, self.knows_share = "alone unless stated", False
 
     def fit(
-        self, epochs: float | None, num_processes: int, *, began_before_0_6: bool = False
+        self, epochs: float | None, num_processes: int, *, began_with: Release = NEWEST
     ) -> tuple[EpochPlan | None, ScheduleClock | None]:
         """Return the epochs' sizes, and the clock that maps run steps to scheduler steps.
 
@@ -101,7 +102,7 @@ class ProgramSchedules:
             calls=calls * loader.optimizer_steps,
             knows_share=self.knows_share,
         )
-        is_kept = began_before_0_6 and not self._prepared
+        is_kept = is_before(began_with, "0.6.0") and not self._prepared
         return plan, None if is_kept else plan.clock_for(schedulers, self.made_for)
 
     def rates_alone(
