@@ -89,7 +89,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Shorter forms of the checks in docs/explanation/failures.md.
+        # Shorter forms of the checks in docs/stress-tests.md.
         check:
           - fault_plans.py --seeds 0-1999
           - fault_plans.py --seeds 0-499 --slow

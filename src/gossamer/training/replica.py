@@ -48,7 +48,7 @@ class Replica:
         learning_rate: the learning rate of the latest inner step.
         rate_sum: the sum of the learning rates of this round's steps; the update guard resets it.
         step_factor: by which scaling multiplied `learning_rate` in a program's latest step.
-        speedup: all learners' steps for each step of the fastest; 1 unless the method scales steps.
+        speedup: the throughput ratio, as the syncer measures it; 1 unless the method scales steps.
         scaling_rule: the learning-rate scaling of the method that runs.
         outer_gain_max: see `Scaling.outer_gain_max`; of the latest step.
         update_scale: how many times as long as usual an update may be, as merges are late.

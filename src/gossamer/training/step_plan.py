@@ -60,7 +60,7 @@ class StepPlan:
         return Fraction(self.global_batch, self.program_batch)
 
     def speedup(self, active_sites: float | None = None) -> float:
-        """Return how many times as fast as its program alone the run gets through its training.
+        """Return the *throughput ratio*: how many times as fast as alone the run reads its data.
 
         Args:
             active_sites: the present sites' throughput divided by the fastest's; None: as planned.

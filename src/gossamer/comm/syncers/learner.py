@@ -224,7 +224,7 @@ class Learner(ABC):
             send(self.ctx, syncer, report)
 
     def _show_speedup(self) -> None:
-        """Pass the syncer's newest speed-up to the replica, for learning-rate scaling.
+        """Pass the syncer's newest throughput ratio to the replica, for learning-rate scaling.
 
         Call this only between steps, so that a replay scales the same steps.
         """
@@ -266,7 +266,7 @@ class Learner(ABC):
     # ---------------------------------------------------------------------------------------- pulls
 
     def _accept(self, request: Pull | PaperPull | RestoreRequest) -> bool:
-        """Return whether a syncer's request names a valid fragment; store its speed-up, if any."""
+        """Return whether a syncer's request names a valid fragment; store its throughput ratio."""
         p = request.part if isinstance(request, Pull) else request.fragment
         if p >= len(self.fragments):
             reject(self.ctx, request.sender, f"it asks for fragment {p} of {len(self.fragments)}")

@@ -43,7 +43,7 @@ class Occasion(NamedTuple):
         progress: of the run, from 0 to `WHOLE_RUN`.
         rate_percent: the inner learning rate in percent of its peak; None in runs before 0.7.0.
         gain_percent_max: the limit on the outer step's amplification, in percent: the part of the
-            speed-up that learning-rate scaling leaves. None: no limit.
+            throughput ratio that learning-rate scaling leaves. None: no limit.
     """
 
     kind: int = 0

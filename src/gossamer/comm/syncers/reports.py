@@ -143,7 +143,7 @@ class Reports:
     def speedup_percent(self, learners: Iterable[int]) -> int | None:
         """Return these learners' total throughput in percent of the fastest one's.
 
-        Return None if the run does not send this speed-up for learning-rate scaling.
+        Return None if the run does not send this throughput ratio for learning-rate scaling.
         """
         if not self._tells_speedup:
             return None

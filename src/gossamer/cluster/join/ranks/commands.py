@@ -43,7 +43,7 @@ class SiteCommand:
         slots, to_write: the indices of the parameters to copy from the model (None: all), and
             whether the method will change them; see `Context.refresh_parameters`.
         share_of_run: the fraction of the token budget that is used; None without a budget.
-        speedup: the total throughput divided by the fastest site's; None if the method does no
+        speedup: the run's throughput ratio (`StepPlan.speedup`); None if the method does no
             learning-rate scaling.
         always_scales: scale learning rates even if they are not known to be safe to raise.
         schedule, moments: the schedulers' state, and the names, shapes and dtypes of the optimizer

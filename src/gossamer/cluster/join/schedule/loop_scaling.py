@@ -1,6 +1,6 @@
 """Keeps a site's learning-rate scaling right while other sites fail, join or slow down.
 
-The run's `StepPlan` gives the speed-up with all planned sites. This module follows the present one,
+The run's `StepPlan` gives the throughput ratio as planned. This module follows the present one,
 and `ScaledSteps` applies the resulting `Scaling` to the program's optimizers.
 """
 
@@ -27,7 +27,7 @@ _UNSEEN_STEPS_MAX = 30  # a `GradScaler` skips fewer at the start
 
 
 class LoopScaling:
-    """Keeps a site's learning-rate scaling (`ScaledSteps`) at the run's current speed-up.
+    """Keeps a site's learning-rate scaling (`ScaledSteps`) at the run's throughput ratio.
 
     All ranks compute the same scaling, as they have the same commands and queues.
 
