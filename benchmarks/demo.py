@@ -1,32 +1,28 @@
-"""Tunes the rows of `gossamer demo`, and runs the demo with three other seeds.
+"""Tunes the rows of `gossamer demo`, and prints its `RATES`.
 
-    python benchmarks/demo.py runs/demo-seeds --set train.compile=true
+    python benchmarks/demo.py --set train.compile=true
 
 The demo trains as the recipe `paper-text-long` does, so each row is tuned as in the papers' tables,
 whose finished runs it shares: six trials with one seed. The worker alone is tuned for its own
-length. The same command continues a stopped one. `gossamer report` shows the folder.
+length. The same command continues a stopped one.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
-from gossamer.commands.compare import run_comparison
-from gossamer.experiments.demo import ALONE_LONGER, RATES, demo_runs
-from gossamer.recipe.loading import load_recipe, shipped_recipes, with_changes
-from gossamer.report.comparison import ALONE, Comparison, is_comparison
+from gossamer.experiments.demo import ALONE_LONGER, RATES
+from gossamer.recipe.loading import load_recipe, with_changes
+from gossamer.report.comparison import ALONE
 from gossamer.reproduce import text
 from gossamer.reproduce.findings import Order
 from gossamer.reproduce.results import Results
 from gossamer.reproduce.tuned import Contender, TunedComparison
 
 RESULTS = Path(__file__).parent / "results"
-SEEDS = (0, 1, 2)
-KEPT = ("label", "seed", "eval_loss", "time_s", "utilization", "time_to_target_s", "speedup")
+SEEDS = 3
 
 
 def tuned_rates(label: str, changes: Sequence[str], results: Results) -> tuple[float, ...]:
@@ -37,7 +33,7 @@ def tuned_rates(label: str, changes: Sequence[str], results: Results) -> tuple[f
         longer = f"train.rounds={ALONE_LONGER * recipe.train.rounds}"
         recipe = with_changes(recipe, [longer, "train.learning_rate=2e-3", "measure.every=0"])
         contender = text.ALONE
-    comparison = TunedComparison(recipe, [contender], results, tuning_seeds=1, seeds=len(SEEDS))
+    comparison = TunedComparison(recipe, [contender], results, tuning_seeds=1, seeds=SEEDS)
     Order(results, num_together=1).finish(comparison)
     (best,) = comparison.standings()
     outer = [float(one.partition("=")[2]) for one in best.outer.split(",") if one]
@@ -46,27 +42,11 @@ def tuned_rates(label: str, changes: Sequence[str], results: Results) -> tuple[f
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("folder", type=Path)
-    parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     parser.add_argument("--tries", type=Path, default=RESULTS / "papers.jsonl")
-    parser.add_argument("--results", type=Path, default=RESULTS / "demo.jsonl")
     options = parser.parse_args()
     rates = {label: tuned_rates(label, options.set, Results(options.tries)) for label in RATES}
     print(f"RATES of gossamer.experiments.demo: {rates}", flush=True)
-    base = load_recipe(shipped_recipes()["demo"], options.set)
-    runs = [
-        replace(run, folder=f"{run.folder}-seed-{seed}", seed=seed)
-        for run in demo_runs(base, options.set, rates)
-        for seed in SEEDS
-    ]
-    if is_comparison(options.folder):
-        comparison = Comparison.reopen(options.folder)
-    else:
-        comparison = Comparison.create(options.folder, base, runs)
-    run_comparison(comparison, jobs=options.jobs, json=False)
-    rows = ({key: row.get(key) for key in KEPT} for row in comparison.rows())
-    options.results.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 if __name__ == "__main__":
