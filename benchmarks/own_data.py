@@ -1,6 +1,6 @@
 """The share that a site's own data gets, with and without `train.data_weights`. Simulated.
 
-    python benchmarks/own_data.py --methods gasloc diloco --parts number digits texts
+    python benchmarks/own_data.py --methods gasloc-auto diloco --parts number digits texts
 
 number  A model of one number, which the last site's data pulls to 1 and the others' to 0, so it
         ends at that site's share. The site has a quarter of the speed and of the batch.
@@ -30,12 +30,14 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import SimulationResult
 
 DATA = Path(gm.__file__).parent / "data"
+INNER_STEPS = 30  # as the presets have
+SHARES = (None, 0.0, 0.01, 0.2, 0.5, 0.8, 0.99)
 METHODS: dict[str, dict[str, Any]] = {
-    "diloco": {"outer": "auto"},
-    "factored_gossip": {"outer": "auto"},
-    "gasloc": {"outer": "auto", "local_steps": "by_speed"},
-    "decoupled_diloco": {"outer": "auto"},
-    "local_mixvr": {},
+    "recommended": {},
+    "diloco": {"inner_steps": INNER_STEPS, "outer": "auto"},
+    "factored_gossip-auto": {},
+    "gasloc-auto": {"local_steps": "by_speed"},
+    "local_mixvr": {"inner_steps": INNER_STEPS},
 }
 PLAIN_SGD = {"optimizer": "sgd", "weight_decay": 0, "clip_norm": 0, "final_learning_rate": 0}
 MIXVR_RATES = {"digits": 0.1, "texts": 0.5}  # it takes no AdamW steps
@@ -140,12 +142,13 @@ def read_texts() -> list[Batch]:
 
 
 def simulate(
-    name: str, task: Any, speeds: Sequence[float], train: dict[str, Any], *, steps: int, seed: int
+    name: str, task: Any, speeds: Sequence[float], train: dict[str, Any], *, seed: int
 ) -> SimulationResult:
     """Run a method with its remedy for stragglers, if it has one."""
-    method = gm.build_method(name, {"inner_steps": steps, **METHODS.get(name, {})})
+    method = gm.build_method(name, METHODS.get(name, {"inner_steps": INNER_STEPS}))
     if method.ends_by_tokens:
-        train = {**train, "tokens": train["rounds"] * steps * task.units_per_batch * sum(speeds)}
+        steps = train["rounds"] * INNER_STEPS
+        train = {**train, "tokens": steps * task.units_per_batch * sum(speeds)}
     return gm.simulate(
         method=method,
         task=task,
@@ -156,29 +159,36 @@ def simulate(
     )
 
 
-def number(name: str, sites: int) -> None:
-    """Print the shares that the slow site gets."""
+def percent_range(values: Sequence[float]) -> str:
+    """Return the lowest and the highest of some shares, in percent."""
+    ends = (f"{100 * min(values):.0f}", f"{100 * max(values):.0f}")
+    return "-".join(dict.fromkeys(ends))
+
+
+def number(name: str, sites: int) -> list[str]:
+    """Return the share that the slow site gets, for each of `SHARES`."""
     others, found = sites - 1, []
-    train = {"rounds": 50, "learning_rate": 0.03, "batch_sizes": (*[16] * others, 4), **PLAIN_SGD}
+    train = {"rounds": 50, "learning_rate": 0.008, "batch_sizes": (*[16] * others, 4), **PLAIN_SGD}
     speeds = (*[1.0] * others, 0.25)
-    for share in (None, 0.0, 0.01, 0.2, 0.5, 0.8, 0.99):
+    for share in SHARES:
         weights = None if share is None else (*[(1 - share) / others] * others, share)
         train["data_weights"] = weights
-        result = simulate(name, Number(sites), speeds, train, steps=8, seed=0)
-        found.append(f"{share}: {float(result.averaged['weight']):.3f}")
-    print(f"number, {name}, {sites} sites: {', '.join(found)}", flush=True)
+        result = simulate(name, Number(sites), speeds, train, seed=0)
+        found.append(f"{float(result.averaged['weight']):.3f}")
+    return found
 
 
-def digits(name: str, seeds: int) -> None:
-    """Print the accuracy on the fast and on the slow site's classes."""
+def digits(name: str, seeds: int) -> list[str]:
+    """Return the accuracy on the fast and on the slow site's classes, without and with weights."""
     rate = MIXVR_RATES["digits"] if name == "local_mixvr" else 3e-3
+    found = []
     for weights in (None, "equal"):
         train = {"rounds": 20, "learning_rate": rate, "data_weights": weights}
-        runs = [
-            simulate(name, Digits(s), (1, 1 / 3), train, steps=30, seed=s) for s in range(seeds)
-        ]
-        found = [f"{run.summary['eval_even']:.0%} / {run.summary['eval_odd']:.0%}" for run in runs]
-        print(f"digits, {name}, weights {weights}: {', '.join(found)}", flush=True)
+        runs = [simulate(name, Digits(s), (1, 1 / 3), train, seed=s) for s in range(seeds)]
+        fast = percent_range([run.summary["eval_even"] for run in runs])
+        slow = percent_range([run.summary["eval_odd"] for run in runs])
+        found.append(f"{fast} / {slow}")
+    return found
 
 
 @cache
@@ -192,24 +202,35 @@ def text_loss(
     rate = MIXVR_RATES["texts"] if name == "local_mixvr" else 0.02
     train = {"rounds": 15, "learning_rate": rate, "warmup_steps": 20, "data_weights": weights}
     task, speeds = Texts(read_texts(), counts, seed), (1, 0.25)[: len(counts)]
-    return float(simulate(name, task, speeds, train, steps=30, seed=seed).summary["eval_loss"])
+    return float(simulate(name, task, speeds, train, seed=seed).summary["eval_loss"])
 
 
-def texts(name: str, seeds: int) -> None:
-    """Print the share of one machine's gain, for mixtures of 4:1 and 1:1."""
+def texts(name: str, seeds: int) -> list[str]:
+    """Return the share of one machine's gain: without weights, and for mixtures of 4:1 and 1:1."""
     alone = name if name == "local_mixvr" else "local_sgd"
+    found = []
     for weights, mixture in ((None, (64, 16)), ((4, 1), (64, 16)), ((1, 1), (40, 40))):
-        found = []
+        shares = []
         for seed in range(seeds):
             unseen, mixed = (text_loss(alone, (counts,), seed) for counts in ((64, 0), mixture))
             loss = text_loss(name, ((64, 0), (0, 64)), seed, weights)
-            found.append(f"{(unseen - loss) / (unseen - mixed):.0%}")
-        print(f"texts, {name}, weights {weights}: {', '.join(found)}", flush=True)
+            shares.append((unseen - loss) / (unseen - mixed))
+        found.append(percent_range(shares))
+    return found
+
+
+def show(*cells: str) -> None:
+    print(f"| {' | '.join(cells)} |", flush=True)
 
 
 def main() -> None:
-    """Print the chosen parts for the chosen methods."""
+    """Print a table for each chosen part, with a row for each chosen method."""
     parts = {"number": number, "digits": digits, "texts": texts}
+    headings = {
+        "number": ("stated share", "unset", *(f"{share:g}" for share in SHARES[1:])),
+        "digits": ("method", "digits, unset", "digits, equal"),
+        "texts": ("method", "text, unset", "text, 4:1", "text, equal"),
+    }
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -220,8 +241,12 @@ def main() -> None:
     options = parser.parse_args()
     torch.set_num_threads(1)
     for part in options.parts:
+        show(*headings[part])
+        show(*["---"] * len(headings[part]))
+        count = options.sites if part == "number" else options.seeds
         for name in options.methods:
-            parts[part](name, options.sites if part == "number" else options.seeds)
+            show(f"`{name}`", *parts[part](name, count))
+        print()
 
 
 if __name__ == "__main__":

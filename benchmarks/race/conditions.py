@@ -15,17 +15,16 @@ from gossamer.sim.listener import NullListener
 from gossamer.sim.simulate import simulate
 
 SITES = 4
-INNER_STEPS = 30
+INNER_STEPS = 30  # as the presets have
 STEP_S = 0.2  # of the fastest sites
 PAYLOAD_SHARE = (MTU - 52) / (MTU + 14)  # of a link, beside the headers of TCP, IP and Ethernet
 
-# The settings beside the preset's H, codec and outer = "auto", which all methods get.
+# The presets choose their own settings. DiLoCo, which has none, gets what the manual advises.
 METHODS: dict[str, dict[str, Any]] = {
     "recommended": {},
-    "diloco": {},
-    "factored_gossip": {},
-    "GlobalM1": {},
-    "gasloc": {"local_steps": "by_time"},
+    "diloco": {"inner_steps": INNER_STEPS, "codec": "int8", "outer": "auto"},
+    "factored_gossip-auto": {},
+    "gasloc-auto": {"local_steps": "by_time"},
 }
 
 
@@ -67,12 +66,13 @@ class Entry:
 
     @property
     def settings(self) -> dict[str, Any]:
-        return {
-            "inner_steps": INNER_STEPS,
-            "codec": "int8",
-            "outer": "auto",
-            **METHODS[self.method],
-        }
+        return METHODS[self.method]
+
+    @property
+    def written_method(self) -> str:
+        """The method and its settings, as `--method` takes them."""
+        settings = ",".join(f"{key}={value}" for key, value in self.settings.items())
+        return f"{self.method}:{settings}" if settings else self.method
 
     @property
     def num_syncers(self) -> int:

@@ -19,8 +19,7 @@ from sites import sites_on
 def run(entry: Entry, learning_rate: float, folder: Path) -> list[float]:
     """Run an entry, and return the seconds from each kill until the site called `gm.join` again."""
     condition = CONDITIONS[entry.condition]
-    settings = ",".join(f"{key}={value}" for key, value in entry.settings.items())
-    flags = f"--method {entry.method}:{settings} --workers {SITES} --rounds {entry.rounds}"
+    flags = f"--method {entry.written_method} --workers {SITES} --rounds {entry.rounds}"
     flags += f" --set seed={entry.seed}"
     if entry.tokens:
         flags += f" --set train.tokens={entry.tokens}"
@@ -51,8 +50,8 @@ def run(entry: Entry, learning_rate: float, folder: Path) -> list[float]:
 def figures(entry: Entry, folder: Path) -> dict[str, Any]:
     """Return a finished run's goodput, each site's share of time in steps, and its loss curve.
 
-    A point of the curve is the mean of the sites' weights after a round, which `gossamer export`
-    would write, at the time when the last site had them.
+    A point of the curve is the mean of the sites' weights after a round, at the time when the last
+    site had them.
     """
     steps = [
         [json.loads(line) for line in (folder / f"steps-{site}.jsonl").read_text().splitlines()]
