@@ -39,7 +39,8 @@ def safe_rate(model: nn.Module, *, caps_adapters: bool = True) -> float:
     # Embeddings are rarely quantised, and stand in for the matrices that are.
     assumed = min([_USUAL_WEIGHT, *(_magnitude(table, _USUAL_WEIGHT) for table in embeddings)])
     if_all_train = _SAFE_SHARE * _typical_weight(matrices, assumed)
-    gain = min(_ADAPTER_GAIN_MAX, math.sqrt(sum(map(_num_weights, matrices)) / num_trained))
+    num_weights = sum(map(_num_weights, matrices))
+    gain = min(_ADAPTER_GAIN_MAX, math.sqrt(num_weights / num_trained))
     rate = if_all_train * gain
     if caps_adapters:
         rate = min(rate, max(if_all_train, _ADAPTER_RATE_MAX))
@@ -103,5 +104,6 @@ def _magnitude(matrix: Tensor, assumed: float) -> float:
     if is_packed or matrix.is_meta or not (matrix.is_floating_point() and is_ordinary(matrix)):
         return assumed
     (local,) = dense_parts(matrix.detach())
-    size = float(local[:: 1 + local.numel() // _SAMPLED].float().square().mean().sqrt())
+    stride = 1 + local.numel() // _SAMPLED
+    size = float(local[::stride].float().square().mean().sqrt())
     return size if math.isfinite(size) else assumed

@@ -98,7 +98,8 @@ def decided_rollbacks(
     if claimed <= last_generation(own):
         return own
     knows_nothing = membership.is_untouched and not membership.saved.by_worker
-    if (knows_nothing and request.generation > claimed) or (membership.base and not has_keys):
+    has_lost_rollback = knows_nothing and request.generation > claimed
+    if has_lost_rollback or (membership.base and not has_keys):
         return request.rollbacks
     name = "a worker" if request.worker is None else membership.plan.name_of(request.worker)
     text = (
@@ -128,11 +129,12 @@ def check_configuration(own: dict[str, Any], request: JoinRequest | RestoreReque
             remedy += "; leave `method=` out of the program, or give the run the same --method"
     if str(difference).startswith("task.data") and "data_weights" not in own.get("train", {}):
         remedy += ', or, if each site has its own data, give the run train.data_weights = "size"'
-    auto = ', or with outer = "auto" if the run has that' * ("method.outer_" in str(difference))
+    if "method.outer_" in str(difference):
+        remedy += ', or with outer = "auto" if the run has that'
     raise EventRefused(
         "configuration",
         f"this worker's configuration is not the run's: {difference or 'fingerprints differ'} "
-        f"(the run's first); {remedy}{auto}",
+        f"(the run's first); {remedy}",
         permanent=True,
     )
 

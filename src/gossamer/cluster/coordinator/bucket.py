@@ -38,7 +38,8 @@ EVERY_S = 1.0
 PATIENCE_S = 20.0  # for a bucket that does not answer, where a user waits
 _CLAIM_S = 5.0  # likewise at the start, where workers wait
 _HISTORY_SHARE = 0.02  # of the time, for copies of the whole store
-_STATE_SHARE, _PAUSE_MAX_S = 0.03, 60.0  # likewise for the other files
+_STATE_SHARE = 0.03  # likewise for the other files
+_PAUSE_MAX_S = 60.0
 _FOLDER = "coordinator"
 _STATE, _STORE, _COPIES = (f"{_FOLDER}/{name}" for name in (STATE, "store.sqlite", "states"))
 
@@ -56,7 +57,8 @@ def fetch_store(url: str, path: Path, claim: Claim | None = None) -> None:
     with ThreadPoolExecutor(1) as thread:
         fetched: list[bool] = []
         work = thread.submit(remote.attempt, lambda: fetched.append(_fetch(remote, path, own)))
-    if isinstance(error := work.exception(), ConfigError | CheckpointError):
+    error = work.exception()
+    if isinstance(error, ConfigError | CheckpointError):
         raise error
     if error is not None:
         text = f"cannot read the coordinator's store in {remote.shown} ({remote.describe(error)})"
@@ -88,14 +90,16 @@ def replace_state(remote: UrlStore, state: dict[str, Any]) -> None:
 
 
 def _fetch(remote: UrlStore, path: Path, claim: Claim) -> bool:
-    theirs, ours = read_state(remote, claim), None
+    theirs = read_state(remote, claim)
+    ours = None
     if theirs is None:
         return False
     if path.exists():
         with closing(Store(path)) as store:
             ours = store.load()
     if ours is not None:
-        run, is_current = theirs["membership"], ours.get("saves", 0) >= theirs["saves"]
+        run = theirs["membership"]
+        is_current = ours.get("saves", 0) >= theirs["saves"]
         # Until a run has trained, its coordinator may take another id.
         if ours["membership"]["run_id"] != run["run_id"] and (run["history"] or not is_current):
             raise NotOwner(f"{remote.shown} holds another run than {path}; give another URL")
@@ -146,16 +150,16 @@ class RunBucket:
 
     async def _copy(self, *, with_history: bool) -> None:
         began_s = time.monotonic()
-        whole = self._store.content() if with_history or self._state is None else None
+        is_first = self._state is None
+        whole = self._store.content() if with_history or is_first else None
         upload = partial(self._upload, self._store.load(), whole)
-        if (
-            await self._attempt(upload, "upload_failed", "copy the coordinator's store to")
-            and whole
-        ):
+        is_copied = await self._attempt(upload, "upload_failed", "copy the coordinator's store to")
+        if is_copied and whole:
             self._history_due_s = began_s + (time.monotonic() - began_s) / _HISTORY_SHARE
 
     def _upload(self, state: dict[str, Any] | None, whole: bytes | None) -> None:
-        remote, folder = self._remote, copies_folder(self._store.path)
+        remote = self._remote
+        folder = copies_folder(self._store.path)
         self._claim.hold(remote)
         if whole is not None:
             remote.write(_STORE, whole)
@@ -169,7 +173,8 @@ class RunBucket:
         files[ROLLBACKS] = beside_store(self._store.path)
         for name, path in files.items():
             with suppress(FileNotFoundError):
-                if self._stamps.get(name) != (stamp := path.stat().st_mtime_ns):
+                stamp = path.stat().st_mtime_ns
+                if self._stamps.get(name) != stamp:
                     remote.write(name, path.read_bytes())
                     self._stamps[name] = stamp
         self._state_s = time.monotonic() - began_s
@@ -183,7 +188,8 @@ class RunBucket:
 
         def read() -> None:
             for name in self._remote.names():
-                if (index := name.removeprefix(WORKER_PREFIX)).isdecimal():
+                index = name.removeprefix(WORKER_PREFIX)
+                if index.isdecimal():
                     found[int(index)] = self._labels_in(name, run_id)
 
         return found if await self._attempt(read, "download_failed", "list") else {}

@@ -167,7 +167,8 @@ class Client:
         self.proxy = checked_proxy(proxy)
         if proxy is not None and credentials is None:
             raise ConfigError("a proxy is used only with certificates; see `gossamer certs`")
-        if proxy is not None and (variable := exemption_of(address)):
+        variable = None if proxy is None else exemption_of(address)
+        if variable:
             raise ConfigError(
                 f"the proxy would not be used for {address}, as ${variable} names its host; "
                 f"remove it there, or leave the proxy out"
@@ -335,7 +336,8 @@ class Client:
             self.calls["Watch"] += 1
             try:
                 async for data in stream:
-                    view = self._view = self._read(data, View)
+                    view = self._read(data, View)
+                    self._view = view
                     failures = 0
                     self._note_connected()
                     yield view
@@ -478,8 +480,12 @@ class Client:
 
         The answers renew `held_out`; `always` asks for one even if the outbox is empty.
         """
-        while self.connected and ((events := self.outbox.oldest()) or always):
-            always, first = False, self.held_out[-1].round if self.held_out else 0
+        while self.connected:
+            events = self.outbox.oldest()
+            if not (events or always):
+                return
+            always = False
+            first = self.held_out[-1].round if self.held_out else 0
             batch = EventBatch(
                 **self._identity(), sender=self.outbox.name, events=events, held_out_from=first
             )
@@ -643,7 +649,8 @@ class Client:
                 else:
                     self._note_connected()
                     if refused_since_s is None:
-                        refused_since_s, is_told = loop.time(), False
+                        refused_since_s = loop.time()
+                        is_told = False
                     quiet_s = _USUAL_WAIT_S if _code(away) == UNDECIDED else 0.0
                     if not is_told and loop.time() - refused_since_s >= quiet_s:
                         is_told = True
@@ -729,7 +736,8 @@ class Client:
         elif self.connected or now_s >= (self._quiet_until_s or math.inf):
             self._quiet_until_s = None
             self._num_outages += 1  # named, as a repeated text would only be counted
-            why += f"; outage {self._num_outages}" * (self._num_outages > 1)
+            if self._num_outages > 1:
+                why += f"; outage {self._num_outages}"
             notify("coordinator_away", f"the coordinator at {self.address} is out of reach ({why})")
         elif self._away_since_s is None:
             notify(

@@ -48,10 +48,15 @@ from gossamer.utils.run_files import (
 )
 
 MODELS = "gossamer.Models"
-HELLO, REQUEST, ANSWER, FAILURE, RELEASE = b"h", b"q", b"a", b"f", b"r"
+HELLO = b"h"
+REQUEST = b"q"
+ANSWER = b"a"
+FAILURE = b"f"
+RELEASE = b"r"
 UNWANTED = b"u"  # the final model stays at the sites, which need no release
 RECONNECT_S = 30.0  # for which either end waits for the other
-_LIST_S, _ANSWER_S = 60.0, 3600.0  # a site reads a whole checkpoint before it describes it
+_LIST_S = 60.0
+_ANSWER_S = 3600.0  # a site reads a whole checkpoint before it describes it
 _POLL_S = 0.05
 _QUIET_S = 5.0
 
@@ -113,7 +118,9 @@ class ModelCollector:
         self, membership: Callable[[], Membership], admit: Callable[[Any], None], restart: Restart
     ) -> grpc.GenericRpcHandler:
         """Return the handlers; `admit` raises `EventRefused` for a revoked caller."""
-        self._membership, self._admit, self._restart = membership, admit, restart
+        self._membership = membership
+        self._admit = admit
+        self._restart = restart
         handlers: dict[str, Any] = {
             "Serve": grpc.stream_stream_rpc_method_handler(self._serve),
             "Fetch": grpc.unary_unary_rpc_method_handler(self._fetch),
@@ -138,7 +145,8 @@ class ModelCollector:
             async with asyncio.timeout(_LIST_S if request.action == "list" else _ANSWER_S):
                 while await self._is_connected(request.worker):
                     site = self._sites[request.worker]
-                    site.answers.append(answer := asyncio.get_running_loop().create_future())
+                    answer = asyncio.get_running_loop().create_future()
+                    site.answers.append(answer)
                     site.frames.put_nowait(REQUEST + request.model_dump_json().encode())
                     if frame := await answer:
                         return content_of(frame)
@@ -158,7 +166,8 @@ class ModelCollector:
             while True:
                 await context.write(await site.frames.get())
 
-        site, worker = _SiteStream(SiteHello(need_bytes=0)), None
+        site = _SiteStream(SiteHello(need_bytes=0))
+        worker = None
         writing = asyncio.create_task(write())
         try:
             async for frame in frames:
@@ -167,8 +176,10 @@ class ModelCollector:
                     worker = certified_peer(context, None, self._membership().plan)
                     site.hello = SiteHello.model_validate_json(frame[1:])
                     self._greet(worker, site)
-                elif not (answer := site.answers.popleft()).done():
-                    answer.set_result(frame)
+                else:
+                    answer = site.answers.popleft()
+                    if not answer.done():
+                        answer.set_result(frame)
         except (EventRefused, ValueError, IndexError) as error:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, str(error)[:500])
         finally:
@@ -198,7 +209,8 @@ class ModelCollector:
             self._revisers.discard(worker)
             self._seen.discard(worker)
             is_unheard = any(r.worker == worker and r.alive for r in self._membership().seats)
-            site.frames.put_nowait(RELEASE + b"it has missed this worker's end" * is_unheard)
+            reason = b"it has missed this worker's end" if is_unheard else b""
+            site.frames.put_nowait(RELEASE + reason)
             return
 
         def release(collected: asyncio.Task[bytes]) -> None:
@@ -214,10 +226,12 @@ class ModelCollector:
         where = f"be in {printable(hello.url) or self._folder}"
         if not hello.url and not self._collects:
             where = "stay at the sites, as cluster.deliver_model is off"
-        elif not hello.url and (lack := lack_of_room(self._folder.parent, hello.need_bytes)):
-            text = f"the final model will stay at the sites unless you make room: it {lack}"
-            notify("no_room_for_model", text)
-            return
+        elif not hello.url:
+            lack = lack_of_room(self._folder.parent, hello.need_bytes)
+            if lack:
+                text = f"the final model will stay at the sites unless you make room: it {lack}"
+                notify("no_room_for_model", text)
+                return
         notify("model_destination", f"the final model will {where}", severity="detail")
 
     def _holders(self) -> list[int]:
@@ -225,13 +239,15 @@ class ModelCollector:
         run = self._membership()
         if not self._collects or self._restart.peers:
             return []
-        return [
-            own.worker
-            for own in run.seats
-            if (own.role, own.phase) == ("worker", "finished")
-            or (run.is_stopping and own.cause in LEFT_IN_ORDER and own.worker in self._sites)
-            if not own.came_late
-        ]
+        holders = []
+        for own in run.seats:
+            has_finished = own.role == "worker" and own.phase == "finished"
+            was_stopped = (
+                run.is_stopping and own.cause in LEFT_IN_ORDER and own.worker in self._sites
+            )
+            if (has_finished or was_stopped) and not own.came_late:
+                holders.append(own.worker)
+        return holders
 
     def collect(self) -> asyncio.Task[bytes]:
         """Return the one task that fetches the model when all have left, and returns any error."""
@@ -242,7 +258,8 @@ class ModelCollector:
     async def finish(self) -> None:
         """Wait until the model is fetched, and no site's program can change it any more."""
         await self.collect()
-        began_s, has_told = time.monotonic(), False
+        began_s = time.monotonic()
+        has_told = False
         while self._revisers and not self.failure and await self._is_connected(min(self._revisers)):
             if not has_told and time.monotonic() > began_s + _QUIET_S:
                 has_told = True
@@ -253,7 +270,8 @@ class ModelCollector:
     async def _collect_revised(self, worker: int) -> bytes:
         """Fetch the model that a program has changed after its loop, and return any error."""
         await self.collect()
-        staging, name = self._folder.with_name(f".{DELIVERED}.{REVISED}"), worker_name(worker)
+        staging = self._folder.with_name(f".{DELIVERED}.{REVISED}")
+        name = worker_name(worker)
         try:
             if not (await self._mirror(staging, [worker])).is_revised:
                 raise CheckpointError("its changed model has not arrived")
@@ -279,9 +297,13 @@ class ModelCollector:
         hellos = await asyncio.gather(*map(self._last_hello, holders))
         urls = {worker: own.url for worker, own in zip(holders, hellos, strict=True) if own}
         has_ended = self._membership().phase == "ended"
+        places = set(urls.values())
+        common_url = min(places) if len(places) == 1 else ""
         try:
-            if len(set(urls.values())) == 1 and (url := min(urls.values())):
-                notify("model_delivered", f"the model is in {printable(url)}", severity="info")
+            if common_url:
+                notify(
+                    "model_delivered", f"the model is in {printable(common_url)}", severity="info"
+                )
             elif urls:
                 await self._store(holders if has_ended else list(urls), is_final=has_ended)
             elif holders and has_ended and self._has_served:
@@ -296,7 +318,8 @@ class ModelCollector:
     async def _last_hello(self, worker: int) -> SiteHello | None:
         """Wait until a worker has written and uploaded everything; None if it is gone."""
         while await self._is_connected(worker):
-            if (hello := self._sites[worker].hello).is_ending:
+            hello = self._sites[worker].hello
+            if hello.is_ending:
                 return hello
             await asyncio.sleep(_POLL_S)
         return None
@@ -309,7 +332,8 @@ class ModelCollector:
         notify("model_delivered", f"{self._folder} has the model of {lines}", severity="info")
         if is_final and not selection.is_final:
             raise CheckpointError("only a checkpoint has arrived")
-        run, others = self._membership(), list[Which]()
+        run = self._membership()
+        others = list[Which]()
         verdict = run.checkpoints.verdict
         if verdict and verdict.best and verdict.best.round != selection.rounds:
             others.append(BEST)

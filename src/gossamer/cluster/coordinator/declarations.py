@@ -43,7 +43,8 @@ class Declarations:
     """
 
     def __init__(self, stored: Mapping[str, Any], now: Callable[[], float]) -> None:
-        agreed, reached = stored.get("agreed"), stored.get("reached")
+        agreed = stored.get("agreed")
+        reached = stored.get("reached")
         self.agreed = Agreement.model_validate(agreed, strict=False) if agreed else None
         self.reached = Reached.model_validate(reached, strict=False) if reached else None
         first = stored.get("first")  # the declaration with whose sample all others are compared
@@ -124,7 +125,8 @@ class Declarations:
     def data_warning(self, site: Declaration) -> str | None:
         """Return a warning if a site that starts reads other data than the run began with."""
         first = self._first if site.stage == Stage.START else None
-        if first is None or not (found := difference(site.sample, first.sample)):
+        found = None if first is None else difference(site.sample, first.sample)
+        if first is None or not found:
             return None
         return (
             f"the data of worker {site.worker} differs from what worker {first.worker} began with, "
@@ -160,17 +162,22 @@ class Declarations:
         founding = membership.plan.founding
         awaited = {record.worker for record in workers_of(membership.awaited)}
         missing = awaited - here
-        self._since_s = self._now() if self._since_s is None else self._since_s
+        if self._since_s is None:
+            self._since_s = self._now()
         timeout_s = max(founding.start_timeout, RETURN_S if membership.base else 0.0)
         is_due = missing <= self.absent or self._now() >= self._since_s + timeout_s
         least = founding.min_workers
         if len(here) >= len(awaited):  # newcomers stand in, but the shards are the planned sites'
             least = len(here)
-        if not missing or (is_due and least is not None and len(here) >= least):
+        has_enough = least is not None and len(here) >= least
+        if not missing or (is_due and has_enough):
             self.absent = set(range(membership.plan.num_workers)) - here
-            self._since_s, self._note = None, ""
+            self._since_s = None
+            self._note = ""
             return
-        names = ", ".join(map(str, sorted(missing)[:8])) + " and more" * (len(missing) > 8)
+        names = ", ".join(map(str, sorted(missing)[:8]))
+        if len(missing) > 8:
+            names += " and more"
         limit = f"after {timeout_s:g} s the run begins with {least} or more"
         self._note = (
             f"{len(here)} of {len(here | missing)} workers are ready to train; waiting for "
@@ -209,7 +216,8 @@ def difference(ours: DataSample | None, theirs: DataSample | None) -> str | None
 
 def _check_same(own: Declaration, other: Declaration, *, has_rounds: bool) -> None:
     """Raise `EventRefused` if two sites have different datasets or lengths."""
-    ours, theirs = own.data, other.data
+    ours = own.data
+    theirs = other.data
     if ours and theirs and ours.is_shared != theirs.is_shared:
         text = (
             f"run.prepare: worker {own.worker} has shard={ours.is_shared}, and worker "
@@ -253,7 +261,8 @@ def _sites(
         return ()
     first = min(known)
     if earlier is not None and len(earlier.sites) == settings.workers:
-        own, old = known[first], earlier.sites[first % settings.workers]
+        own = known[first]
+        old = earlier.sites[first % settings.workers]
         unknown = {"accumulate", "program_step"} if ready[first].stage == Stage.BATCH else set()
         ignored = {"ranks", "processes", *unknown, *(() if own.is_shared else ["examples"])}
         if own.model_dump(exclude=ignored) == old.model_dump(exclude=ignored):

@@ -40,7 +40,9 @@ class RateComparison:
         known = self._reported.get(worker, ())
         self._reported[worker] = tuple(rates)
         for used in self._reported[worker]:
-            if used not in known and (text := self._difference(worker, used)):
+            if used in known:
+                continue
+            if text := self._difference(worker, used):
                 self._has_warned = True
                 return text
         return None

@@ -23,7 +23,8 @@ def settings_to_share(
     settings: CoordinatorSettings, *, began_with: Release = NEWEST
 ) -> RunSettings:
     """Return a coordinator's answer to a request for the run's settings."""
-    configuration, given = settings.configuration, settings.given_method
+    configuration = settings.configuration
+    given = settings.given_method
     train = configuration.get("train", {})
     weights = train.get("data_weights")
     stored = dict(configuration.get("method", {}))

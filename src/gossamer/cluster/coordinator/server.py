@@ -190,6 +190,9 @@ class Coordinator:
     _told_lag_s = 0.0  # of the uploads, likewise
     _places: PlaceLeases | None = None  # from the start on
     _best_score = ""  # see `Status`
+    _takes_over = False  # may adopt the workers' run, unless its own has begun
+    _closing = False
+    _is_closed = False
 
     def __init__(
         self,
@@ -211,12 +214,12 @@ class Coordinator:
             self.notices.listener = listener
         with self.notices.entered():
             self._store = Store(settings.store, outlasts_disk=True)
-        self._takes_over = False  # may adopt the workers' run, unless its own has begun
         try:
             saved = self._load_store()
             self._gate = Gate(credentials, (saved or {}).get("revoked"))  # whichever run it was
             self._listed_at_start = self._gate.listed()
-            self.membership = self._resume(saved := self._load_length(saved))
+            saved = self._load_length(saved)
+            self.membership = self._resume(saved)
             if saved is not None and saved["membership"]["run_id"] == self.membership.run_id:
                 stored.take_lineage(self.membership, saved["membership"], self._clock.now())
             with self.notices.entered():
@@ -239,7 +242,8 @@ class Coordinator:
         self._relaying: Relaying | None = None  # without certificates all are on this machine
         if credentials is not None:
             self._relaying = Relaying(self._plan, lambda: self.membership.seats, self._gate)
-        self._data, self._restart = DataLedger(), Restart(settings.prepared)
+        self._data = DataLedger()
+        self._restart = Restart(settings.prepared)
         self._adviser = Adviser(settings.method, settings.workers)
         self._disagreement = Disagreement()
         self._start_digests: dict[int, str] = {}  # by peer id
@@ -248,7 +252,6 @@ class Coordinator:
         self._watchers: dict[int, asyncio.Event] = {}  # by worker: set on a new view
         self._tasks: set[asyncio.Task[None]] = set()
         self._server: grpc.aio.Server | None = None
-        self._closing = self._is_closed = False
         self.ended = asyncio.Event()  # the run is over, or stopped gracefully
         self.failed: asyncio.Future[Any] | None = None  # this coordinator cannot continue
 
@@ -267,7 +270,8 @@ class Coordinator:
 
     def _load_store(self) -> dict[str, Any] | None:
         """Return the stored state, and prepare its copies."""
-        saved, url = self._store.load(), self.settings.bucket
+        saved = self._store.load()
+        url = self.settings.bucket
         self._saves = (saved or {}).get("saves", 0)  # says which of two copies is newer
         claim = Claim(self._credentials, self.settings.take_over)
         self._bucket = RunBucket(url, self._store, claim) if url else None
@@ -320,7 +324,8 @@ class Coordinator:
         """Pass an event of the history to the trackers, and a worker's alarm to the listener."""
         self._trackers(row)
         if row["kind"] == "round":
-            agreed, latest = self._declarations.agreed, self.history.latest()
+            agreed = self._declarations.agreed
+            latest = self.history.latest()
             self._adviser.compare_data(self.membership.seats, latest, agreed)
         if row["kind"] in GUARD_EVENTS and self._listener is not None:
             self._listener(row["kind"], {key: row[key] for key in row if key != "kind"})
@@ -343,17 +348,20 @@ class Coordinator:
         running = (record for record in self.membership.seats if record.phase == "running")
         workers = [record.worker for record in running if record.role == "worker"]
         self.history.complete_rounds(workers)
-        generation, is_in_step = self.membership.generation, not self.settings.syncers
+        generation = self.membership.generation
+        is_in_step = not self.settings.syncers
         done = [record.worker for record in self.membership.seats if record.phase == "finished"]
         self.history.complete_evaluations(workers, generation, is_in_step=is_in_step, finished=done)
         judge(self.membership, self._store, self.history, has_own_data=bool(self.data_weights))
 
     def _warn_of_overshoot(self) -> None:
         """Say if the run has ended far above its lowest loss; a recipe's launcher does so later."""
-        run, method = self.membership, dict(self.settings.method or {})
+        run = self.membership
+        method = dict(self.settings.method or {})
         trains = any(own.role == "worker" and own.phase == "running" for own in run.seats)
         if not (trains or self.settings.evaluated_every or self._best_score):
-            rows, verdict = evaluations(self._store, run), run.checkpoints.verdict
+            rows = evaluations(self._store, run)
+            verdict = run.checkpoints.verdict
             kept = verdict.best.round if verdict and verdict.best else None
             if line := overshoot_warning(rows, method, kept, has_own_data=bool(self.data_weights)):
                 self.notices.notify("overshoot", line)
@@ -549,7 +557,9 @@ class Coordinator:
     def note_measurement(self, event: Mapping[str, Any]) -> None:
         """Add a launcher's evaluation of the averaged model to the history, unless it is closed."""
         if not self._is_closed:
-            index, loss, l2 = event["round"], event["eval_loss"], event["consensus_l2"]
+            index = event["round"]
+            loss = event["eval_loss"]
+            l2 = event["consensus_l2"]
             generation = self.membership.generation if index else 0  # the start is before all
             fields = {"round": index, "eval_loss": loss, "replica": False}
             named = sorted({f"eval_{n}" for own in event.get("sites", ()) for n in own["metrics"]})
@@ -585,7 +595,8 @@ class Coordinator:
         """Tell the membership of the bucket's checkpoints, whenever the run is to begin."""
         while True:
             await asyncio.sleep(0.1)
-            if (membership := self.membership).listing.is_wanted:
+            membership = self.membership
+            if membership.listing.is_wanted:
                 found = await bucket.checkpoints(membership.run_id)
                 membership.listing.take(found, self._clock.now())
                 membership.tick(self._clock.now())
@@ -659,7 +670,8 @@ class Coordinator:
             record.role == "worker" and record.phase == "running" for record in membership.seats
         )
         expects_sites = not self._has_length or self._declarations.present
-        if (membership.phase == "ended" and not runs and not expects_sites) or stopped:
+        is_complete = membership.phase == "ended" and not runs and not expects_sites
+        if is_complete or stopped:
             self.ended.set()
         for ping in membership.take_pings():
             self._start_task(self._ping(ping))
@@ -878,11 +890,14 @@ class Coordinator:
         Raises `EventRefused`.
         """
         assert site.program is not None
-        run, settings, programs = self.membership, self.settings, self._programs
+        run = self.membership
+        settings = self.settings
+        programs = self._programs
         rounds = (settings.rounds or 0) if settings.has_given_rounds else rounds
         is_finished = run.phase == "ended" and rounds <= (settings.rounds or 0)
         self._has_length |= is_finished  # nobody asks for more, so this coordinator may end
-        if not programs.by_site and (reached := self._declarations.resumed_from(run)):
+        reached = None if programs.by_site else self._declarations.resumed_from(run)
+        if reached:
             is_finished |= 0 < rounds <= reached.round  # the store was lost
         members = dict.fromkeys(r.worker for r in run.seats if r.alive and not r.settling)
         is_repeated = bool(settings.prepared and settings.prepared.repeats_new_run)
@@ -923,8 +938,10 @@ class Coordinator:
 
     def _replan(self, settings: CoordinatorSettings) -> None:
         """Continue with other rounds, as after a restart with them; no process takes part."""
-        old, now = self.membership, self._clock.now()
-        self.settings, self._plan = settings, settings.plan()
+        old = self.membership
+        now = self._clock.now()
+        self.settings = settings
+        self._plan = settings.plan()
         new = Membership(self._plan, old.run_id, now_s=now)
         if old.base or any(record.incarnation for record in old.seats):
             new = self._without_store(old.run_id, history=old.history)
@@ -933,7 +950,8 @@ class Coordinator:
 
     def _check_configuration(self, request: JoinRequest | RestoreRequest) -> None:
         """Refuse other settings; but the first process of a lost run brings its former defaults."""
-        membership, settings = self.membership, self.settings
+        membership = self.membership
+        settings = self.settings
         is_empty = membership.is_untouched and not any(s.alive for s in membership.seats)
         is_first = is_empty and request.run_id == membership.run_id
         with contextlib.suppress(*_MALFORMED):  # refused below
@@ -1068,10 +1086,12 @@ class Coordinator:
 
     def _tell_interval(self) -> None:
         """Print the interval of checkpoints once it is known, and when it has changed by half."""
-        plan, told = self.membership.checkpoints, self._told_interval
+        plan = self.membership.checkpoints
+        told = self._told_interval
         is_told = told / 1.5 <= plan.every <= 1.5 * told and plan.upload_lag_s == self._told_lag_s
         if plan.round_s and not is_told:
-            self._told_interval, self._told_lag_s = plan.every, plan.upload_lag_s
+            self._told_interval = plan.every
+            self._told_lag_s = plan.upload_lag_s
             risks_little = 0 < plan.every * plan.round_s < 60 and not plan.upload_lag_s
             line = interval_line(plan)
             notify("checkpoint_interval", line, severity="detail" if risks_little else "info")
@@ -1146,7 +1166,8 @@ class Coordinator:
                     self.membership.attendance.note(
                         request.worker, cast(int, event.fields["round"])
                     )
-        generation, first = self.membership.generation, request.held_out_from
+        generation = self.membership.generation
+        first = request.held_out_from
         held_out = () if first is None else self.history.evaluations(generation, first)
         return Accepted(revision=self.membership.revision, held_out=held_out)
 
@@ -1193,7 +1214,8 @@ class Coordinator:
         """Record a rollback, and stop the run; it goes back when its coordinator starts again."""
         if self._bucket is not None:
             self.membership.listing.labels = await self._bucket.checkpoints(self.membership.run_id)
-        membership, inner_steps = self.membership, inner_steps_in(self.settings.configuration)
+        membership = self.membership
+        inner_steps = inner_steps_in(self.settings.configuration)
         if request.to_round is None:
             return decide(membership, request, inner_steps)
         if self._credentials is not None:
@@ -1251,7 +1273,8 @@ class Coordinator:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
         if (former := self._watchers.get(request.worker)) is not None:
             former.set()
-        news = self._watchers[request.worker] = asyncio.Event()
+        news = asyncio.Event()
+        self._watchers[request.worker] = news
         try:
             while self._watchers.get(request.worker) is news and not self._closing:
                 news.clear()

@@ -138,7 +138,8 @@ class Store:
         self._retry_at_s = 0.0
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            self._db = self._file = sqlite3.connect(path, timeout=0.2, isolation_level=None)
+            self._file = sqlite3.connect(path, timeout=0.2, isolation_level=None)
+            self._db = self._file
         except (OSError, sqlite3.OperationalError) as error:
             raise ConfigError(f"the coordinator cannot write to {path}: {error}") from None
         try:
@@ -168,7 +169,8 @@ class Store:
         tables = self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]
         (application,) = self._db.execute("PRAGMA application_id").fetchone()
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
-        if tables == 0 and application in (0, APPLICATION_ID) and version in (0, *_VERSIONS):
+        is_new = tables == 0 and application in (0, APPLICATION_ID) and version in (0, *_VERSIONS)
+        if is_new:
             self._db.executescript(_SCHEMA)
             self._db.execute("PRAGMA wal_checkpoint")  # for `is_store`
         elif application != APPLICATION_ID:
@@ -250,7 +252,8 @@ class Store:
             self._db.backup(memory)
             for statement in statements:
                 memory.execute(statement)
-            self._db, self._retry_at_s = memory, time.monotonic() + RETRY_S
+            self._db = memory
+            self._retry_at_s = time.monotonic() + RETRY_S
             notify(
                 "store_in_memory",
                 f"{self.path} cannot be written ({error}); the run continues, and the coordinator "

@@ -149,7 +149,8 @@ class AfterLoop:
             if has_ended_well:
                 self._read()
             else:
-                self._reading = Reading({}, flaw="a rank has failed" if self._rank else "")
+                flaw = "a rank has failed" if self._rank else ""
+                self._reading = Reading({}, flaw=flaw)
             if self._is_cancelled or not self._is_current():
                 return
             if self._rank:
@@ -163,7 +164,8 @@ class AfterLoop:
 
     def _is_current(self) -> bool:
         """Return whether the folder still has this run's result, and not a later run's."""
-        own, stored = self._destination.summary, read_summary(self._destination.home.folder)
+        own = self._destination.summary
+        stored = read_summary(self._destination.home.folder)
         return all(stored.get(key) == own[key] for key in ("run_id", "rounds_completed"))
 
     # ---------------------------------------------------------------------------- the ranks' shards
@@ -193,7 +195,8 @@ class AfterLoop:
         return {rank: json.loads(own.read_bytes()) for rank, own in paths.items() if own.exists()}
 
     def _await_files(self, paths: Collection[Path], patience_s: float) -> None:
-        until_s, folder = time.monotonic() + patience_s, self._destination.home.folder
+        until_s = time.monotonic() + patience_s
+        folder = self._destination.home.folder
         # Listed, as NFS remembers for a while that a file is missing.
         while not {*paths} <= {*folder.iterdir()} and time.monotonic() < until_s:
             time.sleep(_POLL_S)

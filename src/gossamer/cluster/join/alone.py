@@ -70,11 +70,14 @@ class AloneRun(Run):
     _is_exiting = False
     _rates: LoopRates | None = None
     is_alone = True
-    worker = seed = 0
+    worker = 0
+    seed = 0
     num_workers = 1
-    batch_sizes = tokens = None
+    batch_sizes = None
+    tokens = None
     method: Method = DataParallel()
-    steps_completed = rounds_completed = 0
+    steps_completed = 0
+    rounds_completed = 0
     over = False
 
     def __init__(
@@ -89,7 +92,9 @@ class AloneRun(Run):
         unused: Sequence[str],
     ) -> None:
         self.method = method or self.method
-        self._evaluate, self._given_group, self.seed = evaluate, site, seed or 0
+        self._evaluate = evaluate
+        self._given_group = site
+        self.seed = seed or 0
         self._results = AloneResults(folder, events)
         self._unused = set(unused)
         self._step_queue: StepQueue | None = None
@@ -209,7 +214,8 @@ class AloneRun(Run):
         """The number of ranks; looked up on each use, as a Trainer makes its process group late."""
         if dist.is_available() and dist.is_initialized():
             return dist.get_world_size(self._given_group)
-        if "RANK" in os.environ and (size := os.environ.get("WORLD_SIZE", "1")) != "1":
+        size = os.environ.get("WORLD_SIZE", "1")
+        if "RANK" in os.environ and size != "1":
             raise ConfigError(
                 f"torchrun has started {size} processes, which have no process group; call "
                 f"`dist.init_process_group` before `gm.join`"
@@ -347,10 +353,12 @@ class AloneRun(Run):
 
     def _watch_weights(self) -> None:
         """Let the program's changes to its model from now on become the run's model."""
-        home, summary = self._results.home, self._results.summary
+        home = self._results.home
+        summary = self._results.summary
         if home is None or summary is None or self._is_exiting:
             return
-        model, destination = self._whole_model(), Destination.of(home, summary)
+        model = self._whole_model()
+        destination = Destination.of(home, summary)
         stop_watching(model)
         if is_sharded(model):
             destination = Destination(*self._of_all_ranks(destination)[0])
@@ -363,9 +371,11 @@ class AloneRun(Run):
 
     def _of_all_ranks(self, value: Any) -> list[Any]:
         # `all_gather_object` would unpickle, so each rank fills its own range of a sum.
-        text, ranks = list(json.dumps(value).encode() + b"\n"), range(self._size)
-        sizes = self._all_reduce([len(text) * (rank == self._rank) for rank in ranks])
-        before, after = int(sum(sizes[: self._rank])), int(sum(sizes[self._rank + 1 :]))
+        text = list(json.dumps(value).encode() + b"\n")
+        own_sizes = [len(text) if rank == self._rank else 0 for rank in range(self._size)]
+        sizes = self._all_reduce(own_sizes)
+        before = int(sum(sizes[: self._rank]))
+        after = int(sum(sizes[self._rank + 1 :]))
         joined = bytes(map(int, self._all_reduce([0] * before + text + [0] * after)))
         return [json.loads(line) for line in joined.splitlines()]
 

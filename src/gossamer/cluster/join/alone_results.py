@@ -56,7 +56,9 @@ class AloneResults:
         self._run_id = uuid.uuid4().hex
         self._history: list[dict[str, Any]] = []
         self._loss_sum: Tensor | float = 0.0
-        self._num_losses = self._own_samples = self._samples = 0
+        self._num_losses = 0
+        self._own_samples = 0
+        self._samples = 0
         self._train_s = 0.0
 
     def begin(self, *, is_leader: bool) -> None:
@@ -64,7 +66,8 @@ class AloneResults:
         self._is_leader = is_leader
         if is_leader and self.home is not None:
             self.home = self._output_home(self.home)
-        self._began_s = self._round_began_s = time.monotonic()
+        self._began_s = time.monotonic()
+        self._round_began_s = self._began_s
 
     def add_step(self, loss: Tensor | float | None, num_samples: Tensor | int) -> None:
         """Add a step's loss and samples. The loss stays on its device, to avoid a host sync."""
@@ -80,7 +83,8 @@ class AloneResults:
         The loss sum and count are reset, and the round's duration is added to the training time.
         """
         totals = [float(self._loss_sum), self._num_losses, self._own_samples]
-        self._loss_sum, self._num_losses = 0.0, 0
+        self._loss_sum = 0.0
+        self._num_losses = 0
         self._train_s += time.monotonic() - self._round_began_s
         return totals
 
@@ -96,7 +100,8 @@ class AloneResults:
         loss = loss_sum / num_losses if num_losses else None
         if self._is_leader and not math.isfinite(loss_sum):
             notify("loss_not_finite", f"the training loss is {loss}")
-        totals, logged = self._totals(), self.logged.take()
+        totals = self._totals()
+        logged = self.logged.take()
         point = {"step": step, "time_s": totals["time_s"], "train_loss": loss, "logged": logged}
         means = {name: total / count for name, (total, count) in held_out.items()}
         self._history.append(point | {"eval_loss": None} | {f"eval_{k}": means[k] for k in means})
@@ -142,7 +147,8 @@ class AloneResults:
         points = [
             {**record, "kind": "measure", "round": n} for n, record in enumerate(self._history, 1)
         ]
-        if self._is_leader and (warning := overshoot_warning(points, {})):
+        warning = overshoot_warning(points, {}) if self._is_leader else None
+        if warning:
             notify("overshoot", warning)
         self.save(model, tokenizer)
         self._emit("end", {"summary": self.summary})

@@ -107,7 +107,8 @@ def _checkpoint_positions(run: Path, worker: int) -> tuple[Reached, ...]:
 
     They are reported to the coordinator, which may have lost its record of them.
     """
-    folder, found = worker_folder(run, worker), []
+    folder = worker_folder(run, worker)
+    found = []
     for rounds, checkpoint in sorted(complete(folder).items())[-SERIES_REPORTED:]:
         label = read_label(checkpoint)
         with suppress(KeyError, ValueError):  # a damaged one is reported when the worker joins
@@ -128,7 +129,8 @@ def _checkpoint_positions(run: Path, worker: int) -> tuple[Reached, ...]:
 
 def fitting_length(answer: Declared) -> Length | None:
     """Return the training length that the sites agreed on; None if --rounds overrides it."""
-    length, rounds = answer.agreement.length, answer.settings.rounds
+    length = answer.agreement.length
+    rounds = answer.settings.rounds
     with suppress(ConfigError):
         if length and (rounds == answer.agreement.rounds or rounds == rounds_for(length)):
             return length
@@ -137,7 +139,8 @@ def fitting_length(answer: Declared) -> Length | None:
 
 def overruled_warning(wanted: Length, answer: Declared, planned_steps: int) -> str | None:
     """Return a warning if --rounds or train.tokens overrides the program's training length."""
-    run, fitting = answer.settings, fitting_length(answer)
+    run = answer.settings
+    fitting = fitting_length(answer)
     if run.tokens is not None:
         return (
             f"this program asks for {wanted}, but train.tokens = {run.tokens:g} decides when the "

@@ -202,7 +202,9 @@ def join(
     )
     leave_abandoned(options.address)
     site = site or group_of(model)
-    this_site = site_of(default_group(environment) if site is None and worker is None else site)
+    if site is None and worker is None:
+        site = default_group(environment)
+    this_site = site_of(site)
     if method is None:
         method, options = method_of_run(options, this_site)
         check_method(method, master_weights, rejoin_moments)

@@ -220,7 +220,8 @@ class Loops(ABC):
         if given_schedulers:
             self.use(scheduler=self._schedules.prepare(given_schedulers))
         for index in loader_indices:
-            whole, given[index] = given[index], self._prepare_loader(given[index], shard)
+            whole = given[index]
+            given[index] = self._prepare_loader(whole, shard)
             self._schedules.note_loader(whole, given[index])
         return tuple(given) if schedulers else given[0]
 
@@ -338,7 +339,8 @@ class Loops(ABC):
         with self._training(count * loader.batching().epoch_steps, count), self._pause:
             yield _STARTED
             while (epoch := self._epoch()) is not None:
-                calls, queue = self._num_step_calls, self._queue()
+                calls = self._num_step_calls
+                queue = self._queue()
                 self._begin_pass(epoch)
                 self._given_epoch = epoch
                 yield epoch
@@ -354,7 +356,8 @@ class Loops(ABC):
 
     def _next_step(self) -> int | None:
         """Return the step number that `steps` yields next; None once the run is over."""
-        return None if (queue := self._queue()) is None else queue.step
+        queue = self._queue()
+        return None if queue is None else queue.step
 
     @cached_property
     def _at_exit(self) -> ExitHandler:

@@ -88,7 +88,9 @@ def keeping_process_group() -> Iterator[None]:
     Finishing a run needs the default process group. A call for another group, or during the
     handling of an error, takes effect at once.
     """
-    destroy, deferred, is_inside = dist.destroy_process_group, ExitStack(), True
+    destroy = dist.destroy_process_group
+    deferred = ExitStack()
+    is_inside = True
 
     def put_off(group: dist.ProcessGroup | None = None) -> None:
         is_clean = sys.exception() is None or is_clean_exit(sys.exception())
@@ -104,7 +106,8 @@ def keeping_process_group() -> Iterator[None]:
             yield
         finally:
             # A run in another thread may put `put_off` back, which must then destroy at once.
-            dist.destroy_process_group, is_inside = destroy, False
+            dist.destroy_process_group = destroy
+            is_inside = False
 
 
 class ExitHandler:
@@ -126,7 +129,9 @@ class ExitHandler:
         Args:
             needs_return: without an exit code, the exit is clean only if `frame` has returned.
         """
-        pid, earlier, num_codes = os.getpid(), uncaught(), len(_exit_codes())
+        pid = os.getpid()
+        earlier = uncaught()
+        num_codes = len(_exit_codes())
 
         def at_exit() -> None:
             if os.getpid() != pid:  # a loader's forks inherit this call
@@ -169,7 +174,8 @@ class Loop(Iterator[int]):
 
     def __init__(self, passes: Generator[int], handler: ExitHandler) -> None:
         next(passes)  # starts the run, so that the program can read its position
-        self._passes, self._handler = passes, handler
+        self._passes = passes
+        self._handler = handler
         self._was_left = False
 
     def __next__(self) -> int:
@@ -195,7 +201,8 @@ class Loop(Iterator[int]):
         try:
             yield from iter(self.__next__, None)
         except GeneratorExit:
-            if is_left_by_break() and (frame := _program_frame()) is not None:
+            frame = _program_frame() if is_left_by_break() else None
+            if frame is not None:
                 variables = *frame.f_locals.values(), *frame.f_globals.values()
                 if not any(value is self for value in variables):  # or a later loop may continue it
                     self._was_left = True

@@ -266,9 +266,10 @@ def _check_own_steps(method: Method, master_weights: object, rejoin_moments: Mom
     """Raise `ConfigError` for optimizer-state options if the method replaces `optimizer.step()`."""
     if master_weights is not None or rejoin_moments != "donor":
         name = "rejoin_moments" if master_weights is None else "master_weights"
+        where = ", also at the coordinator" if master_weights is None else ""
         raise ConfigError(
             f"{name}: {method.name} makes the steps itself, so the optimizer has no state; leave "
-            f"`{name}=` out{', also at the coordinator' * (master_weights is None)}"
+            f"`{name}=` out{where}"
         )
 
 
@@ -288,9 +289,8 @@ def allowance_s(at_most: float | str) -> float:
 
 def run_is_over(folder: Path | str | None) -> str:
     """Return the message that tells the user that `folder` already holds a finished run."""
-    option = (
-        "--out" if folder and folder == WorkerEnvironment.of(os.environ).folder else "`folder=`"
-    )
+    is_from_launcher = folder and folder == WorkerEnvironment.of(os.environ).folder
+    option = "--out" if is_from_launcher else "`folder=`"
     advice = "the coordinator --new-run" if is_supervised() else f"another {option}"
     return (
         f"the run is over, and nothing is left to train: its last round is in {str(folder)!r}; "

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from fractions import Fraction
 from typing import Any, TypeVar, cast
 
@@ -159,7 +160,8 @@ class Registration(Run):
     def _warn_of_whole_batch(self) -> None:
         """Warn if "keep" has found no size to lower."""
         division = self._division
-        if division.setting == "keep" and division.divisor == 1 and self._planned_sites() > 1:
+        is_whole = division.divisor == 1
+        if division.setting == "keep" and is_whole and self._planned_sites() > 1:
             notify_of_site(
                 self._site,
                 "batch_not_divided",
@@ -187,20 +189,24 @@ class Registration(Run):
 
         `saved` are the data loaders that the program has passed in `state=`.
         """
-        data, weights = self._declared_data, self._run_settings().data_weights
+        data = self._declared_data
+        weights = self._run_settings().data_weights
         if data is None or self._loader is None:
             loaders = saved if self._unprepared is None else [self._unprepared]
             examples = own_data.examples_in(loaders, ranks=self._data_rank()[1])
         else:
             examples = data.examples and data.examples * self._loader.parts_per_place
-        is_implied = self._implies_size and not (weights or (data and data.is_shared))
+        is_shared = data is not None and data.is_shared
+        is_implied = self._implies_size and not weights and not is_shared
         described, warning = own_data.described(
             examples, weights, self._method, is_implied=is_implied
         )
         if warning and self.num_workers > 1:
             notify_of_site(self._site, "data_not_weighted", warning)
-        if (weights or is_implied) and (warning := own_data.unread_warning(data, self._agreed)):
-            notify_of_site(self._site, "data_left_unread", warning)
+        if weights or is_implied:
+            unread = own_data.unread_warning(data, self._agreed)
+            if unread:
+                notify_of_site(self._site, "data_left_unread", unread)
         return described
 
     @property
@@ -283,7 +289,8 @@ class Registration(Run):
     def _release_index(self) -> None:
         if self._holder is not None:
             self._holder.close()
-        self._reserved = self._holder = None
+        self._reserved = None
+        self._holder = None
 
     def _declare_program(self) -> None:
         """Under `launch` or `start`, send only the program's fingerprint, and wait for no site."""
@@ -299,7 +306,8 @@ class Registration(Run):
         if self._wanted is not None:
             self._lengthen_rounds()
             length = declaring.length_of(*self._wanted, self._method, self._planned_sites())
-        if length and length.epochs and length.epochs % 1 and self._loader is not None:
+        ends_within_epoch = length and length.epochs and length.epochs % 1
+        if length and ends_within_epoch and self._loader is not None:
             length = length.model_copy(update={"epoch_steps": self._loader.batching().epoch_steps})
         declaration = Declaration(
             worker=self.worker,
@@ -310,9 +318,11 @@ class Registration(Run):
             yields_to_rounds=self._yields_to_rounds,
         )
         answer = self._declare(declaration)
-        self._settings, self._agreed = answer.settings, declaring.fitting_length(answer)
-        if length and (text := declaring.overruled_warning(length, answer, self._planned_steps)):
-            notify_of_site(self._site, "length_overruled", text)
+        self._settings = answer.settings
+        self._agreed = declaring.fitting_length(answer)
+        overruled = length and declaring.overruled_warning(length, answer, self._planned_steps)
+        if overruled:
+            notify_of_site(self._site, "length_overruled", overruled)
         if not self._has_given_rounds and length is not None:
             check_pace(self._schedules.unprepared, self._site.size, lambda: length.steps)
 
@@ -336,27 +346,37 @@ class Registration(Run):
         rates.pace(*self._schedules.fit(epochs, self._site.size, began_with=rates.began_with))
 
     def _data_plan(self) -> DataPlan:
-        loader, inner_steps = self._loader, self._method.inner_steps
-        steps, epochs = (self._agreed.steps, self._agreed.epochs) if self._agreed else (None, None)
-        no_data = Batching(ENDLESS, (1,) * self._reservation().num_workers)
-        return DataPlan(
-            batching=no_data if loader is None else loader.batching(),
-            size=1 if loader is None else loader.site_batch * loader.accumulate,
-            prefetched=0 if loader is None else loader.prefetched_steps,
+        steps = self._agreed.steps if self._agreed else None
+        epochs = self._agreed.epochs if self._agreed else None
+        num_workers = self._reservation().num_workers
+        without_loader = DataPlan(
+            batching=Batching(ENDLESS, (1,) * num_workers),
+            size=1,
+            prefetched=0,
             steps=steps if self.tokens is None else ENDLESS,
             rounds=self.num_rounds,
-            inner_steps=inner_steps,
+            inner_steps=self._method.inner_steps,
             is_by_epochs=epochs is not None and self.tokens is None,
-            is_asynchronous=self._method.is_asynchronous(self._reservation().num_workers),
-            counts_batches=loader is not None and loader.counts_batches,
-            examples_per_place=1 if loader is None else loader.examples_per_place,
-            shares_data=loader is not None and loader.cursor is None,
-            cursor=None if loader is None else loader.cursor,
-            former_cursor=None if loader is None else loader.former_cursor,
-            former_shards_max=0 if loader is None else loader.former_shards_max,
-            shards=0 if loader is None else loader.dealt_shards,
+            is_asynchronous=self._method.is_asynchronous(num_workers),
+            shares_data=False,
             has_ranks=self._site.size > 1,
             keeps_steps=self._method.makes_own_steps or self._method.num_syncers > 0,
+        )
+        loader = self._loader
+        if loader is None:
+            return without_loader
+        return replace(
+            without_loader,
+            batching=loader.batching(),
+            size=loader.site_batch * loader.accumulate,
+            prefetched=loader.prefetched_steps,
+            counts_batches=loader.counts_batches,
+            examples_per_place=loader.examples_per_place,
+            shares_data=loader.cursor is None,
+            cursor=loader.cursor,
+            former_cursor=loader.former_cursor,
+            former_shards_max=loader.former_shards_max,
+            shards=loader.dealt_shards,
         )
 
     def _reservation(self) -> Reserved:

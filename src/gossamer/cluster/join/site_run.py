@@ -160,7 +160,9 @@ class SiteRun(Registration):
     _phase = _Phase.NEW
     _last_loss: Tensor | float | Closure | None = None
     _given: tuple[nn.Module | None, Optimizers, Schedulers] = None, None, None
-    _has_asked_to_end = _has_completed_round = _has_broken_off = False
+    _has_asked_to_end = False
+    _has_completed_round = False
+    _has_broken_off = False
     _lacks_outside = False  # see `gossamer.migrations.outside_parameters`
     _has_logged_late = False
     _is_exiting = False  # Python's exit finishes the run
@@ -177,7 +179,8 @@ class SiteRun(Registration):
         self._method = method
         self._options = options
         self._site = site
-        self._state, self._ema = UserState(site), Ema()
+        self._state = UserState(site)
+        self._ema = Ema()
         self._outside: list[Tensor] = []  # the engine's trained parameters outside the model
         self._thread = ThreadPoolExecutor(1, "gossamer", options.events.notices.enter)
         self._result: Future[dict[str, Any]] | None = None
@@ -233,7 +236,7 @@ class SiteRun(Registration):
         model = with_outside(model, self._outside, self._site)
         build = partial(ClosureEngine, self._method) if self._method.makes_own_steps else TurnEngine
         with thawed(optimizer):
-            engine = self._made_engine = build(
+            engine = build(
                 model,
                 optimizer,
                 self._options.predict,
@@ -242,7 +245,9 @@ class SiteRun(Registration):
                 site=self._site,
                 state_on=self._state_on,
             )
-        engine.ema, engine.lacks_outside = self._ema, self._lacks_outside
+            self._made_engine = engine
+        engine.ema = self._ema
+        engine.lacks_outside = self._lacks_outside
         engine.evaluate = self._options.evaluate
         engine.user_state = self._state
         return engine
@@ -276,7 +281,8 @@ class SiteRun(Registration):
         """
         options = self._options.within(self._run_settings())
         if options.state_on != self._options.state_on:
-            self._options, self._made_engine = options, None
+            self._options = options
+            self._made_engine = None
             self._state_on = options.state_on
 
     def _check_new(self) -> None:
@@ -344,9 +350,11 @@ class SiteRun(Registration):
                 if self._state.objects and not has_folder:
                     message = "`state=` is saved with checkpoints, which need a `folder=`; give one"
                     notify("state_without_folder", message)
-                if has_folder and (warning := saving_warning(self._engine.values.model)):
+                warning = saving_warning(self._engine.values.model) if has_folder else None
+                if warning:
                     notify("model_not_savable", warning)
-                self._result = self._watchdog.result = self._thread.submit(self._run_network_thread)
+                self._result = self._thread.submit(self._run_network_thread)
+                self._watchdog.result = self._result
                 self._result.add_done_callback(self._on_result)
             else:
                 self._engine.length = self._length()
@@ -383,17 +391,17 @@ class SiteRun(Registration):
     def finish(self, error: BaseException | None = None) -> None:
         if self._phase is _Phase.LEFT:
             return
+        has_unstarted_loop = self._wanted is not None and self._phase is not _Phase.INSIDE
         if error is None:
             self._check_has_length()
-        elif self._phase is _Phase.AWAITS_LOOP or (
-            self._wanted is not None and self._phase is not _Phase.INSIDE
-        ):
+        elif self._phase is _Phase.AWAITS_LOOP or has_unstarted_loop:
             return  # the error came before the worker joined, so there is nothing to leave
         if self._phase is not _Phase.INSIDE:
             raise ConfigError("run.finish: this run has not been started; call `run.start()` first")
         cause = error or sys.exception()  # a program may call this in a `finally`
         if is_clean_exit(cause) and not self._watchdog._signals.was_told_to_stop():
-            cause = error = None
+            cause = None
+            error = None
         try:
             if isinstance(cause, GeneratorExit | None) and not self.over:
                 self._complete_round()
@@ -413,7 +421,9 @@ class SiteRun(Registration):
 
     def _watch_weights(self) -> None:
         """Once the model is final, let the program's later changes to it become the run's model."""
-        engine, site, summary = self._engine, self._site, self._summary()
+        engine = self._engine
+        site = self._site
+        summary = self._summary()
         is_final = summary is not None and not engine.is_concluding
         if self._is_watched or self._is_exiting or not is_final:
             return
@@ -458,7 +468,8 @@ class SiteRun(Registration):
         is_due = is_in_last or (self._wanted and self._engine.steps_here)
         if self.tokens is not None or not is_due or self._has_completed_round:
             return
-        process, self._has_completed_round = self._process, True
+        process = self._process
+        self._has_completed_round = True
         if process is not None:
             process.ending.ends_all = self._has_asked_to_end
             process.ending.loop = "ended"
@@ -659,7 +670,8 @@ class SiteRun(Registration):
         def changes() -> dict[str, Any]:
             known = self._process._client.held_out if self._process is not None else ()
             same = takewhile(bool, map(operator.is_, known, self._last_known))
-            kept, self._last_known = len(list(same)), known
+            kept = len(list(same))
+            self._last_known = known
             return {"kept": kept, "new": [loss.model_dump() for loss in known[kept:]]}
 
         update = self._site.broadcast(changes)
@@ -695,7 +707,8 @@ class SiteRun(Registration):
 
     @property
     def progress(self) -> float:
-        self._engine.rates.drift.is_over = self._engine.rates.reads_progress = True
+        self._engine.rates.drift.is_over = True
+        self._engine.rates.reads_progress = True
         share = self._engine.share_of_run
         return self.steps_completed / self.num_steps if share is None else share
 
@@ -784,7 +797,8 @@ class SiteRun(Registration):
         if self._loader is not None:
             return
         self._state.num_shards = self.num_workers
-        if self.num_workers > (planned := self._reservation().num_workers) and self._site.is_leader:
+        planned = self._reservation().num_workers
+        if self.num_workers > planned and self._site.is_leader:
             notify(
                 "shards_overlap",
                 f"this added site is worker {self.worker} of {self.num_workers}, but the original "
@@ -832,7 +846,8 @@ class SiteRun(Registration):
             self._in_network_thread(self._stop, error)
             self._engine.end(EndOfPart())
         self._thread.shutdown(wait=True)
-        if self._process is not None and (delivery := self._process.take_late_delivery()):
+        delivery = None if self._process is None else self._process.take_late_delivery()
+        if delivery:
             delivery.end(is_revised=False)  # the program has failed, or has not trained to the end
         if is_aborted and self._process is not None:
             notify("interrupted", f"interrupted: {self._process.stop_note()}", severity="info")
@@ -887,7 +902,7 @@ class SiteRun(Registration):
                 engine=self._engine,
                 tokenizer=self._tokenizer,
             )
-            process = self._process = UserWorkerProcess(
+            process = UserWorkerProcess(
                 work,
                 ProcessLink(
                     options.address, credentials=self._credentials, **options.link_options()
@@ -914,6 +929,7 @@ class SiteRun(Registration):
                     await_conclusion=self._engine.await_conclusion if self._concludes else None,
                 ),
             )
+            self._process = process
             self._watchdog.watch_worker(NetworkThread(process, self._in_network_thread, self._stop))
             announce: Callable[..., None] = self._process.announce
             self._engine.on_changes = partial(self._loop.call_soon_threadsafe, announce)

@@ -41,13 +41,15 @@ class TrainerData:
     """
 
     def __init__(self, run: Run, shard: bool | None) -> None:
-        self._run, self._shard = run, shard
+        self._run = run
+        self._shard = shard
         if shard is False:
             run._declares_own_data = True
         self._is_shared: bool | None = None  # the result of comparing the sites' data
         self.epoch_steps: int | None = None
         self.epoch: int | None = None
-        self.optimizer_steps, self.uncounted = 1, 0
+        self.optimizer_steps = 1
+        self.uncounted = 0
 
     def prepare(
         self,
@@ -76,7 +78,8 @@ class TrainerData:
             elif any(hasattr(sampler, "repeat_count") for sampler in samplers_of(loader)):
                 obstacle = obstacle or "the sampler repeats its batches"  # as TRL's does
             try:
-                is_unsupported = (user_loader := UserLoader(loader)).is_plain and (
+                user_loader = UserLoader(loader)
+                is_unsupported = user_loader.is_plain and (
                     run._began_before("0.7.0") or not _reads_one_loader(loader)
                 )
             except ConfigError:
@@ -84,7 +87,8 @@ class TrainerData:
             if is_unsupported:
                 obstacle = obstacle or f"a {type(loader).__name__} is no single, plain DataLoader"
             if obstacle:
-                run._unprepared, run._implies_size = loader, self._shard is False
+                run._unprepared = loader
+                run._implies_size = self._shard is False
                 self.warn_of_own_order(obstacle)
                 return None
             is_declared = self._shard is not None or run._has_data_weights
@@ -97,7 +101,8 @@ class TrainerData:
         prepared = run._loader
         assert prepared is not None
         prepared.accumulate = accumulate
-        self.optimizer_steps = prepared.optimizer_steps = optimizer_steps
+        self.optimizer_steps = optimizer_steps
+        prepared.optimizer_steps = optimizer_steps
         steps = prepared.batching().epoch_steps * optimizer_steps
         self.epoch_steps = None if length_of(prepared) is None else steps
         return prepared
@@ -112,7 +117,8 @@ class TrainerData:
     def _lowered(self, accumulate: int, by_epochs: bool | None, *, is_shared: bool) -> int:
         """Return the site's accumulation, unless the Trainer cannot change its own, or has."""
         asked = self.division.accumulation
-        if by_epochs is None or (asked is not None and asked.site == accumulate):
+        is_lowered = asked is not None and asked.site == accumulate
+        if by_epochs is None or is_lowered:
             return accumulate
         return self._run.accumulation(accumulate, by_epochs=by_epochs and is_shared)
 
@@ -192,7 +198,8 @@ class TrainerData:
     def begin_epoch(self) -> None:
         """Set `epoch` to that of the run's next step, and prepare schedulers and RNGs for it."""
         self.epoch = self._run._epoch()
-        if self.epoch is not None and (queue := self._run._queue()) is not None:
+        queue = None if self.epoch is None else self._run._queue()
+        if self.epoch is not None and queue is not None:
             self._epoch_end = queue.settings.division.end_of(self.epoch)
             self._run._begin_pass(self.epoch)
 
@@ -226,7 +233,8 @@ def is_shared(run: SiteRun, user: UserLoader) -> bool:
     is_same = agreement.sites[0].is_shared if agreement.sites else agreement.has_one_dataset
     cause = "the sites' training data differs"
     if is_same is None:  # programs up to 0.4.0 have shards and --rounds
-        is_same, cause = not run._has_given_rounds, "no other site is there to compare data with"
+        is_same = not run._has_given_rounds
+        cause = "no other site is there to compare data with"
     if not is_same:
         notify_of_site(
             run._site,
@@ -260,12 +268,14 @@ def shuffle_anew(run: Run, loader: Any, step: int) -> None:
     if shift:
         torch.manual_seed((torch.initial_seed() + shift) % (1 << 63))
     for sampler in samplers_of(loader) if shift else ():
+        generator = getattr(sampler, "generator", None)
         if hasattr(sampler, "initial_seed"):  # of Accelerate, which adds the epoch to it
             sampler.initial_seed += shift
-        elif isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
+        elif isinstance(generator, torch.Generator):
             generator.manual_seed((generator.initial_seed() + shift) % (1 << 63))
-        elif isinstance(getattr(sampler, "seed", None), int):  # sites may divide one permutation
-            sampler.seed += step if getattr(sampler, "num_replicas", 1) > run._site.size else shift
+        elif isinstance(getattr(sampler, "seed", None), int):
+            sites_share_permutation = getattr(sampler, "num_replicas", 1) > run._site.size
+            sampler.seed += step if sites_share_permutation else shift
     if step and isinstance(getattr(loader, "dataset", None), IterableDataset):
         notify_of_site(
             run._site,

@@ -51,12 +51,14 @@ class TrainerRun:
         self.run = run
         self.data = TrainerData(run, shard)
         self.schedule = TrainerSchedule(self)
-        self.first_step = self._resumed_step = 0
+        self.first_step = 0
+        self._resumed_step = 0
         self._within = 0  # highest `data.uncounted` in this step of the run, which may repeat
         self._num_samples: Tensor | int = 0  # samples since the last call of `run.step`
         self.has_started = False
         self.hooks = ExitStack()
-        self._pause_at_most, self._resume_option = pause_at_most, resume_option
+        self._pause_at_most = pause_at_most
+        self._resume_option = resume_option
         self._pause = ExitStack()  # the announced work, until the next step
         self._training = ExitStack()
 
@@ -112,7 +114,8 @@ class TrainerRun:
         if mark is not None and self.is_own(mark):
             self.first_step = mark["first_step"]
         else:
-            self.first_step = self._resumed_step = step
+            self.first_step = step
+            self._resumed_step = step
 
     def add_ema(self, average: object) -> None:
         """Register the Trainer's moving average of the weights, as `gm.join(ema=...)` would."""
@@ -131,15 +134,19 @@ class TrainerRun:
 
         The `tokenizer` is saved with the model; with `compares`, it must be equal at all sites.
         """
-        run, given = self.run, self.given_steps
+        run = self.run
+        given = self.given_steps
         run._tokenizer = tokenizer
         if is_site(run):
-            run._yields_to_rounds = run._concludes = True
+            run._yields_to_rounds = True
+            run._concludes = True
             if compares:
                 run._engine.tokenizer = tokenizer
         steps = math.ceil((last_step - self.first_step) / self.data.optimizer_steps)
-        epochs = epochs if self.data.epoch_steps and not self.first_step else None
-        if given is not None and (steps < 1 or (given in (steps, last_step) and not epochs)):
+        if self.first_step or not self.data.epoch_steps:
+            epochs = None
+        repeats_given = given in (steps, last_step) and not epochs
+        if given is not None and (steps < 1 or repeats_given):
             run.start()
         elif steps < 1 and not run.is_alone:
             raise ConfigError(
@@ -195,7 +202,10 @@ class TrainerRun:
         The range is empty for some steps while this site makes up for a missing site, and has
         several values when this site skips ahead.
         """
-        run, data, before, completed = self.run, self.data, self.step, self.run.steps_completed
+        run = self.run
+        data = self.data
+        before = self.step
+        completed = self.run.steps_completed
         if num_samples is not None:
             num_samples = num_samples + self._num_samples if data.uncounted else num_samples
             self._num_samples = num_samples
@@ -222,7 +232,8 @@ class TrainerRun:
 
         Unlike a pause, it counts as training time.
         """
-        if not is_site(self.run) or (process := self.run._process) is None:
+        process = self.run._process if is_site(self.run) else None
+        if process is None:
             return nullcontext()
         return process.progress.busy(work, allowance_s(self._pause_at_most), is_step=True)
 
@@ -288,7 +299,8 @@ class TrainerRun:
         if run._process is not None:
             run._process.best_metric = metric
         values = run._engine.values
-        last, score = values.copy_on_host(), load()
+        last = values.copy_on_host()
+        score = load()
         run._conclude(math.inf if score is None else score)
         if (best := run.summary.get("best")) is not None:
             save(float(best["score"]))
@@ -361,7 +373,8 @@ class TrainerSchedule:
 
     def steps(self, wanted: int, *, is_by_epochs: bool) -> int:
         """Return the steps of the Trainer's schedule: `wanted`, adjusted to any given --rounds."""
-        run, given = self._part.run, self._part.given_steps
+        run = self._part.run
+        given = self._part.given_steps
         if given is None:
             return wanted
         rounds = math.ceil((wanted - self._part.first_step) / run.method.inner_steps)
@@ -374,7 +387,8 @@ class TrainerSchedule:
 
         That can happen when a new run with --rounds starts from a Trainer's earlier checkpoint.
         """
-        run, step = self._part.run, self._part._resumed_step
+        run = self._part.run
+        step = self._part._resumed_step
         if not step or run.is_alone or step + run.num_steps <= last_step:
             return
         if run.steps_completed:  # the checkpoint is this run's after all, from before 0.5.0
@@ -402,7 +416,8 @@ class TrainerSchedule:
 
         Returns None unless the sites divide one dataset.
         """
-        loader, schedules = self._part.run._loader, self._part.run._schedules
+        loader = self._part.run._loader
+        schedules = self._part.run._schedules
         if loader is None or not self._part.data.epoch_steps or not loader._is_shared:
             return None
         batches, rest = divmod(loader.batching().examples, loader.program_batch)
@@ -414,7 +429,11 @@ class TrainerSchedule:
 
         Returns None unless the sites divide one dataset.
         """
-        if (loader := self._part.run._loader) is None or not (batches := self.batches_alone()):
+        loader = self._part.run._loader
+        if loader is None:
+            return None
+        batches = self.batches_alone()
+        if not batches:
             return None
         return math.ceil(batches / loader.program_accumulate) * loader.optimizer_steps
 

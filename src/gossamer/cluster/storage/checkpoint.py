@@ -609,7 +609,8 @@ class SyncerCheckpoints(Checkpoints):
             if share is None or share.holds(slices)
         }
         for index, part in enumerate(parts or ()):  # a rounding error changes with its fragment
-            if (error := f"residuals.{KEPT_ERROR}{index}") in tensors:
+            error = f"residuals.{KEPT_ERROR}{index}"
+            if error in tensors:
                 files[f"{part}.safetensors"][error] = tensors.pop(error)
         document: dict[str, Any] = {"state": state_scalars(state), "parts": list(files)}
         if share is not None and not share.is_whole:

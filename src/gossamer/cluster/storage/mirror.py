@@ -159,7 +159,8 @@ class BucketMirror(Mirror):
         thread.shutdown(wait=False)
         while not wait([done], timeout=30).done:
             notify("download_slow", f"still reading {self._store.shown}", severity="info")
-        if isinstance(error := done.exception(), ConfigError):
+        error = done.exception()
+        if isinstance(error, ConfigError):
             raise error
         if error is not None:
             raise CheckpointError(
@@ -197,7 +198,8 @@ class SiteMirror(Mirror):
         if self._is_closed:
             raise InterruptedError
         folder, _, name = path.partition("/")
-        worker, listing = self._workers[folder], self._listing
+        worker = self._workers[folder]
+        listing = self._listing
         asked = FileRequest(action=action, worker=worker, listing=listing, name=name, offset=offset)
         return asyncio.run_coroutine_threadsafe(self._ask(asked), self._loop)
 
@@ -223,12 +225,15 @@ class SiteMirror(Mirror):
             if _LABEL.fullmatch(name):  # which is read into memory
                 raise CheckpointError(f"{name} is too large")
             notify("fetching_model", f"fetching {name}, {format_bytes(size)}", severity="info")
-        digest, ahead = hashlib.sha256(), deque[Future[bytes]]()
+        digest = hashlib.sha256()
+        ahead = deque[Future[bytes]]()
         with path.open("wb") as file:
             for offset in range(0, size, BLOCK_BYTES):
                 ahead.append(self._send("read", name, offset))
-                while len(ahead) > (_BLOCKS_AHEAD if offset + BLOCK_BYTES < size else 0):
-                    digest.update(block := ahead.popleft().result()[:BLOCK_BYTES])
+                is_last = offset + BLOCK_BYTES >= size
+                while len(ahead) > (0 if is_last else _BLOCKS_AHEAD):
+                    block = ahead.popleft().result()[:BLOCK_BYTES]
+                    digest.update(block)
                     file.write(block)
         if digest.hexdigest() != expected:
             raise CheckpointError(f"{name} has arrived with a wrong checksum")
@@ -251,6 +256,7 @@ def _parsed(answer: Future[bytes], kind: type[T]) -> T:
 
 def lack_of_room(folder: Path, size: int) -> str | None:
     """Return the needed and the free space in words, if `size` bytes do not fit into a folder."""
-    need, free = size + _SPARE_BYTES, shutil.disk_usage(folder).free
+    need = size + _SPARE_BYTES
+    free = shutil.disk_usage(folder).free
     text = f"needs {format_bytes(need)}, and {format_bytes(free)} are free in {folder}"
     return text if need > free else None

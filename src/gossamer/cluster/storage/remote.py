@@ -143,7 +143,8 @@ class UrlCopy:
         Args:
             every: see `CheckpointPlan.upload_every`; while it is 0, this process's times decide.
         """
-        before, self._saved = self._saved, number
+        before = self._saved
+        self._saved = number
         is_idle = self._next is None or self._next.done()
         if before is None or every == 1 or (is_idle and not self.is_complete):
             is_due = True
@@ -165,7 +166,8 @@ class UrlCopy:
         record = None
         with suppress(OSError):
             record = (self._folder / BEST_RECORD).read_bytes()
-        self._order, self._is_behind = _Order(last, self.retention.best, record), False
+        self._order = _Order(last, self.retention.best, record)
+        self._is_behind = False
         waits = self._next is not None and not (self._next.running() or self._next.done())
         if not waits:  # a copy that has not started yet will include the new files
             self._next = self._thread.submit(self._store.attempt, self._copy)
@@ -178,7 +180,8 @@ class UrlCopy:
 
     def abandon(self, rollbacks: Sequence[Rollback]) -> None:
         """Start a copy as `push` does, which first moves aside what the run has gone back from."""
-        self._rollbacks, self._saved = rollbacks, None
+        self._rollbacks = rollbacks
+        self._saved = None
         self.push()
 
     def _move_abandoned(self, rollbacks: Sequence[Rollback]) -> None:
@@ -235,7 +238,9 @@ class UrlCopy:
             self.claim.check(self._store.parent())
 
     def _copy(self) -> None:
-        order, began_s, self._link_s = self._order, time.monotonic(), 0.0
+        order = self._order
+        began_s = time.monotonic()
+        self._link_s = 0.0
         local = complete(self._folder, self._stem)
         newest = max((n for n in local if n <= order.last), default=max(local, default=0))
         if order.last in self.labels.keys() - local.keys():  # copied, and since removed here
@@ -443,7 +448,8 @@ class UrlCopy:
         local = [_age(n, (path / STATE).read_bytes()) for n, path in found if n not in damaged]
         ages = {_age(number, remote[name]): name for name, number in self._numbered(remote).items()}
         for age in sorted(ages, reverse=True):
-            if (local and age <= max(local)) or self._fetch_checkpoint(ages[age]):
+            has_newer_here = local and age <= max(local)
+            if has_newer_here or self._fetch_checkpoint(ages[age]):
                 return
 
     def _fetch_checkpoint(self, name: str, without: str | None = None) -> bool:

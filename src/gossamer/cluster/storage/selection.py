@@ -93,7 +93,8 @@ class Selection:
 
     def used_line(self) -> str:
         """Return which round and workers are used, in words."""
-        workers = f"worker{'s' * (len(self.paths) != 1)} {', '.join(map(str, self.paths))}"
+        noun = "worker" if len(self.paths) == 1 else "workers"
+        workers = f"{noun} {', '.join(map(str, self.paths))}"
         if self.rounds is None:
             return f"the results of {workers}, whose round is unknown without their summary.json"
         state = "the end of the run" if self.is_final else "the run has not finished"
@@ -131,7 +132,8 @@ def result_in(run: Path) -> str:
 
 def newest_in(run: Path) -> tuple[int, ...]:
     """Return a key that is highest for the folder with a run's newest model; empty without any."""
-    folders, result = worker_folders_of(run).items(), result_in(run)
+    folders = worker_folders_of(run).items()
+    result = result_in(run)
     models = (model for worker, own in folders for model in _saved_in(own, worker, result))
     keys = ((m.generation or 0, m.rounds or 0, m.is_final, m.is_revised) for m in models)
     return max(keys, default=())
@@ -159,7 +161,8 @@ def select_models(
 
     Raises `ConfigError` if there is no model, or if there are several runs.
     """
-    folders, is_valid = worker_folders_of(run), is_valid or _is_valid
+    folders = worker_folders_of(run)
+    is_valid = is_valid or _is_valid
     models = [m for worker, folder in folders.items() for m in _saved_in(folder, worker, result)]
     if run_id is None:
         models = _of_one_run(run, models, is_valid)
@@ -199,7 +202,8 @@ def select_models(
                 notify("rolled_back", text, severity="info")
             weights = shares_among(chosen[0].data_weights or None, paths)
             rounds = max(chosen, key=lambda model: model.rounds or 0).rounds
-            is_final, is_revised = chosen[0].is_final, chosen[0].is_revised
+            is_final = chosen[0].is_final
+            is_revised = chosen[0].is_revised
             return Selection(rounds, is_final, paths, left_out, weights, is_revised=is_revised)
         verified.update(chosen)
         models = [model for model in models if model not in damaged]
@@ -222,7 +226,9 @@ def _before_revisions(models: Iterable[SavedModel]) -> list[SavedModel]:
     for model in models:
         if not model.is_revised:
             found.append(model)
-        elif (path := model.path.with_name(LAST_MERGE)).is_dir():
+            continue
+        path = model.path.with_name(LAST_MERGE)
+        if path.is_dir():
             found.append(replace(model, path=path, is_revised=False))
     return found
 
@@ -234,10 +240,12 @@ def _select_round(
     is_valid: Callable[[SavedModel], bool],
 ) -> Selection:
     """Return the models of one round. Raises `ConfigError` if there are none."""
-    number, best = (wanted, None) if isinstance(wanted, int) else (wanted.round, wanted)
+    best = None if isinstance(wanted, int) else wanted
+    number = wanted if isinstance(wanted, int) else wanted.round
     workers = set(best.workers if best else workers)
     chosen = _choose([m for m in models if m.rounds == number and m.worker in workers])
-    if not (paths := {model.worker: model.path for model in chosen if is_valid(model)}):
+    paths = {model.worker: model.path for model in chosen if is_valid(model)}
+    if not paths:
         others = sorted({model.rounds for model in models if model.rounds} - {number})
         raise ConfigError(
             f"no whole model of round {number}{', the best,' if best else ''} is here; --round "
@@ -333,7 +341,8 @@ def _of_one_run(
 
     if len(workers_by_run(models)) > 1:
         models = [model for model in models if is_valid(model)]  # the damage may be in an id
-    if len(runs := workers_by_run(models)) > 1:
+    runs = workers_by_run(models)
+    if len(runs) > 1:
         each = "; ".join(
             f"run {run_id[:8]} in {', '.join(map(worker_name, sorted(workers)))}"
             for run_id, workers in runs.items()

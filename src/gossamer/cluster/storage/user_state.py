@@ -14,7 +14,9 @@ from gossamer.notices import notify
 from gossamer.utils.stored_tensors import StoredTensors
 
 USER_FILE = "user.safetensors"
-GENERATORS, SHARDS = "gossamer.generators", "gossamer.shards"  # states that are no user's object
+# States that are no user's object.
+GENERATORS = "gossamer.generators"
+SHARDS = "gossamer.shards"
 _CHEAP_BYTES = 16 << 20
 
 RankStates = dict[str, list[Tensor]]
@@ -55,9 +57,11 @@ def is_small(states: RankStates) -> bool:
 def small_copy(states: RankStates) -> bytes:
     """Return the smallest objects that fit into `STATE_COPY_BYTES`; empty if there are none."""
     sizes = {name: sum(map(len, ranks)) for name, ranks in states.items() if name != GENERATORS}
-    small, room = {}, STATE_COPY_BYTES
+    small = {}
+    room = STATE_COPY_BYTES
     for name in sorted(sizes, key=sizes.__getitem__):
-        if (room := room - sizes[name] - len(name) * len(states[name])) >= 0:
+        room -= sizes[name] + len(name) * len(states[name])
+        if room >= 0:
             small[name] = [own.clone() for own in states[name]]
     return safetensors.torch.save(user_tensors(small)) if sizes.keys() - {SHARDS} else b""
 

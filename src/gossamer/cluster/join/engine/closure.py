@@ -58,7 +58,8 @@ class PointParameters(UserParameters):
         generators = [Generators(device) for device in devices]
         rng_states = [generator.states() for generator in generators]
         self.take_buffers()
-        floats, integers = torch.empty_like(self.floats), torch.empty_like(self.integers)
+        floats = torch.empty_like(self.floats)
+        integers = torch.empty_like(self.integers)
         gradients: list[Tensor] = []
         losses: list[float] = []
         try:
@@ -288,7 +289,8 @@ class ClosureEngine(UserEngine):
                 f"{name} trains only the model's parameters, and the optimizer has others too; "
                 f"make them a part of `model=`"
             )
-        if (rate := self._rate()) > 0:
+        rate = self._rate()
+        if rate > 0:
             self._method.validate_training(Training(learning_rate=rate))
 
     def _rate(self) -> float:

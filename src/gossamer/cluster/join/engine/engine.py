@@ -132,6 +132,8 @@ class UserEngine:
     """A Trainer's tokenizer, whose vocabulary the workers compare."""
     lacks_outside = False
     """True in a run from before 0.6.0, which exchanges no parameters outside the model."""
+    _num_steps = 0
+    _num_samples = 0
 
     def __init__(
         self,
@@ -145,11 +147,13 @@ class UserEngine:
         state_on: StateOn = "auto",
     ) -> None:
         self.site = site
-        self.user_state, self.ema = UserState(site), Ema()
+        self.user_state = UserState(site)
+        self.ema = Ema()
         self._to_load = StateSource()  # where a "load" request finds the `state=` objects
         self._predict = predict
         self._adopt(model, _as_tuple(optimizer), _as_tuple(scheduler), master_weights, state_on)
-        self._tokens, self._samples = TokenCheck(), SampleCounts()
+        self._tokens = TokenCheck()
+        self._samples = SampleCounts()
         self._has_copies = master_weights is not None  # the optimizer may hold only master weights
         self.layout = self.values.layout
         self._turns = Handoff()
@@ -169,7 +173,8 @@ class UserEngine:
         self._own_kept = self.replica.kept
         self._kept: KeptState | None = None  # from `begin` on
         self._scaling = LoopScaling(model, None, site, None, self.plan)  # replaced in `begin`
-        self._frozen, self._zeros = FrozenCheck(), ZeroMasks()
+        self._frozen = FrozenCheck()
+        self._zeros = ZeroMasks()
         self.projections = Projections(self.values, site, self._ends_turn)
         self._loss_check = LossCheck(site, self.projections)
         self._scratch: Tensor | None = None
@@ -197,7 +202,6 @@ class UserEngine:
         self._is_stopped = False  # no more steps are wanted in this turn
         self.steps_here = 0  # steps that this process has done itself
         self._loss_sum: Tensor | float = 0.0
-        self._num_steps = self._num_samples = 0
         self._is_overwritten = False
         self._steps: StepCheck | None = None  # inside the run's `with`
         self._num_over_reads = 0  # calls of `is_over` since the last step
@@ -214,7 +218,8 @@ class UserEngine:
 
         Raises `ConfigError` for bad ones.
         """
-        site, values = self.site, None
+        site = self.site
+        values = None
         self.optimizer: UserOptimizer | None = None
         if is_engine(model):
             check_engine(model)
@@ -232,7 +237,9 @@ class UserEngine:
             )
         elif schedulers:
             raise ConfigError("scheduler: a scheduler needs its optimizer; give `optimizer=` too")
-        schedule = self.optimizer.schedule_of(schedulers) if self.optimizer and schedulers else None
+        schedule = None
+        if self.optimizer and schedulers:
+            schedule = self.optimizer.schedule_of(schedulers)
         self.rates = LoopRates(self.optimizer, schedule, site)
         self.values = values or self._values_type(model, master_weights, site, state_on)
 
@@ -247,7 +254,8 @@ class UserEngine:
         """
         replica = self.replica
         if replica.steps_completed:
-            replica.steps_completed = replica.samples_completed = 0
+            replica.steps_completed = 0
+            replica.samples_completed = 0
             replica.learning_rate = 0.0
             replica.schedule = dict(self.rates.first_state)
             if self._moments is not None:
@@ -495,7 +503,8 @@ class UserEngine:
         if epoch is not None:
             self.rates.begin_epoch(epoch)
         part = self.rounds_completed if epoch is None else epoch
-        generators, replica = self.user_state.generators, self.replica
+        generators = self.user_state.generators
+        replica = self.replica
         assert generators is not None
         generators.begin_stream(replica.worker, replica.skipped_steps, part)
 
@@ -568,7 +577,8 @@ class UserEngine:
 
         It returns the sum to report, which is NaN if the program has not given all of them.
         """
-        lacks_loss, step = self._lacks_loss, self.replica.steps_completed
+        lacks_loss = self._lacks_loss
+        step = self.replica.steps_completed
         self._lacks_loss = False
 
         def checked(total: float) -> float:
@@ -725,7 +735,8 @@ class UserEngine:
             assert self._kept is not None
             self._kept.include(command.names)
             with self.copying():
-                self.replica.kept = self._own_kept = self._kept.take()
+                self._own_kept = self._kept.take()
+                self.replica.kept = self._own_kept
             self._answer(None)
         if command.what == "save":
             self._answer(self.user_state.take())
@@ -767,7 +778,8 @@ class UserEngine:
         if replica.kept is not self._own_kept:
             self._own_kept = replica.kept
             kept = {name: list(tensor.shape) for name, tensor in replica.kept.items()}
-        is_new, self._method_is_new = self._method_is_new, False
+        is_new = self._method_is_new
+        self._method_is_new = False
         command = replace(
             command, method_is_new=is_new, kept=kept, rounds_completed=self.count_rounds()
         )
@@ -816,7 +828,8 @@ class UserEngine:
             self.optimizer.load_state_tensors(given, copy=False, forms=command.moments)
             self.optimizer.move_points()  # the loaded state refers to the weights saved with it
         self.step_offset = command.step_offset
-        self.replica.worker, self.replica.skipped_steps = command.worker, command.skipped_steps
+        self.replica.worker = command.worker
+        self.replica.skipped_steps = command.skipped_steps
         self.share_of_run = command.share_of_run
         if command.schedule is not None:
             self._own_schedule = self.replica.schedule
@@ -827,7 +840,8 @@ class UserEngine:
 
     def _begin_turn(self, command: SiteCommand) -> None:
         self._load_state(command)
-        if (frozen := self.values.frozen()) and self._frozen.exchanged(self.values.sample(frozen)):
+        frozen = self.values.frozen()
+        if frozen and self._frozen.exchanged(self.values.sample(frozen)):
             self._warn_of_moves(frozen[0])
         if self._overwrites.awaits_average:
             self._overwrites.agreed(self._sample())
@@ -853,8 +867,10 @@ class UserEngine:
         if self._turn_goes_on:
             self.projections.follow_merges()
         self._in_parts = command.in_parts
-        self._num_steps, self._num_done = command.num_steps, 0
-        self._is_stopped = self._is_overwritten = False
+        self._num_steps = command.num_steps
+        self._num_done = 0
+        self._is_stopped = False
+        self._is_overwritten = False
         self._loss_sum = 0.0
         self._num_samples = 0
 
@@ -903,8 +919,10 @@ class UserEngine:
         """
         self.loop_s = time.monotonic() - self._turn_began_s
         num_samples = math.ceil(samples_of_ranks / self.ranks_per_batch)
-        if self.length and (warning := self._tokens.add(self.length, self._num_done, num_samples)):
-            notify_of_site(self.site, "token_budget", warning)
+        if self.length:
+            warning = self._tokens.add(self.length, self._num_done, num_samples)
+            if warning:
+                notify_of_site(self.site, "token_budget", warning)
         if self.steps_here == self._num_done:  # the first turn; `_refresh` checks later ones
             self._copies.check_weights()
         return num_samples
@@ -926,10 +944,12 @@ class UserEngine:
         self.values.take_parameters(wanted & self._behind)
         self._behind -= wanted
         if slots is None and self._kept is not None:
-            self.replica.kept = self._own_kept = self._kept.take()
+            self._own_kept = self._kept.take()
+            self.replica.kept = self._own_kept
         if slots is None and self.optimizer is not None:
             state = self.rates.state(self.replica.worker) | self._scaling.state()
-            self.replica.schedule = self._own_schedule = state
+            self.replica.schedule = state
+            self._own_schedule = state
 
     def _watch(self, slots: set[int]) -> None:
         """Sample these parameters, to detect later if the optimizer overwrites their average.

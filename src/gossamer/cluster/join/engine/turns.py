@@ -83,7 +83,8 @@ class TurnEngine(UserEngine):
         Returns a future of the last report on the turn's steps. `tell` is called in the user's
         thread with the copies and the earlier reports.
         """
-        self._turn, self._tell = turn, tell
+        self._turn = turn
+        self._tell = tell
         self._prepared = mark_queued(self.values.device) if self.site.size == 1 else None
         train = SiteCommand("train", num_steps=1, in_parts=True)
         command = train if turn.limit else SiteCommand("exchange")
@@ -96,12 +97,14 @@ class TurnEngine(UserEngine):
         """
         if self._has_overwritten:
             raise ConfigError(OVERWRITTEN)
-        losses, self._losses = self._losses, Losses()
+        losses = self._losses
+        self._losses = Losses()
         return losses
 
     def _ask(self, command: SiteCommand, on_step: Callable[[], None] | None = None) -> Any:
         answer = super()._ask(command, on_step)
-        wait, self._await_answer = self._await_answer, None
+        wait = self._await_answer
+        self._await_answer = None
         if wait is not None:
             wait()
         return answer
@@ -163,7 +166,8 @@ class TurnEngine(UserEngine):
         if command.writes_buffers:
             self.values.write_buffers(self._turn.buffers if self.site.is_leader else None)
         self._begin_steps(command)
-        self._is_ahead, self._is_last = True, command.limit <= 1
+        self._is_ahead = True
+        self._is_last = command.limit <= 1
         self._behind = set(self._all_slots)
         self._rounds_passed = self.replica.rounds_passed
         self._told = 0, 0, time.monotonic()
@@ -225,7 +229,8 @@ class TurnEngine(UserEngine):
             exchange.finish()
             return float(loss)
 
-        finish_all, size = self._deferred_wait(finish_own), self.site.size
+        finish_all = self._deferred_wait(finish_own)
+        size = self.site.size
 
         def finish() -> Losses:
             return Losses(checked(finish_all()) / size, num_steps)
@@ -258,7 +263,8 @@ class TurnEngine(UserEngine):
 
     def _take_unread(self) -> tuple[Tensor | float, int]:
         """Return and reset the unreported loss sum and its step count, without a host sync."""
-        (loss, num_steps), self._unread = self._unread, (0.0, 0)
+        loss, num_steps = self._unread
+        self._unread = (0.0, 0)
         return self._to_host(loss) if isinstance(loss, Tensor) else loss, num_steps
 
     def _to_host(self, tensor: Tensor) -> Tensor:
@@ -298,7 +304,8 @@ class TurnEngine(UserEngine):
             return
         if self._checks.trial:
             self._checks.stepped()
-        site, done = self.site, self._num_done
+        site = self.site
+        done = self._num_done
         is_last = self._was_announced_last() if site.size > 1 else done >= self._turn.limit
         self._turn_goes_on = not is_last and self._prepare_step()
         if not self._turn_goes_on:
@@ -328,7 +335,9 @@ class TurnEngine(UserEngine):
 
     def _prepare_step(self) -> bool:
         """Prepare the next step's data and learning rates; return False if the round is over."""
-        replica, position, share = self.replica, self.position, self.share_of_run
+        replica = self.replica
+        position = self.position
+        share = self.share_of_run
         if position is not None:
             if replica.rounds_passed != self._rounds_passed:
                 return False
@@ -344,7 +353,8 @@ class TurnEngine(UserEngine):
 
         `num_samples` is the total since the method's current request for steps began.
         """
-        (steps, samples, then_s), now_s = self._told, time.monotonic()
+        steps, samples, then_s = self._told
+        now_s = time.monotonic()
         self._told = self._num_done, num_samples, now_s
         return TrainReport(self._num_done - steps, math.nan, num_samples - samples, now_s - then_s)
 

@@ -83,7 +83,8 @@ def prepared_loader(loader: object, run: LoaderRun, *, shard: object) -> Prepare
             return MapLoader(user, run, shard=shard)
     fixed = StreamLoader(user, run, shards, shard=shard)
     # A single site that reads an unsharded stream can resume from the stream's `state_dict`.
-    seeks = run.sites == 1 and not (shards and shards.count > 1) and fixed.saved_objects()
+    has_several_shards = shards and shards.count > 1
+    seeks = run.sites == 1 and not has_several_shards and fixed.saved_objects()
     if is_divided and not seeks:
         return UnshardedLoader(user, run, ShardLoader(user, run, shards) if shards else fixed)
     if is_divided and run.site:

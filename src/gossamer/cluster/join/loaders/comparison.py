@@ -69,7 +69,8 @@ def sample_of_loader(user: UserLoader) -> DataSample:
                 sampler = itertools.chain.from_iterable(sampler)
             keys = list(itertools.islice(sampler, _KEYS_COMPARED))
         return sample_of_keys(user, keys[::SAMPLED], zlib.crc32(repr(_parts_of(keys)).encode()))
-    if (shards := shards_in(user)) and not shards.obstacle():  # one shard is the least to read
+    shards = shards_in(user)
+    if shards and not shards.obstacle():  # one shard is the least to read
         order = shards.count
         read = partial(shards.open, shards.count // 2, 0)  # parts may begin with the same shard
         sample = sample_or_warn(lambda: sample_of(read, _KEYS_COMPARED))
@@ -116,13 +117,15 @@ def sample_of_collation(user: UserLoader) -> DataSample | None:
 
     The result's `order` is a checksum of the examples that went into the batch.
     """
-    loader, keys = user.loader, None
+    loader = user.loader
+    keys = None
     is_own = loader.collate_fn is not default_collate and loader.batch_sampler is not None
     if not is_own or user.of_library is not None or user.dataset is not loader.dataset:
         return None
     collate = partial(_collated, spare_copy(loader.collate_fn))
     with generators_kept():
-        if (shards := shards_in(user)) and not shards.obstacle():
+        shards = shards_in(user)
+        if shards and not shards.obstacle():
             return collate([*itertools.islice(seeded(shards, 0).open(0, 0), user.batch)])
         if user.is_map_style:
             spare = spare_copy(loader.batch_sampler)
@@ -183,7 +186,8 @@ def _sample_of_passes(read: Callable[[], Iterable[_Parts]], among: int) -> DataS
     with generators_kept():
         first, again = (list(itertools.islice(seeded(read, 0)(), among)) for _ in range(2))
     stride = -(-len(first) // SAMPLED) or 1
-    first, again = first[::stride], again[::stride]
+    first = first[::stride]
+    again = again[::stride]
     parts = _repeated(first, again)
     if len(first) == 1:  # a cached batch repeats its augmentation, so prefer labels and tokens
         exact = {path: column for path, column in parts.items() if not column[0][1]}
@@ -239,7 +243,8 @@ def _start_process(initialize: Callable[[int], None] | None, index: int) -> None
 
 
 def _parts_of_example(batch: Any) -> _Parts:
-    return _parts_of(batch[0] if isinstance(batch, list) and len(batch) == 1 else batch)
+    is_wrapped = isinstance(batch, list) and len(batch) == 1
+    return _parts_of(batch[0] if is_wrapped else batch)
 
 
 def _parts_then_seed(batch: Any) -> _Parts:
@@ -269,8 +274,9 @@ def _parts_of(value: Any, path: str = "") -> _Parts:
     elif is_numbers or isinstance(value, int | float) or hasattr(value, "__array_interface__"):
         array = np.asarray(value)
         is_image = array.ndim > 1 and array.size >= _IMAGE_VALUES_MIN
-        if array.size and (array.dtype.kind == "f" or (is_image and array.dtype == np.uint8)):
-            return {path: _projected(array, _DECODING * is_image)}
+        is_inexact = array.dtype.kind == "f" or (is_image and array.dtype == np.uint8)
+        if array.size and is_inexact:
+            return {path: _projected(array, _DECODING if is_image else 0.0)}
         value = None if array.dtype.hasobject else array.tobytes()
     return {path: (float(zlib.crc32(value)), 0.0)} if isinstance(value, bytes) else {}
 

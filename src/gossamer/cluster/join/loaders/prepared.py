@@ -95,25 +95,38 @@ class PreparedLoader(DataLoader[Any], ABC):
             `DataPlan`.
     """
 
-    accumulate = optimizer_steps = site_batch = examples_per_place = parts_per_place = 1
-    has_ended = counts_batches = has_told_length = False
+    accumulate = 1
+    optimizer_steps = 1
+    site_batch = 1
+    examples_per_place = 1
+    parts_per_place = 1
+    has_ended = False
+    counts_batches = False
+    has_told_length = False
     shown_length: int | None = None
     cursor: Cursor | None = None
     former_cursor: Cursor | None = None
-    dealt_shards = former_shards_max = 0
+    dealt_shards = 0
+    former_shards_max = 0
     _examples: int | None
     _drops_last: bool
-    _is_by_epochs = _is_closed = _is_interleaved = _has_run = False
+    _is_by_epochs = False
+    _is_closed = False
+    _is_interleaved = False
+    _has_run = False
     _holds_uncounted = False  # the loop has prefetched a batch that belongs to no queued step
     _is_accelerate_prepared = True  # so that `accelerator.prepare` does not divide it again
 
     def __init__(self, user: UserLoader, run: LoaderRun, batch: int, *, shard: bool) -> None:
-        self._user, self._run, self._is_shared = user, run, shard
+        self._user = user
+        self._run = run
+        self._is_shared = shard
         self.site_batch = batch * run.ranks
         self._idle: list[Any] = []  # copies of the loader, which keep their persistent processes
         self._sites: dict[bool, tuple[SiteData, ...]] = {}  # by whether they are final
         self._queue: StepQueue | None = None  # the queue that the counts below refer to
-        self._num_drawn = self._num_trained = 0  # batches
+        self._num_drawn = 0  # batches
+        self._num_trained = 0  # batches
         self._backlogs = deque([0], _STEPS_CHECKED + 1)  # drawn minus trained, after recent steps
         self._num_empty_steps = 0
         vars(self).update(user.settings())  # Fabric's wrapper copies them from here
@@ -229,7 +242,8 @@ class PreparedLoader(DataLoader[Any], ABC):
             raise ConfigError(
                 "run.epochs: a stream has no length; give it `__len__`, or use `run.steps(n)`"
             )
-        if examples < (needed := sum(sizes) if self._drops_last else 1):
+        needed = sum(sizes) if self._drops_last else 1
+        if examples < needed:
             raise ConfigError(
                 f"run.prepare: the dataset has {examples} examples, and one step needs "
                 f"{needed}; give more data, or use smaller batches or `drop_last=False`"
@@ -258,7 +272,9 @@ class PreparedLoader(DataLoader[Any], ABC):
     def prefetched_steps(self) -> int:
         """The number of training steps whose batches the loader prefetches."""
         loader = self._user.loader
-        batches = loader.num_workers * (loader.prefetch_factor or 0) + self._user.is_wrapped
+        batches = loader.num_workers * (loader.prefetch_factor or 0)
+        if self._user.is_wrapped:  # a wrapper may hold one more
+            batches += 1
         return -(-batches // self.accumulate)
 
     @property
@@ -356,7 +372,9 @@ class PreparedLoader(DataLoader[Any], ABC):
     def _follow(self) -> StepQueue | None:
         """Return the site's current queue of steps, and reset the batch counts if it is new."""
         if (queue := self._run.queue()) is not self._queue:
-            self._queue, self._num_drawn, self._num_trained = queue, 0, 0
+            self._queue = queue
+            self._num_drawn = 0
+            self._num_trained = 0
             self._has_run = True
         return queue
 
@@ -377,7 +395,8 @@ class PreparedLoader(DataLoader[Any], ABC):
             fetched, batch = next(batches, (None, None))
             if fetched is None or fetched is not step:
                 return
-            self._num_drawn = number = number + 1
+            number += 1
+            self._num_drawn = number
             queue.num_drawn = -(-(number - self._num_trained) // self.accumulate)
             yield batch
 

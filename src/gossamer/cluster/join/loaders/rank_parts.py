@@ -37,9 +37,11 @@ def with_rank_parts(run: LoaderRun, user: UserLoader) -> LoaderRun:
         rank: rank if is_drawn else min(n for n in samples if not difference(ours, samples[n]))
         for rank, ours in samples.items()
     }
-    if (num_parts := len(set(parts.values()))) > 1 and not run.began_before("0.7.0"):
+    num_parts = len(set(parts.values()))
+    allows_parts = not run.began_before("0.7.0")
+    if allows_parts and num_parts > 1:
         return replace(run, has_rank_parts=True, part=parts[run.rank], num_parts=num_parts)
-    if not run.began_before("0.7.0") and collate_differently(user, run.rank, run.of_all_ranks):
+    if allows_parts and collate_differently(user, run.rank, run.of_all_ranks):
         return replace(run, has_rank_parts=True)  # they need the same examples, so one part
     if num_parts > 1 and not run.rank:
         notify(

@@ -95,7 +95,8 @@ class _SamplerCopy:
 
     def _copy_layer(self, layer: Any) -> Any:
         is_generator = isinstance(layer, GeneratorType)  # which cannot be copied
-        new = self._copies[id(layer)] = layer if is_generator else shallow_copy(layer)
+        new = layer if is_generator else shallow_copy(layer)
+        self._copies[id(layer)] = new
         for name in sorted(_fields(new).keys() - {"dataset", "data_source"}):
             copy = self._copy_layer if name == "sampler" else self._copy
             part = vars(new)[name]
@@ -117,7 +118,8 @@ class _SamplerCopy:
         elif type(part) is tuple:
             new = tuple(map(self._copy, part))
         elif isinstance(part, list | dict | deque):
-            new = self._copies[id(part)] = shallow_copy(part)
+            new = shallow_copy(part)
+            self._copies[id(part)] = new
             for key, item in part.items() if isinstance(part, dict) else enumerate(part):
                 if not isinstance(item, (int, float, str, np.generic)):
                     new[key] = self._copy(item)
@@ -198,9 +200,11 @@ class EndlessSampler(ConfigError):
 def _one_pass(sampler: Any) -> list[Any]:
     """Return a list of a sampler's items. Raises `EndlessSampler` if it does not stop."""
     limit = 4 * len(sampler) + 100_000  # a length may be an estimate, or that of one rank
-    if limit >> 31 or len(items := list(itertools.islice(sampler, limit))) == limit:
-        raise EndlessSampler(f"run.prepare: the loader's {type(sampler).__name__} does not end")
-    return items
+    if limit < 1 << 31:  # a greater length stands for no end
+        items = list(itertools.islice(sampler, limit))
+        if len(items) < limit:
+            return items
+    raise EndlessSampler(f"run.prepare: the loader's {type(sampler).__name__} does not end")
 
 
 class Sampling:
@@ -225,14 +229,17 @@ class Sampling:
         self.is_batched = stock_name(keys) == BatchSampler.__name__
         self.batch = user.batch if self.is_batched else 1
         self.drops_last: bool = self.is_batched and keys.drop_last
-        sampler = self._sampler = keys.sampler if self.is_batched else keys
+        sampler = keys.sampler if self.is_batched else keys
+        self._sampler = sampler
         self._lists: dict[int, Sequence[Any]] = {}  # by epoch
         self._moved: list[Any] = []  # each rank's stateful sampler, before `_next_epoch`
         self._next_epoch = 0
         self._items: Sequence[Any] | None = None
         name = stock_name(sampler)
+        self._seed = seed
         # Other samplers need one seed, as their ranks may take slices of one permutation.
-        self._seed = seed + ((part or 0) << 48) * (name in _RANDOM)
+        if name in _RANDOM:
+            self._seed += (part or 0) << 48
         self._shuffles = name in _SHUFFLING or (name in _DISTRIBUTED and sampler.shuffle)
         if name in _DISTRIBUTED and self._is_whole:
             self._items = range(len(sampler.dataset))
@@ -297,14 +304,16 @@ class Sampling:
         seed = shuffled(epoch, 1 << 32, self._seed)
         ranks = replicas_of(self._sampler) if self._is_whole else 1
         samplers = (self._moved if epoch else []) or [self._sampler] * ranks
-        copies, parts = [_SamplerCopy(sampler, seed) for sampler in samplers], []
+        copies = [_SamplerCopy(sampler, seed) for sampler in samplers]
+        parts = []
         with generators_kept():
             for rank, copy in enumerate(copies):
                 sampler = seeded(copy, seed).at(epoch, rank if self._is_whole else None)
                 before = None if epoch else copy.position()
                 parts.append(_one_pass(sampler))
                 if self._moved or (not epoch and copy.position() != before):
-                    self._moved, self._next_epoch = [moved.sampler for moved in copies], epoch + 1
+                    self._moved = [moved.sampler for moved in copies]
+                    self._next_epoch = epoch + 1
         starts = range(0, max(map(len, parts)), self.batch)
         batches = (part[start : start + self.batch] for start in starts for part in parts)
         return list(itertools.chain.from_iterable(batches))

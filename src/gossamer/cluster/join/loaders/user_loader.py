@@ -98,7 +98,8 @@ def _is_wrapper(layer: object) -> bool:
     if isinstance(layer, Sized) or not isinstance(layer, Iterator):
         return True
     with torch.random.fork_rng(devices=[]):  # an endless iterator's `iter` begins nothing
-        return iter(tried := shallow_copy(layer)) is not tried or _begun_part(tried) is not None
+        tried = shallow_copy(layer)
+        return iter(tried) is not tried or _begun_part(tried) is not None
 
 
 def _check_iterable(given: object) -> None:
@@ -129,13 +130,15 @@ class UserLoader:
     """
 
     def __init__(self, given: Any) -> None:
-        self.given = inner = as_data_loader(given)
+        inner = as_data_loader(given)
+        self.given = inner
         self._wrappers: list[Any] = []
         self.of_library: Any = None
         if is_of(inner, "webdataset", "DataPipeline"):
             if not isinstance(inner.pipeline[0], DataLoader):
                 inner = sys.modules["webdataset"].WebLoader(inner, None, collate_fn=lambda x: x)
-            self.of_library, inner = inner, inner.pipeline[0]
+            self.of_library = inner
+            inner = inner.pipeline[0]
         while _is_wrapper(inner):
             self._wrappers.append(inner)
             inner = inner.loader
@@ -144,7 +147,8 @@ class UserLoader:
         self.is_plain = not isinstance(inner, DataLoader)
         if self.is_plain:
             _check_iterable(given)
-            inner, self._wrappers = DataLoader(ChainDataset([]), batch_size=None), []
+            inner = DataLoader(ChainDataset([]), batch_size=None)
+            self._wrappers = []
         self.is_wrapped = bool(self._wrappers)
         self._accelerated: Any = inner if _is_of_accelerate(inner) else None
         self.loader: DataLoader[Any] = getattr(inner, "base_dataloader", inner)
@@ -195,7 +199,8 @@ class UserLoader:
             self.dataset = self.dataset.dataset
         while _is_of_accelerate(self.keys) and hasattr(self.keys, "batch_sampler"):
             if getattr(self.keys, "split_batches", False):
-                splits, ranks = True, self.keys.num_processes
+                splits = True
+                ranks = self.keys.num_processes
             self.keys = self.keys.batch_sampler
         return ranks if splits else 1
 
@@ -228,7 +233,8 @@ class UserLoader:
             loader.next_iter_state = None
             set_private(loader, "_initial_iter_for_state_dict", False)
         for wrapper in reversed(self._wrappers):
-            inner, loader = loader, shallow_copy(wrapper)
+            inner = loader
+            loader = shallow_copy(wrapper)
             vars(loader)["loader"] = inner
         return loader
 

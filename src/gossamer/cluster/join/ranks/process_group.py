@@ -52,7 +52,9 @@ if TYPE_CHECKING:
 
 SIGN_EVERY_S = 10.0
 CONNECTED_S = 30.0  # if the ranks take longer to connect, the user is advised to check gloo
-_CHANNELS_TAG, _HEARTBEATS_TAG, _FLAGS_TAG = 1, 2, 3  # `dist.send` has 0
+_CHANNELS_TAG = 1  # `dist.send` has 0
+_HEARTBEATS_TAG = 2
+_FLAGS_TAG = 3
 _LEFT = "work left to the leader"  # the key of `leave_to_leader`'s work in `ShardGroup.kept`
 
 
@@ -210,7 +212,8 @@ class GroupSite(Site):
         if not isinstance(tensor, DTensor):
             return tensor.data.reshape(-1)[part]
         local = local_part(tensor)
-        mesh, placements = tensor.device_mesh, tensor.placements
+        mesh = tensor.device_mesh
+        placements = tensor.placements
         self._check(mesh)
         if local.device.type != mesh.device_type:  # offloaded to host memory
             local = local.to(mesh.device_type)
@@ -228,7 +231,8 @@ class GroupSite(Site):
             shares = tensors[0].local.new_empty(sum(sizes))
             self._repartition(tensors, shapes, shares, writes=False)
             return shares
-        if isinstance(section := shapes[0], Section):
+        section = shapes[0]
+        if isinstance(section, Section):
             return self.read_all(tensors, (section.shape,))[within_share(self, section)]
         pairs: Iterator[tuple[Tensor, Any]] = zip(tensors, shapes, strict=True)
         return joined([self.read(tensor, shape) for tensor, shape in pairs])
@@ -301,7 +305,8 @@ class GroupSite(Site):
 
         if isinstance(like, DTensor) and shape == like.shape and self._holds_share(like):
             local = values.to(like.device).view(local_part(like).shape)
-            mesh, placements = like.device_mesh, like.placements
+            mesh = like.device_mesh
+            placements = like.placements
             return DTensor.from_local(
                 local, mesh, placements, run_check=False, shape=shape, stride=like.stride()
             ).to(like.device)  # back from the mesh's device, if `like` is offloaded

@@ -230,7 +230,8 @@ def whole_of(site: Site, tensor: Tensor) -> Tensor:
     is_ordinary = (
         type(tensor.data) is Tensor and tensor.layout is torch.strided and not tensor.is_quantized
     )
-    if not hasattr(tensor, "to_local") and (tensor.numel() < FEW_VALUES or not is_ordinary):
+    is_sharded = hasattr(tensor, "to_local")
+    if not is_sharded and (tensor.numel() < FEW_VALUES or not is_ordinary):
         return tensor.data
     whole = site.combine(site.read(tensor), (tuple(tensor.shape),))
     return whole.view(tensor.shape) if site.is_leader else whole

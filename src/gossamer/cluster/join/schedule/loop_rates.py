@@ -87,7 +87,8 @@ class LoopRates:
             plan: the sizes of the program's epochs, if known.
             clock: converts the steps; None if the schedulers count the run's steps.
         """
-        self._unchecked, self._clock = plan, clock
+        self._unchecked = plan
+        self._clock = clock
         if self.schedule is not None:
             self.schedule.has_clock = clock is not None
         if self.schedule is not None and plan is not None:
@@ -102,7 +103,8 @@ class LoopRates:
 
     def begin(self, inner_steps: int, position: Position | None) -> None:
         """Hook the optimizer's step, and start counting the loop's scheduler calls."""
-        self._inner_steps, self._position = inner_steps, position
+        self._inner_steps = inner_steps
+        self._position = position
         if self._optimizer is not None:
             self._hooks = call_before_steps(self._optimizer, self.before_step)
         if self.schedule is not None:
@@ -135,19 +137,23 @@ class LoopRates:
         Args:
             saved_rate: the last learning rate in that state, to detect a schedule that restarts.
         """
-        self._length, share = length, command.share_of_run
-        step = command.steps_completed if share is None or not length else share * length.num_steps
+        self._length = length
+        step: float = command.steps_completed
+        if length and command.share_of_run is not None:
+            step = command.share_of_run * length.num_steps
         changes: Changes = {}
         if (given := command.schedule) is not None:
             changes = self._load(given, command, int(step))
             is_own = given.get("worker", command.worker) == command.worker
-            self._saved_rate = saved_rate if is_own and not (changes or self.schedule) else 0.0
+            expects_saved_rate = is_own and not changes and not self.schedule
+            self._saved_rate = saved_rate if expects_saved_rate else 0.0
             self.used = ()
             self.drift.begin_again()
         self.move_to(step)
-        length = length and replace(length, num_steps=self._time(length.num_steps))
-        if length and (warning := self.drift.warning(length, self._time(step), self._steps_here)):
-            notify_of_site(self._site, "schedule_drifts", warning)
+        if length:
+            scheduled = replace(length, num_steps=self._time(length.num_steps))
+            if warning := self.drift.warning(scheduled, self._time(step), self._steps_here):
+                notify_of_site(self._site, "schedule_drifts", warning)
         return changes
 
     def catch_up(self) -> None:
@@ -209,7 +215,9 @@ class LoopRates:
         """Warn of an LR scheduler that was passed neither to the run nor in `state=`."""
         passed = [stateful for stateful in state if hasattr(stateful, "optimizer")]
         passed += self.schedule.schedulers if self.schedule else []
-        if self._optimizer and (warning := unpassed_warning(self._optimizer, passed)):
+        if not self._optimizer:
+            return
+        if warning := unpassed_warning(self._optimizer, passed):
             notify_of_site(self._site, "scheduler_not_passed", warning)
 
     def begin_epoch(self, epoch: int) -> None:
@@ -241,7 +249,9 @@ class LoopRates:
 
     def _check_new_schedulers(self) -> None:
         """Warn of a scheduler that the loop has made after its first step."""
-        for optimizer in self._optimizer.optimizers if self._optimizer and self._position else ():
+        if not (self._optimizer and self._position):
+            return
+        for optimizer in self._optimizer.optimizers:
             name = take_new_scheduler(optimizer)
             if name and self._steps_here and self._site.is_leader:
                 notify_once(
@@ -256,7 +266,8 @@ class LoopRates:
 
         It is too late if the loop decides by its own step count, which the run cannot see.
         """
-        steps, time = schedule.now.steps - 2, schedule.now.from_time
+        steps = schedule.now.steps - 2
+        time = schedule.now.from_time
         if schedule.has_clock and time > 1.2 * (steps + 1) and self._site.is_leader:
             notify(
                 "schedule_phase",
@@ -278,25 +289,36 @@ class LoopRates:
 
     def _next_epoch(self) -> int | None:
         """Return the epoch of the site's next step, if the run knows it."""
-        if self._position is None or (queue := self._position.queue) is None:
+        queue = None if self._position is None else self._position.queue
+        if queue is None:
             return None
         if queue.is_over and self._epoch is not None:
             return self._epoch + 1
-        return None if (step := queue.peek(0)) is None else step.epoch
+        step = queue.peek(0)
+        return None if step is None else step.epoch
 
     def _within_epoch(self, step: float) -> float:
         """Clamp the run's step to the loop's current epoch, for an asynchronous site.
 
         The loop may switch schedulers at the end of an epoch, so none must run past that early.
         """
-        plan = self._position.data_plan if self._position and self._may_have_phases else None
-        if not (self.schedule and plan and plan.is_asynchronous and plan.is_by_epochs):
+        if not (self.schedule and self._position and self._may_have_phases):
             return step
-        now, epoch, steps = self.schedule.now, self._next_epoch(), plan.batching.epoch_steps
-        if (epoch := now.epoch if epoch is None else epoch) is None:
+        plan = self._position.data_plan
+        if not (plan.is_asynchronous and plan.is_by_epochs):
             return step
-        within = min(max(0, step - epoch * steps), steps - 1) * (now.from_epoch in (None, epoch))
-        return min(epoch * steps + within, plan.steps or step)
+        now = self.schedule.now
+        epoch = self._next_epoch()
+        if epoch is None:
+            epoch = now.epoch
+        if epoch is None:
+            return step
+        epoch_steps = plan.batching.epoch_steps
+        first = epoch * epoch_steps
+        within: float = 0
+        if now.from_epoch in (None, epoch):  # otherwise the schedulers wait at the epoch's start
+            within = min(max(0, step - first), epoch_steps - 1)
+        return min(first + within, plan.steps or step)
 
     def move_to(self, step: float) -> None:
         """Move the schedulers to the run's global step, which may differ from the loop's count."""
@@ -322,7 +344,8 @@ class LoopRates:
         if self.schedule is not None and self.schedule.is_by_steps:
             now = self.schedule.now
             is_exact = not now.has_gaps and now.time == self._time(step)
-            if (clock := self._clock) and set(clock.batching.sizes) != {clock.size}:
+            clock = self._clock
+            if clock and set(clock.batching.sizes) != {clock.size}:
                 within += 1 / (2 + clock.size)  # other batches round otherwise
         if is_noted and not is_exact:
             return
@@ -332,7 +355,9 @@ class LoopRates:
             used = UsedRate(step=step + within, epoch=self._epoch, rates=rates, is_exact=is_exact)
             num_kept = min(RATES_REPORTED, max(2, _VALUES_REPORTED // len(rates)))
             self.used = (*self.used, used)[-num_kept:]
-        rate, saved, self._saved_rate = rates[0], self._saved_rate, 0.0
+        rate = rates[0]
+        saved = self._saved_rate
+        self._saved_rate = 0.0
         # If all sites have begun their schedules again, the coordinator sees no difference.
         if saved > 0 and max(rate, saved) > RATES_APART * min(rate, saved):
             notify_of_site(

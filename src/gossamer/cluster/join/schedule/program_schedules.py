@@ -44,14 +44,16 @@ class ProgramSchedules:
 
     def note_loader(self, whole: object, prepared: PreparedLoader) -> None:
         """Record the user's original loader, and the one that `Run.prepare` made of it."""
-        self._whole_loader, self._loader = whole, prepared
+        self._whole_loader = whole
+        self._loader = prepared
 
     def use(self, given: object, model: Any = None) -> None:
         """Record the schedulers passed as `scheduler=` to `gm.join` or `Run.use`.
 
         A DeepSpeed engine's scheduler is assumed to count standalone steps, as a prepared one does.
         """
-        if (schedulers := _listed(given)) != self._schedulers:
+        schedulers = _listed(given)
+        if schedulers != self._schedulers:
             self.knows_share = self._loader is not None and self._loader.has_told_length
         self._schedulers = schedulers
         self.unprepared = [scheduler for scheduler in schedulers if scheduler not in self._prepared]
@@ -73,7 +75,8 @@ class ProgramSchedules:
     def count_alone(self, given: object) -> None:
         """Register a Trainer's schedulers, which were sized for training on all data by itself."""
         self.use(given)
-        self.made_for, self.knows_share = "alone unless stated", False
+        self.made_for = "alone unless stated"
+        self.knows_share = False
 
     def fit(
         self, epochs: float | None, num_processes: int, *, began_with: Release = NEWEST
@@ -83,7 +86,8 @@ class ProgramSchedules:
         Call it as the run starts. Both are None without a loader, schedulers or epochs; the clock
         is also None if the schedulers count the run's own steps.
         """
-        loader, schedulers = self._loader, self._schedulers
+        loader = self._loader
+        schedulers = self._schedulers
         if loader is None or not schedulers:
             return None, None
         self.batches = self.batches or length_of(self._whole_loader)
@@ -114,7 +118,9 @@ class ProgramSchedules:
         is divided over ranks, or fills a last gradient accumulation. Otherwise returns None.
         """
         _, clock = self.fit(epochs, num_processes)
-        if clock is None or clock.epoch_steps == clock.batching.epoch_steps or not any(optimizers):
+        if clock is None or not any(optimizers):
+            return None
+        if clock.epoch_steps == clock.batching.epoch_steps:
             return None
         optimizer = UserOptimizer(*optimizers)
         rates = LoopRates(optimizer, UserSchedule(self._schedulers, optimizer), ALONE)
@@ -129,7 +135,8 @@ class ProgramSchedules:
         The prepared loader usually takes the original's variable, which a schedule may read.
         """
         assert self._loader is not None
-        before, self._loader.shown_length = self._loader.shown_length, self.batches
+        before = self._loader.shown_length
+        self._loader.shown_length = self.batches
         try:
             yield
         finally:

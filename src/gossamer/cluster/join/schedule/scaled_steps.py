@@ -48,7 +48,8 @@ class _Group:
         """The group's peak learning rate, as far as it is known without reading a tensor."""
         if isinstance(self.highest, Tensor):
             return self.peak
-        return float(max(self.highest, self.peak * self.is_scheduled))
+        awaited = self.peak if self.is_scheduled else 0.0
+        return float(max(self.highest, awaited))
 
 
 def _rates_of(group: Mapping[str, Any]) -> _Group:
@@ -150,7 +151,7 @@ class ScaledSteps:
         limits = self._limits()
         if not limits:
             return "no learning-rate scaling, which needs a PyTorch `optimizer=` with an `lr`"
-        _, peak, safe = max(limits, key=lambda limit: limit[1] and limit[2] / limit[1])
+        _, peak, safe = max(limits, key=_headroom)
         is_known = all(group.is_scheduled for groups in self._groups for group in groups)
         text = scaling.describe(peak=peak if is_known else None, safe=safe)
         names = [
@@ -183,7 +184,8 @@ class ScaledSteps:
         If the program now declares another peak learning rate for a parameter group, the highest
         learning rate that the group had reached is multiplied by new peak / saved peak.
         """
-        self.safe, self.safe_of_tables = state["safe_rate"], state.get("safe_of_tables")
+        self.safe = state["safe_rate"]
+        self.safe_of_tables = state.get("safe_of_tables")
         for groups, saved in zip(self._groups, state["rates"], strict=False):
             for group, (peak, highest) in zip(groups, saved, strict=False):
                 is_same = not peak or math.isclose(peak, group.peak)
@@ -194,11 +196,14 @@ class ScaledSteps:
         if self.safe_of_tables is None:
             return self.safe if is_of_adam(group) else 0.0
         is_sparse = isinstance(self._optimizers[index], torch.optim.SparseAdam)
-        return safe_rate_in(group, self.safe_of_tables if is_sparse or not self.safe else self.safe)
+        if is_sparse or not self.safe:
+            return safe_rate_in(group, self.safe_of_tables)
+        return safe_rate_in(group, self.safe)
 
     def _paired(self, index: int) -> zip[tuple[dict[str, Any], _Group]]:
         """Pair the parameter groups of optimizer `index` with their records, adding new ones."""
-        groups, known = self._optimizers[index].param_groups, self._groups[index]
+        groups = self._optimizers[index].param_groups
+        known = self._groups[index]
         known += [_rates_of(added) for added in groups[len(known) :]]
         return zip(groups, known, strict=False)
 
@@ -227,13 +232,15 @@ class ScaledSteps:
     def _scale(self, index: int) -> None:
         self._restore(index)  # still scaled after a failed step, or in a base class's `step`
         for group, rates in self._paired(index):
-            if (unscaled := group.get("lr")) is None:
+            unscaled = group.get("lr")
+            if unscaled is None:
                 continue
             is_tensor = isinstance(unscaled, Tensor)
-            rates.highest = (
-                unscaled.clamp_min(rates.highest) if is_tensor else max(unscaled, rates.highest)
-            )
-            rates.is_scheduled &= is_tensor or unscaled >= rates.highest
+            if is_tensor:
+                rates.highest = unscaled.clamp_min(rates.highest)
+            else:
+                rates.highest = max(unscaled, rates.highest)
+                rates.is_scheduled &= unscaled >= rates.highest  # a falling rate is past its peak
             peak = rates.peak if rates.is_scheduled else 0.0
             rates.safe = self._safe_for(index, group)
             used = self.scaling.rate(unscaled, rates.highest, peak=peak, safe=rates.safe)
@@ -247,6 +254,12 @@ class ScaledSteps:
         for group, rates in self._paired(index):
             if rates.unscaled is not None and group["lr"] is rates.used:
                 group["lr"] = rates.unscaled
+
+
+def _headroom(limit: tuple[str, float, float]) -> float:
+    """Return a group's safe rate divided by its peak; 0 without a peak."""
+    _, peak, safe = limit
+    return safe / peak if peak else 0.0
 
 
 def _has_other_peak(scaling: Scaling, peak: float, safe: float) -> bool:

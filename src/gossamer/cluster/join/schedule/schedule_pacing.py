@@ -47,14 +47,16 @@ class PacedSchedule:
             in a step of this loop to its increase in a step of the standalone program.
     """
 
-    expects_late_calls = has_clock = False
+    expects_late_calls = False
+    has_clock = False
     time_units: Mapping[float, float] = {}
     _is_in_step = False
     _calling: WatchedScheduler | None = None
     _undo: tuple[dict[str, Any], list[int]] | None = None  # an earlier state, and its call counts
 
     def __init__(self, schedule: UserSchedule) -> None:
-        self._schedule, self.now = schedule, Progress()
+        self._schedule = schedule
+        self.now = Progress()
         self.schedulers = list(schedulers_in(schedule.schedulers))
         self._watched = [
             WatchedScheduler(scheduler, self._on_call) for scheduler in self.schedulers
@@ -103,14 +105,15 @@ class PacedSchedule:
         Returns False, and does nothing, if one cannot be stepped by the run, or was created beyond
         that position. `scale` multiplies the number of calls of per-step schedulers.
         """
-        (state, firsts), calls = self._first, {}
+        state, firsts = self._first
+        calls = {}
         for watched, first in zip(self._watched, firsts, strict=True):
             count = watched.count
             made = count.made if first is None else (count_of(watched.scheduler) or 0) - first
             due = (made + count.owed(self.now)) * (scale if count.is_by_steps else 1)
             if due < 0 or not (count.is_repeatable or watched.time_argument(self.now)):
                 return False
-            calls[watched] = int(due) * count.is_repeatable
+            calls[watched] = int(due) if count.is_repeatable else 0
         self._schedule.load(state)
         self._repeat(calls, in_phases=True)
         self._forget_owed()
@@ -151,7 +154,8 @@ class PacedSchedule:
     def before_step(self) -> None:
         """Bring the schedulers up to date just before the optimizer uses their learning rates."""
         if self._calling is not None:  # to repeat this call would repeat the optimizer's step
-            self._calling.count.is_repeatable = self._calling.takes_time = False
+            self._calling.count.is_repeatable = False
+            self._calling.takes_time = False
         if self._is_in_step:  # one step of the run may have several of the optimizer
             return
         self.count_calls()
@@ -173,7 +177,9 @@ class PacedSchedule:
 
     def move_to(self, time: int, epoch: int | None = None) -> None:
         """Move the schedulers to schedule step `time`, and to `epoch` unless that is None."""
-        self.now.time, self.now.epoch = time, self.now.epoch if epoch is None else epoch
+        self.now.time = time
+        if epoch is not None:
+            self.now.epoch = epoch
         self._settle()
 
     def count_calls(self, *, is_late: bool = True) -> None:
@@ -185,7 +191,8 @@ class PacedSchedule:
             is_late: the calls came after `run.step`.
         """
         for watched in self._watched:
-            calls, watched.uncounted = watched.uncounted if self.now.steps else 0, 0
+            calls = watched.uncounted if self.now.steps else 0
+            watched.uncounted = 0
             watched.count.add(calls, is_late=is_late)
             watched.count.made += calls
 
@@ -198,9 +205,13 @@ class PacedSchedule:
     @property
     def has_begun_phase(self) -> bool:
         """Return whether the loop began to call another scheduler in mid-epoch, one step ago."""
-        step, counts = self.now.steps - 1, [watched.count for watched in self._watched]
-        is_new = any(count.first_step == step and count.in_step + count.is_late for count in counts)
-        return is_new and step > self.now.epoch_began + OVERFLOWS_MAX * (len(counts) == 1) + 1
+        step = self.now.steps - 1
+        counts = [watched.count for watched in self._watched]
+        called = (count for count in counts if count.in_step or count.is_late)
+        is_new = any(count.first_step == step for count in called)
+        # A lone scheduler's first call may be late only because a `GradScaler` has skipped steps.
+        skipped_max = OVERFLOWS_MAX if len(counts) == 1 else 0
+        return is_new and step > self.now.epoch_began + skipped_max + 1
 
     def by_steps(self) -> list[tuple[Any, int]]:
         """Return `(scheduler, calls per step)` for those that the loop calls in every step."""
@@ -220,7 +231,8 @@ class PacedSchedule:
             if not (watched.count.is_repeatable or watched.count.unit)
         )
         fixed = [watched.scheduler for watched in with_arguments if watched.argument not in epochs]
-        unmoved = fixed if stepped or self.now.epoch is not None else self.schedulers
+        knows_calls = bool(stepped) or self.now.epoch is not None
+        unmoved = fixed if knows_calls else self.schedulers
         return [type(scheduler).__name__ for scheduler in unmoved if not needs_metric(scheduler)]
 
     def _on_call(
@@ -261,13 +273,16 @@ class PacedSchedule:
             watched.count.made += watched.count.owed(self.now)
 
     def _end_step(self) -> None:
-        now, has_calls = self.now, any(watched.count.in_step for watched in self._watched)
+        now = self.now
+        has_calls = any(watched.count.in_step for watched in self._watched)
         now.has_gaps |= now.steps > 0 and not has_calls
         for watched in self._watched:
             watched.count.end_step(now, has_calls=has_calls)
             watched.in_advance = 0
         now.epoch_began = now.steps if now.epochs_passed else now.epoch_began
-        now.from_time, now.from_epoch, now.is_between_epochs = now.time, now.epoch, False
+        now.from_time = now.time
+        now.from_epoch = now.epoch
+        now.is_between_epochs = False
 
     def _settle(self) -> None:
         """Repeat or undo calls, until each scheduler is where the standalone program's would be.
@@ -279,7 +294,8 @@ class PacedSchedule:
         for watched in self._watched:
             watched.count.classify(now)
         if self._undo and self._is_ahead():
-            (state, made), self._undo = self._undo, None
+            state, made = self._undo
+            self._undo = None
             self._schedule.load(state)
             for watched, number in zip(self._watched, made, strict=True):
                 watched.count.made = number
@@ -318,7 +334,8 @@ class PacedSchedule:
             ) from None
 
     def _call(self, watched: WatchedScheduler, call: Callable[[], Any]) -> Any:
-        outer, self._calling = self._calling, watched
+        outer = self._calling
+        self._calling = watched
         try:
             if self.has_clock and is_at_end(watched.scheduler):  # rounding may overshoot the end
                 watched.count.made -= 1  # the caller counts this skipped call

@@ -71,7 +71,7 @@ class EpochPlan:
 
         Returns None if they count the run's steps already.
         """
-        lengths = [length for member in schedulers_in(given) if (length := stated_length(member))]
+        lengths = list(filter(None, map(stated_length, schedulers_in(given))))
         if made_for != "alone" and any(map(self._fits_run, lengths)):
             return None
         # A schedule may also be stepped in every batch, or be sized by the site's accumulation.
@@ -117,7 +117,8 @@ class EpochPlan:
         alone = math.ceil(self.epochs * self._steps_alone) * calls
         if alone <= (1 + DRIFT_SHARE) * steps:
             return None
-        name, length = type(scheduler).__name__, stated_length(scheduler)
+        name = type(scheduler).__name__
+        length = stated_length(scheduler)
         if has_clock and self.knows_share and (length or 0) < alone * (1 - DRIFT_SHARE):
             return (
                 f"the schedule ({name}) will go through the {alone} steps of one machine, but was "

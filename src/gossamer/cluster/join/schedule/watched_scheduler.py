@@ -40,7 +40,9 @@ class WatchedScheduler:
     _earlier: tuple[float, int] | None = None  # an `argument`, and its step
 
     def __init__(self, scheduler: Any, on_call: Callable[..., Any]) -> None:
-        self.scheduler, self.on_call, self._name = scheduler, on_call, stepping_method(scheduler)
+        self.scheduler = scheduler
+        self.on_call = on_call
+        self._name = stepping_method(scheduler)
         method = getattr(scheduler, self._name, None)
         self.needs_metric = needs_metric(scheduler)
         self.takes_time = accepts(method, 0) and not self.needs_metric
@@ -56,17 +58,23 @@ class WatchedScheduler:
     def load(self, count: CallCount, now: Progress) -> None:
         """Adopt the scheduler's call counts from a checkpoint or another worker."""
         # A running loop that is sent back to the first step still makes its late calls.
-        self.in_advance = 0 if now.steps else self.count.usual * self.count.is_late
+        has_late_calls_left = self.count.is_late and not now.steps
+        self.in_advance = self.count.usual if has_late_calls_left else 0
         if self.count.unit is not None:
-            count.unit, count.offset = self.count.unit, self.count.offset
+            count.unit = self.count.unit
+            count.offset = self.count.offset
         if not count.first_step and now.epoch is None:
             count.restarted_at = now.steps
-        self.count, self.uncounted, self.argument, self._earlier = count, 0, None, None
+        self.count = count
+        self.uncounted = 0
+        self.argument = None
+        self._earlier = None
         self.count_missed(now)
 
     def count_missed(self, now: Progress) -> None:
         """Count the calls still due after `run.step` in a loaded state, as if they were made."""
-        self.count.add(calls := self.count.expected(now), is_late=True)
+        calls = self.count.expected(now)
+        self.count.add(calls, is_late=True)
         if self.count.is_repeatable or self.time_argument(now) is not None:
             self.in_advance += calls
 
@@ -93,8 +101,10 @@ class WatchedScheduler:
             return None
         if count.is_by_steps or self.is_told_steps:
             unit = self.is_told_steps if count.unit is None else count.unit
+            if not unit:
+                return None
             time = max(0, round(unit * (now.time + count.offset), 9))
-            return (time if time % 1 else int(time)) if unit else None
+            return time if time % 1 else int(time)
         is_off = (self.argument is None or now.epochs_passed != 1) and count.offset in (-1, 0, 1)
         return max(0, (now.epoch or 0) + int(count.offset)) if is_off else None
 
@@ -107,7 +117,8 @@ class WatchedScheduler:
             units: maps further possible increases of the argument in one loop step to the increase
                 in one step of the standalone program.
         """
-        count, rise = self.count, 1.0
+        count = self.count
+        rise = 1.0
         if self.argument is None or count.unit is not None or not count.in_step:
             return
         if now.is_between_epochs:
@@ -120,7 +131,8 @@ class WatchedScheduler:
             count.unit = next(
                 (known[candidate] for candidate in known if math.isclose(candidate, rise)), 0
             )
-        self._earlier, counted = (self.argument, now.steps), round(self.argument / (rise or 1), 6)
+        self._earlier = (self.argument, now.steps)
+        counted = round(self.argument / (rise or 1), 6)
         count.offset = counted - now.steps
         if abs(count.offset) > 1:  # the loop's count has begun with a phase, or before this site
             count.offset = 0 if has_clock and counted > 2 else counted - now.from_time - 1
@@ -158,7 +170,8 @@ def _hook_class(kind: type, name: str) -> None:
 
     @wraps(method)
     def _hooked(scheduler: Any, *args: Any, **named: Any) -> Any:
-        if (watched := _watched.get((id(scheduler), name))) is None:
+        watched = _watched.get((id(scheduler), name))
+        if watched is None:
             return method(scheduler, *args, **named)
         is_outermost = getattr(type(scheduler), name) is hooked  # not a call of `super().step`
         if watched.agreement is not None and is_outermost:

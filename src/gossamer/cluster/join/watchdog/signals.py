@@ -46,7 +46,8 @@ class CaughtSignals:
         self._pipe = os.pipe()
         for end in self._pipe:
             os.set_blocking(end, False)
-        if (other := signal.set_wakeup_fd(self._pipe[1], warn_on_full_buffer=False)) != -1:
+        other = signal.set_wakeup_fd(self._pipe[1], warn_on_full_buffer=False)
+        if other != -1:
             signal.set_wakeup_fd(other)  # an event loop owns the wakeup descriptor: give it back
         for number in self.taken:
             signal.signal(number, self._handle)
@@ -68,7 +69,8 @@ class CaughtSignals:
 
     def close(self) -> None:
         """Restore the default handlers, unless the program has installed its own since."""
-        taken, self.taken = self.taken, []
+        taken = self.taken
+        self.taken = []
         self._defers_interrupt = bool
         if CaughtSignals.active is self:
             CaughtSignals.active = None
@@ -79,7 +81,8 @@ class CaughtSignals:
                 signal.signal(number, signal.SIG_DFL)
         if signal.getsignal(signal.SIGINT) == self._handle_interrupt:
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        if (other := signal.set_wakeup_fd(-1)) != self._pipe[1]:
+        other = signal.set_wakeup_fd(-1)
+        if other != self._pipe[1]:
             signal.set_wakeup_fd(other)
         for end in self._pipe:
             os.close(end)

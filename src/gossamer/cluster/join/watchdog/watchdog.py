@@ -70,13 +70,16 @@ class RankWatchdog:
         self.loop_thread = threading.get_ident()
         self._network: NetworkThread | None = None
         self.result: Future[Any] | None = None
-        self.is_leaving = self.ends_program = False
+        self.is_leaving = False
+        self.ends_program = False
         self._engine = engine
         self._grace_s = grace_period_s()
         self._parent = os.getppid()
         self._signal = 0  # the signal that any rank has received, or 0
         # Seconds since the signal, since the worker's end, and since any rank's loop has moved.
-        self._signalled_s = self._ended_s = self._still_s = 0.0
+        self._signalled_s = 0.0
+        self._ended_s = 0.0
+        self._still_s = 0.0
         self._positions: dict[int, StackSample] = {}
         self._closed = threading.Event()
         self._beats = Heartbeats({}, self._exit)
@@ -117,7 +120,8 @@ class RankWatchdog:
 
     def _watch(self) -> None:
         while not self._closed.wait(BEAT_S):
-            beats, number = self._beats, self._signals.received()
+            beats = self._beats
+            number = self._signals.received()
             if beats.heard:
                 beats.count(BEAT_S)
                 position = position_of(self.loop_thread, self._engine.steps_here)
@@ -144,7 +148,8 @@ class RankWatchdog:
 
         Called on each tick of the watchdog after any rank has received the signal.
         """
-        is_new, self._signal = not self._signal, number
+        is_new = not self._signal
+        self._signal = number
         self._signalled_s += BEAT_S
         gone = self._beats.dead + [rank for rank in self._beats.left if rank]  # 0 may have saved
         if lost := self._silent_for(ANSWER_S) or (gone if self._trains else []):
@@ -245,10 +250,16 @@ class RankWatchdog:
         """
         if self._network is None or self.result is None:
             return None
-        process, beats, before = self._network.process, self._beats, self._positions
-        now = self._positions = {r: b.position for r, b in {0: beats.sent, **beats.heard}.items()}
+        process = self._network.process
+        beats = self._beats
+        before = self._positions
+        now = {rank: beat.position for rank, beat in {0: beats.sent, **beats.heard}.items()}
+        self._positions = now
         is_out = self._trains and (process.is_given_up or self.result.done())
-        self._still_s = self._still_s + BEAT_S if is_out and now == before else 0.0
+        if is_out and now == before:
+            self._still_s += BEAT_S
+        else:
+            self._still_s = 0.0
         if self._still_s <= self._timeout_s():
             return None
         if ranks := self._silent_for(self._timeout_s()):
