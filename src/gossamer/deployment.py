@@ -73,7 +73,8 @@ def line_of(recipe: Recipe, rate: str | None) -> tuple[float | None, float]:
 
     Raises `ConfigError` for an invalid rate.
     """
-    network, known = recipe.network, known_rate(rate)
+    network = recipe.network
+    known = known_rate(rate)
     if not recipe.run.play:
         return known, 0.0
     return min(network.bandwidth, known or network.bandwidth), network.latency
@@ -87,7 +88,8 @@ def _about_task(recipe: Recipe) -> dict[str, Any]:
     files = task.common_files() if is_own else task.files()
     about |= {name: digest_of_files(paths) for name, paths in files.items()}
     is_users_task = reference_to(type(task)) is not None
-    if is_own or (recipe.train.data_weights and is_users_task and "data" in files):
+    has_weighted_data = recipe.train.data_weights and is_users_task and "data" in files
+    if is_own or has_weighted_data:
         about["data"] = "each site's own"
     if recipe.task.name == "causal_lm":
         about.pop("all_files", None)  # the digests say which files are read

@@ -167,7 +167,8 @@ def export_selected(selection: Selection, out: Path, recipe: Path | None) -> Exp
             _write_by_name(selection, parameters, buffers, folder)
             if template := next(filter(Path.is_dir, templates), None):
                 complete_from(template, folder, dict(parameters))
-        notes = None if any(out.rglob("*config.json")) else _TRAINED_ONLY, _statistics_note(out)
+        trained_only = None if any(out.rglob("*config.json")) else _TRAINED_ONLY
+        notes = (trained_only, _statistics_note(out))
         return Exported(selection, "; ".join(filter(None, notes)) or None)
     own = paths[0].parent if selection.is_final else paths[0].parent.parent
     run = RunFolder(own.parent)
@@ -211,7 +212,8 @@ def _refuse_recipe(recipe: Path | None) -> None:
 
 def shapes_in(about: Mapping[str, str]) -> tuple[Shapes, Shapes]:
     """Return the trained parameters and the buffers that a checkpoint of `gm.join` lists."""
-    parameters, buffers = [], []
+    parameters = []
+    buffers = []
     for key, value in about.items():
         name, _, shape = value.rpartition("of shape ")
         if key.startswith("trained parameter "):
@@ -226,7 +228,8 @@ def _write_by_name(selection: Selection, parameters: Shapes, buffers: Shapes, ou
 
     One parameter at a time is in memory: the model of a site may not fit into this machine's.
     """
-    paths, weights = list(selection.paths.values()), selection.weights
+    paths = list(selection.paths.values())
+    weights = selection.weights
     no_parameters, *left = read_average(paths, slice(0, 0), weights)
     sizes = [[math.prod(shape) for _, shape in shapes] for shapes in (parameters, buffers)]
     if list(map(sum, sizes)) != [num_parameters_in(paths[0]), sum(map(len, left))]:
@@ -326,7 +329,8 @@ def _export_finished(run: RunFolder, out: Path, recipe: Path | None) -> Exported
 
 def _export_best(run: RunFolder, out: Path, recipe: Path | None) -> Exported:
     """Export the average that the run has written at its lowest held-out loss."""
-    best, shapes = read_best(path := run.path / BEST_SIMULATED)
+    path = run.path / BEST_SIMULATED
+    best, shapes = read_best(path)
     if best is None:
         raise ConfigError(NO_BEST)
     paths = dict.fromkeys(best.workers, path)
@@ -380,11 +384,11 @@ def _select_simulated(checkpoint: Path, document: Mapping[str, Any]) -> Selectio
         int(file.stem.removeprefix(WORKER_PREFIX)): file
         for file in sorted(checkpoint.glob(f"{WORKER_GLOB}.safetensors"))
     }
-    done = {
-        worker: saved["state"]["rounds_completed"]
-        for worker in files
-        if (saved := processes.get(str(worker))) and saved["state"] and not saved.get("absence")
-    }
+    done = {}
+    for worker in files:
+        saved = processes.get(str(worker))
+        if saved and saved["state"] and not saved.get("absence"):
+            done[worker] = saved["state"]["rounds_completed"]
     finished = document["begun"].get("finished", ())
     done |= dict.fromkeys(finished, document["header"]["train"]["rounds"])
     newest = max(done.values())
@@ -415,7 +419,8 @@ def _engine_of(run: RunFolder, recipe: Path | None, worker: Path | None = None) 
     advice = "give the run's recipe with --recipe FILE"
     stored = None if worker is None else settings_in(worker)
     delivered = run.path / DELIVERED_RECIPE
-    if delivered.is_file() and (given := json.loads(delivered.read_bytes())):
+    given = json.loads(delivered.read_bytes()) if delivered.is_file() else None
+    if given:
         tables = given
     elif stored is not None and stored.recipe is not None:
         tables = stored.recipe

@@ -28,7 +28,8 @@ def with_machine(process: str, machine: str | None) -> str:
 def bars_cleared() -> Iterator[None]:
     """Take the program's tqdm bars off their line while a block writes, and draw them again."""
     # A closed stream, or a bar that another thread adds just now, must not end a run.
-    harmless, cleared = suppress(AttributeError, OSError, RuntimeError, ValueError), ExitStack()
+    harmless = suppress(AttributeError, OSError, RuntimeError, ValueError)
+    cleared = ExitStack()
     if (module := sys.modules.get("tqdm")) is not None:
         with harmless:  # without tqdm's lock, which a hanging loop may hold
             cleared.enter_context(module.tqdm.external_write_mode(sys.stderr, nolock=True))

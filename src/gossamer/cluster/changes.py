@@ -74,9 +74,11 @@ def changes_between(old: Mapping[str, Any], new: Mapping[str, Any], prefix: str 
             if None not in releases and releases[0] != releases[1]:
                 changes[prefix + BEGAN_WITH] = releases
             continue
-        before, after = old.get(key, default), new.get(key, default)
+        before = old.get(key, default)
+        after = new.get(key, default)
         if key == FRAGMENTS:
-            before, after = former_fragments_in(old), former_fragments_in(new)
+            before = former_fragments_in(old)
+            after = former_fragments_in(new)
             if None in (before, after):
                 continue  # the setting that decides instead has changed
         if isinstance(before, Mapping) and isinstance(after, Mapping):

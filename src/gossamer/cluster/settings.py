@@ -256,7 +256,8 @@ class CoordinatorSettings(FoundingSettings):
 
         Raises `ConfigError` if it cannot resume with these settings.
         """
-        membership, identity = saved["membership"], saved["identity"]
+        membership = saved["membership"]
+        identity = saved["identity"]
         difference = first_difference(identity, self.identity())
         if difference is None:
             return False
@@ -282,7 +283,8 @@ class CoordinatorSettings(FoundingSettings):
         return True
 
     def _check_changes(self, stored: dict[str, Any], *, is_finished: bool) -> None:
-        old, has_syncers = stored["configuration"], self.syncers > 0
+        old = stored["configuration"]
+        has_syncers = self.syncers > 0
         check_changes(old, self.configuration, has_syncers=has_syncers, is_finished=is_finished)
         if difference := first_difference(stored["syncers"], self.syncers, "syncers"):
             raise ConfigError(difference)

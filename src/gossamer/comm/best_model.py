@@ -76,15 +76,18 @@ async def _share(
         if not scores:
             return None
         shares = {w: share for w, share in enumerate(data_weights or ()) if w in scores}
-        if not (total := sum(shares.values())):
+        total = sum(shares.values())
+        if not total:
             chosen = list(scores) if averages else [min(scores, key=scores.__getitem__)]
-            shares, total = dict.fromkeys(chosen, 1.0), len(chosen)
+            shares = dict.fromkeys(chosen, 1.0)
+            total = len(chosen)
         factor = len(members) * shares.get(ctx.worker, 0.0) / total
         parameters = replica.parameters
         if {round(row[2]) for row in table.tolist()} != {digest}:  # else all have them already
             parameters = await ctx.compute(parameters.mul, factor)
             await average(parameters)
-        floats, counters = replica.buffers.double() * factor, replica.counters.double() * factor
+        floats = replica.buffers.double() * factor
+        counters = replica.counters.double() * factor
         is_finite = replica.buffers.isfinite()  # masks may not be
         for term in (floats.nan_to_num_(0, 0, 0), counters):
             await average(term)

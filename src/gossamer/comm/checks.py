@@ -77,7 +77,8 @@ class Digest:
         """Wait for the parts that the ranks of a site have taken."""
         if self._of_ranks is not None:
             sums, are_finite = zip(*self._of_ranks(), strict=True)
-            self.checksum, self.is_finite = sum(sums) % 2**64, all(are_finite)
+            self.checksum = sum(sums) % 2**64
+            self.is_finite = all(are_finite)
             self._of_ranks = None
 
     def add(self, block: Tensor) -> None:

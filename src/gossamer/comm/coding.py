@@ -270,7 +270,8 @@ class EncodedVector:
         codec = self._block_codec
         if codec is None or not self.goes_by_blocks:
             return self.encode(torch.sub(values, origin, out=new_like(values)))
-        payload, room_for = codec.new_payload(values), cache(values.new_empty)
+        payload = codec.new_payload(values)
+        room_for = cache(values.new_empty)
         pairs = zip(codec.pieces_of(values), codec.pieces_of(origin), strict=True)
         moved = (torch.sub(now, then, out=room_for(now.numel())) for now, then in pairs)
         _drain(codec.encode_pieces(moved, values, payload), None)
@@ -374,7 +375,8 @@ class EncodedVector:
             digest.add(self.values)
 
     def _taken_blocks(self, result: Tensor) -> Iterator[Tensor]:
-        if (codec := self._block_codec) is not None and self.is_encoded(result):
+        codec = self._block_codec
+        if codec is not None and self.is_encoded(result):
             return codec.decode_pieces(result, self.values, writes=True)
         return (own.copy_(block) for own, block in blocks_of(self.values, gathered(result)))
 

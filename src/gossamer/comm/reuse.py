@@ -33,7 +33,8 @@ def reusing_memory(
         vectors: the number of further such vectors that it makes and frees.
         numel: their length, if not P.
     """
-    parameters, codec = ctx.replica.parameters, ctx.encoding.codec
+    parameters = ctx.replica.parameters
+    codec = ctx.encoding.codec
     payloads = peers + (peers > 0 and codec != PLAIN)  # the own one too, if it is encoded
     if isinstance(parameters, ShardedTensor) and numel is None:  # ranks decode whole payloads
         _keep_shards(parameters, kind, vectors + payloads)

@@ -59,19 +59,23 @@ class CommandWithProgram(CommandWithExamples):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Read the options, and keep the program's words as they are."""
-        own, program = args, list[str]()
+        own = args
+        program = list[str]()
         if "--" in args:
             at = args.index("--")
-            own, program = args[:at], args[at + 1 :]
+            own = args[:at]
+            program = args[at + 1 :]
         elif self.name == "launch" and any(word.partition("=")[0] == "--method" for word in args):
             raise ConfigError(
                 "--method is for a program of your own: end the line with `--` and its command, "
                 "such as `-- python train.py`; for a recipe use --set method.name=NAME"
             )
-        elif "--help" not in args and (word := _program_in(args, self._options_with_values())):
-            raise ConfigError(
-                f"{word}: a program's command needs `--` before it, as in `-- python train.py`"
-            )
+        elif "--help" not in args:
+            word = _program_in(args, self._options_with_values())
+            if word:
+                raise ConfigError(
+                    f"{word}: a program's command needs `--` before it, as in `-- python train.py`"
+                )
         ctx.meta[PROGRAM] = tuple(program)
         return list(super().parse_args(ctx, own))
 
@@ -117,7 +121,8 @@ def refusal(error: Any) -> str:
     context = getattr(error, "ctx", None)
     parameters = [] if context is None else context.command.params
     known = {option for parameter in parameters for option in parameter.opts}
-    if "--set" in known and (option := getattr(error, "option_name", None)):
+    option = getattr(error, "option_name", None)
+    if "--set" in known and option:
         from gossamer.recipe.reference import key_of
 
         if (key := key_of(option.lstrip("-").replace("-", "_"))) is not None:
@@ -128,9 +133,8 @@ def refusal(error: Any) -> str:
             return f"{word}: settings need --set before each: --set {word}"
         if "--method" in known:
             return f"{word}: methods need --method before each: --method {word}"
-    if "--parameters" in known and (
-        unknown := re.search(r"No such command '([^']+)'\.?$", message)
-    ):
+    unknown = re.search(r"No such command '([^']+)'\.?$", message)
+    if "--parameters" in known and unknown:
         return (
             f"{unknown[1]}: a plan needs options, such as --parameters 7B --site 8xH100; for the "
             f"time of a recipe use {gossamer_command('plan', 'time')} RECIPE"

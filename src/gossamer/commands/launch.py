@@ -185,13 +185,15 @@ def launch(
     changes = list(changes or [])
     if restarts is not None:
         changes.append(f"cluster.restarts={restarts}")
-    if hosts is not None or (resume is not None and (resume / HOSTS_JSON).is_file()):
+    resumes_on_hosts = resume is not None and (resume / HOSTS_JSON).is_file()
+    if hosts is not None or resumes_on_hosts:
         from gossamer.commands.launch_hosts import launch_on_hosts
 
         launch_on_hosts(context.params | {"words": program, "recipe": recipe}, changes)
         return
     _refuse_options_of_hosts(context.params)
-    if program or (resume is not None and (resume / PROGRAM_JSON).is_file()):
+    resumes_program = resume is not None and (resume / PROGRAM_JSON).is_file()
+    if program or resumes_program:
         _refuse_recipe(recipe, None if program else resume)
         asked = {key: context.params[key] for key in ("method", "workers", "rounds", "on", "gpus")}
         asked |= {"words": program, "cpus": cpus, "attach": attach or None}

@@ -103,7 +103,8 @@ def _index_of(given: str, status: Status) -> int:
     """Return the worker that an index or a site's name stands for. Raises `ConfigError`."""
     from gossamer.membership.member_log import EPOCH_BITS
 
-    if (index := index_in(given)) is not None and 0 <= index < 1 << EPOCH_BITS:
+    index = index_in(given)
+    if index is not None and 0 <= index < 1 << EPOCH_BITS:
         return index
     workers = [row for row in status.workers if row.role == "worker"]
     named = [row for row in workers if row.name == given]

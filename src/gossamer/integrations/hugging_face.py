@@ -74,19 +74,23 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_init_end(self, args: Any, state: Any, control: Any, **others: Any) -> None:
         """Wrap the Trainer's `train`, which calls no callback while it plans, or when it raises."""
-        if args.max_steps <= 0 and (steps := self._part.given_steps):
-            args.max_steps = self._default_steps = steps  # for a schedule that the program makes
+        steps = self._part.given_steps if args.max_steps <= 0 else None
+        if steps:
+            args.max_steps = steps  # for a schedule that the program makes
+            self._default_steps = steps
         trainer = _calling_trainer()
         wrap(trainer, "train", partial(self._train, trainer))
 
     def _train(self, trainer: Any, train: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        part, args = self._part, trainer.args
+        part = self._part
+        args = trainer.args
         self._part.check_new(args.world_size, "make the TrainingArguments first")
         checkpoint = given[0] if given else named.get("resume_from_checkpoint")
         if checkpoint is True:
             utils = import_module("transformers.trainer_utils")
             checkpoint = utils.get_last_checkpoint(args.output_dir)
-        if checkpoint and (saved := read_state(checkpoint)):
+        saved = read_state(checkpoint) if checkpoint else None
+        if saved:
             part.resume(saved["global_step"], saved.get("stateful_callbacks", {}).get(MARK))
         hooks: dict[str, Callable[..., Any]] = {
             "get_train_dataloader": partial(self._loader, trainer),
@@ -107,7 +111,9 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         return result if loss is None else result._replace(training_loss=loss)
 
     def _loader(self, trainer: Any, make: Callable[[], Any]) -> Any:
-        part, args, plains = self._part, trainer.args, {}
+        part = self._part
+        args = trainer.args
+        plains = {}
         if part.has_started:
             return make()
 
@@ -124,9 +130,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         plain = plains.get(id(loader), loader)
         by_epochs = args.max_steps <= 0 and not part.first_step
         part.data.division.is_offloaded |= has_offloaded_optimizer(trainer)
-        if has_rollouts(trainer) and not (
-            obstacle or part.data.is_ordered or part.began_before("0.6.0")
-        ):
+        is_left_to_trainer = obstacle or part.data.is_ordered
+        if has_rollouts(trainer) and not (is_left_to_trainer or part.began_before("0.6.0")):
             prepared = prepare_rollouts(part, trainer, plain, by_epochs=by_epochs)
         else:  # the run divides a stream over the ranks itself
             is_stream = isinstance(getattr(plain, "dataset", None), IterableDataset)
@@ -192,7 +197,9 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
         this callback was added too late to count the epochs, and where a checkpoint has left the
         schedule too few steps for a new run.
         """
-        run, part, trainer = self._run, self._part, _calling_trainer()
+        run = self._run
+        part = self._part
+        trainer = _calling_trainer()
         if part.has_started and args.auto_find_batch_size:
             if run.is_alone:
                 return
@@ -208,7 +215,8 @@ class GossamerCallback(TrainerCallback):  # type: ignore[misc]
             wanted = self._own_values or {"optimizer.lr": args.learning_rate}
             warn_of_restored("resume_from_checkpoint", wanted, values_in([optimizer], lr_scheduler))
         run.use(trainer.deepspeed or model, optimizer=optimizer, scheduler=lr_scheduler)
-        compares, collator = trainer.processing_class is not None, trainer.data_collator
+        compares = trainer.processing_class is not None
+        collator = trainer.data_collator
         tokenizer = trainer.processing_class if compares else getattr(collator, "tokenizer", None)
         part.start(*self._wanted or (state.max_steps, None), tokenizer=tokenizer, compares=compares)
         self._figures.listen(model, trainer, part.hooks)
@@ -314,13 +322,16 @@ def _report_evaluation(part: TrainerRun, trainer: Any, metrics: Mapping[str, Any
 
 def _by_pooled(part: TrainerRun, args: Any) -> Callable[..., Any]:
     """Return the hook by which an `EarlyStoppingCallback` sees pooled values, and their best."""
-    key, choose = _monitored(args), max if args.greater_is_better else min
-    monitor, seen = PooledMonitor(part, key), list[float]()
+    key = _monitored(args)
+    choose = max if args.greater_is_better else min
+    monitor = PooledMonitor(part, key)
+    seen = list[float]()
 
     def on_evaluate(
         check: Callable[..., Any], args: Any, state: Any, control: Any, metrics: Any, **others: Any
     ) -> Any:
-        if (values := monitor.take(metrics)) is None:
+        values = monitor.take(metrics)
+        if values is None:
             return check(args, state, control, metrics=metrics, **others)
         state = copy.copy(state)  # the Trainer's best is that of this site's checkpoints
         for value in values:
@@ -337,7 +348,8 @@ def _share_decisions(part: TrainerRun, trainer: Any) -> None:
 
     A stop at another time than after an evaluation, as before a pre-emption, concerns one site.
     """
-    run, hooks = part.run, part.hooks
+    run = part.run
+    hooks = part.hooks
 
     def _on_evaluate(
         call: Callable[..., Any], args: Any, state: Any, control: Any, *given: Any, **named: Any
@@ -351,7 +363,8 @@ def _share_decisions(part: TrainerRun, trainer: Any) -> None:
         return control
 
     def evaluation_loop(loop: Callable[..., Any], *given: Any, **named: Any) -> Any:
-        if callable(to_eval := getattr(trainer.optimizer, "eval", None)):
+        to_eval = getattr(trainer.optimizer, "eval", None)
+        if callable(to_eval):
             to_eval()  # as the loop does: a schedule-free optimizer must move the site's weights
         with part.shared_model():
             return loop(*given, **named)

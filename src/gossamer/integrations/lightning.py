@@ -83,7 +83,8 @@ class LightningCallback:
 
         Raises `ConfigError` where it trains with more processes than the run's site has.
         """
-        run, part = self._run, self._part
+        run = self._run
+        part = self._part
         if stage != "fit":
             return
         self._counts_batches = not pl_module.automatic_optimization and trainer.max_steps < 0
@@ -133,7 +134,8 @@ class LightningCallback:
         Raises `ConfigError` without a length, and where a checkpoint has left the schedule too few
         steps for a new run.
         """
-        run, part = self._run, self._part
+        run = self._run
+        part = self._part
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         if part.first_step and not run.is_alone:
             loaded = values_in(trainer.optimizers, schedulers)
@@ -162,14 +164,17 @@ class LightningCallback:
 
     def _length(self, trainer: Any) -> tuple[int, int | None]:
         """Return the Trainer's last step, and its epochs if they end it."""
-        batches, epochs = trainer.num_training_batches, trainer.max_epochs
+        batches = trainer.num_training_batches
+        epochs = trainer.max_epochs
         if epochs > 0 and batches < math.inf:
             steps = epochs * math.ceil(batches / trainer.accumulate_grad_batches)
             if not 0 <= trainer.max_steps < steps:
                 return steps, epochs
         if trainer.max_steps > 0:
             return trainer.max_steps, None
-        if given := ENDLESS if self._run.is_alone and epochs > 0 else self._part.given_steps:
+        ends_by_itself = self._run.is_alone and epochs > 0
+        given = ENDLESS if ends_by_itself else self._part.given_steps
+        if given:
             return self._part.first_step + given, None
         raise ConfigError(
             "this Trainer names no length; give it `max_steps`, or `max_epochs` and a dataset "
@@ -178,7 +183,8 @@ class LightningCallback:
 
     def _follow(self, trainer: Any) -> None:
         """Give the Trainer the run's step, and let it end exactly when the run does."""
-        run, loop = self._run, trainer.fit_loop
+        run = self._run
+        loop = trainer.fit_loop
         if run.is_alone:
             trainer.should_stop |= run.over and run.steps_completed < run.num_steps
         else:
@@ -300,7 +306,8 @@ def _prepared_with_accumulation(
 
 def _obstacle(trainer: Any, loader: object, *, allows_rank_parts: bool) -> str | None:
     """Return the setting by which a Trainer's steps are no fixed parts of one loader's epochs."""
-    dataset, limit = getattr(loader, "dataset", None), trainer.limit_train_batches
+    dataset = getattr(loader, "dataset", None)
+    limit = trainer.limit_train_batches
     is_stream = isinstance(dataset, IterableDataset) and nodes_of(dataset) == 1
     is_manual = not trainer.lightning_module.automatic_optimization
     ranks = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size)
@@ -326,13 +333,15 @@ def _share_decisions(part: TrainerRun, trainer: Any, report: Callable[[], None])
         return criteria(local_metric.float().new_tensor(value))
 
     def check(stopping: Any, pooled: PooledMonitor, hook: Callable[..., None], _: Any) -> None:
-        was_stopping, metrics = trainer.should_stop, trainer.callback_metrics
+        was_stopping = trainer.should_stop
+        metrics = trainer.callback_metrics
         report()  # `EarlyStopping` may be the earlier callback, or work without a validation
         local_metric = metrics.get(stopping.monitor, 0)
         is_broken = trainer.strategy.reduce_boolean_decision(
             not math.isfinite(local_metric), all=False
         )
-        if is_broken or (values := pooled.take(metrics)) is None:
+        values = None if is_broken else pooled.take(metrics)
+        if values is None:
             hook(trainer)
         else:
             for value in values:

@@ -184,12 +184,15 @@ def _pace_reference(part: TrainerRun, trainer: Any, callback: Any) -> None:
 
     No checkpoint has the reference, so a restarted site catches up with its present model.
     """
-    period, alpha = trainer.args.ref_model_sync_steps, trainer.args.ref_model_mixup_alpha
+    period = trainer.args.ref_model_sync_steps
+    alpha = trainer.args.ref_model_mixup_alpha
     done = part.first_step // period
 
     def _catch_up(*given: Any, **named: Any) -> None:
         nonlocal done
-        missing, done = part.step // period - done, part.step // period
+        due = part.step // period
+        missing = due - done
+        done = due
         if missing > 0:
             model = trainer.accelerator.unwrap_model(trainer.model)
             callback.sync_target_model(model, callback.ref_model, 1 - (1 - alpha) ** missing)

@@ -34,7 +34,10 @@ class AnyEpochs(int):
 def steps_alone(part: TrainerRun, args: Any) -> int | None:
     """Return the steps of a Hugging Face Trainer alone; None if its schedule counts the run's."""
     schedule = part.schedule
-    if args.max_steps > 0 or schedule.is_fixed() or not (count := schedule.steps_alone()):
+    if args.max_steps > 0 or schedule.is_fixed():
+        return None
+    count = schedule.steps_alone()
+    if not count:
         return None
     return math.ceil(float(args.num_train_epochs * count))
 
@@ -45,7 +48,8 @@ def scheduler_hook(part: TrainerRun, trainer: Any) -> Callable[..., Any]:
     def _create(
         create: Callable[..., Any], num_training_steps: int, *more: Any, **named: Any
     ) -> Any:
-        if not (steps := steps_alone(part, trainer.args)):
+        steps = steps_alone(part, trainer.args)
+        if not steps:
             return create(num_training_steps, *more, **named)
         made = create(steps, *more, **named)
         part.schedule.count_alone(trainer.lr_scheduler)

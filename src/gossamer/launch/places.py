@@ -42,7 +42,9 @@ class Tenant:
     """
 
     def __init__(self, path: Path, file: SiteFile, options: SiteOptions, stamp: str = "") -> None:
-        self._path, self._file, self._options = path, file, options
+        self._path = path
+        self._file = file
+        self._options = options
         self.site = SitePrograms(path, file.at(0), options, stamp)
         self._machine = uuid.uuid4().hex
         # All nodes of one torchrun have the same, so it tells the sites in one folder apart.
@@ -53,7 +55,8 @@ class Tenant:
 
         Raises as `work` and `Client.join` do, and `Interrupted` for a stop while it waits.
         """
-        credentials, proxy = self._file.credentials(), self._options.proxy
+        credentials = self._file.credentials()
+        proxy = self._options.proxy
         self._client = Client(self.site.coordinator, credentials=credentials, proxy=proxy)
         try:
             while isinstance(place := await self._await_place(), int):
@@ -83,9 +86,12 @@ class Tenant:
 
     async def _await_place(self) -> int | Outcome:
         """Return this machine's place, or its outcome if the run has ended."""
-        clock, signalled = asyncio.get_running_loop().time, asyncio.Event()
-        began_s = answered_s = clock()
-        told, looks = "", 0
+        clock = asyncio.get_running_loop().time
+        signalled = asyncio.Event()
+        began_s = clock()
+        answered_s = began_s
+        told = ""
+        looks = 0
         with signals_call(signalled.set):
             while not signalled.is_set():
                 former = self._former()
@@ -96,7 +102,8 @@ class Tenant:
                         end = await asyncio.to_thread(self._recorded_outcome, former, looks)
                         if end and end.ending != "refused":
                             return end
-                        answered_s, looks = clock(), looks + 1
+                        answered_s = clock()
+                        looks = looks + 1
                     self._client.check_reach()
                 elif answer.stamp > self.site.stamp:
                     raise LaterRun(answer.stamp)
@@ -128,7 +135,8 @@ class Tenant:
 
     async def _renew(self, place: int) -> None:
         """Renew the lease until it is lost. Raises `ConfigError` if the file is revoked."""
-        is_first_node, is_marked = not self._options.node_rank, False
+        is_first_node = not self._options.node_rank
+        is_marked = False
         while True:
             with suppress(OSError):  # the site's processes say what is wrong with the disk
                 if is_marked:

@@ -37,7 +37,8 @@ def method_to_store(method: str | None, changes: Sequence[str]) -> tuple[str, li
 
 def stored_method(configuration: Mapping[str, Any]) -> str | None:
     """Return the method in a stored run's configuration, if any. Raises `ConfigError`."""
-    if not (values := dict(configuration.get("method", {}))):
+    values = dict(configuration.get("method", {}))
+    if not values:
         return None
     name = values.pop("name")
     try:

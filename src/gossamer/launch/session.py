@@ -193,7 +193,8 @@ class Session(ABC):
         A worker that is refused before its first step stops the launch, which would otherwise train
         without a site that the user has asked for. One that is refused later ends none that trains.
         """
-        membership, name = self._coordinator.membership, self._name(peer_id)
+        membership = self._coordinator.membership
+        name = self._name(peer_id)
         others = [s for s in membership.seats if s.role == "worker" and s.worker != peer_id]
         continues = membership.seats[peer_id].has_stepped and any(
             other.phase in ("running", "finished") for other in others
@@ -319,9 +320,8 @@ class Session(ABC):
         elif kind == "lost" and fields["cause"] != "drained":
             self._losses.append(fields)
         is_shown = kind == "waiting" and self._view.is_live  # the live table shows it
-        if (kind in SHOWN_EVENTS and not is_shown) or (
-            kind == "joined" and fields["start"] == "donor"
-        ):
+        has_joined_from_donor = kind == "joined" and fields["start"] == "donor"
+        if (kind in SHOWN_EVENTS and not is_shown) or has_joined_from_donor:
             self._view.say(event_line(kind, fields, name=self._name))
         if kind == "lost":
             self._show_rounds(self._clock.time_s())
@@ -349,7 +349,8 @@ class Session(ABC):
         if kind == "settings_changed":
             self._view.say(event_line(kind, fields, name=self._name))
         line = _LINES.get(kind)
-        if line is not None and not (kind == "started" and fields["restarts"] == 0):
+        is_first_start = kind == "started" and fields["restarts"] == 0
+        if line is not None and not is_first_start:
             self._view.say(f"{self._name(worker)} " + line.format(**fields))
 
 

@@ -341,8 +341,10 @@ class Length(Message):
 
     def __str__(self) -> str:
         steps = f"{self.steps} steps"
-        epochs = self.epochs
-        return f"{epochs:.12g} epoch{'s' * (epochs != 1)} ({steps})" if epochs else steps
+        if not self.epochs:
+            return steps
+        unit = "epoch" if self.epochs == 1 else "epochs"
+        return f"{self.epochs:.12g} {unit} ({steps})"
 
 
 class Reached(Message):
@@ -917,7 +919,8 @@ class SentEvent(Message):
     @field_validator("fields")
     @classmethod
     def _check_fields(cls, fields: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
-        if (declared := SENT.get(info.data.get("kind", ""))) is None:
+        declared = SENT.get(info.data.get("kind", ""))
+        if declared is None:
             raise ValueError(f"the kind of an event is one of {', '.join(SENT)}")
         if len(json.dumps(fields)) > EVENT_BYTES_MAX:
             raise ValueError(f"an event has at most {EVENT_BYTES_MAX} bytes")

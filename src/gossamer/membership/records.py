@@ -134,7 +134,8 @@ class MemberRecord:
         """Return the recent speed, waits included; None until it is measured."""
         if not self.steps_seen:
             return None
-        (first, first_s), (last, last_s) = self.steps_seen[0], self.steps_seen[-1]
+        first, first_s = self.steps_seen[0]
+        last, last_s = self.steps_seen[-1]
         return (last - first) / (last_s - first_s) if last_s > first_s else None
 
     def note_step(self, step: int, now_s: float) -> None:
@@ -350,12 +351,16 @@ def choose_lender(
         return None
     if not all(s.phase == "running" and s.attached and s.suspicion is None for s in syncers):
         return None
-    first = max(
-        max(s.round_started, s.rounds_completed, s.entry.round if s.entry else 0)
-        if s.phase == "running"
-        else plan.num_rounds * (s.phase == "finished")
-        for s in workers_of(records)
-    )
+
+    def next_round(worker: MemberRecord) -> int:
+        if worker.phase == "finished":
+            return plan.num_rounds
+        if worker.phase != "running":
+            return 0
+        entered = worker.entry.round if worker.entry else 0
+        return max(worker.round_started, worker.rounds_completed, entered)
+
+    first = max(map(next_round, workers_of(records)))
     return (syncers[0].worker, first) if first < plan.num_rounds else None
 
 
@@ -390,26 +395,28 @@ def choose_donor(
             return donor.round_started + (lead if joiner.attempts else 1)
         return newest_started + lead
 
-    ranked = sorted(
-        (
-            record.worker in leaving,
-            record.worker == joiner.refused_donor or joiner.worker in record.unreached,
-            record.busy is not None,
-            load[record.worker],
-            -record.round_started,
-            record.worker,
-            first_round(record),
+    def can_give(donor: MemberRecord) -> bool:
+        is_at_hand = donor.phase == "running" and donor.attached and donor.suspicion is None
+        if not is_at_hand or donor.role != joiner.role:
+            return False
+        is_current = bool(plan.num_syncers) or donor.round_started >= newest_started - 1
+        is_in_time = first_round(donor) < plan.num_rounds
+        has_room = load[donor.worker] < plan.founding.joiners_per_donor
+        return is_current and is_in_time and has_room
+
+    def drawbacks(donor: MemberRecord) -> tuple[int, ...]:
+        has_failed = donor.worker == joiner.refused_donor or joiner.worker in donor.unreached
+        return (
+            donor.worker in leaving,
+            has_failed,
+            donor.busy is not None,
+            load[donor.worker],
+            -donor.round_started,
+            donor.worker,
         )
-        for record in records
-        if record.phase == "running"
-        and record.role == joiner.role
-        and record.attached
-        and record.suspicion is None
-        and (plan.num_syncers or record.round_started >= newest_started - 1)
-        and first_round(record) < plan.num_rounds
-        and load[record.worker] < plan.founding.joiners_per_donor
-    )
-    return ranked[0][-2:] if ranked else None
+
+    best = min(filter(can_give, records), key=drawbacks, default=None)
+    return None if best is None else (best.worker, first_round(best))
 
 
 class Offer(NamedTuple):
@@ -477,7 +484,10 @@ def check_none_left_behind(
         away: says how to do without that state, for the message.
     """
     rounds = rounds_to_resume_from(records, num_rounds=num_rounds, in_step=True)
-    if rounds and (first := min(rounds)) >= workers:
+    if not rounds:
+        return
+    first = min(rounds)
+    if first >= workers:
         raise ConfigError(
             f"the run has reached round {rounds[first]} {holder(first)}, which {workers} workers "
             f"would leave behind; continue with {first + 1} workers until the others have saved "
@@ -522,7 +532,8 @@ def choose_round(checkpoints: Iterable[tuple[int, ...]], num_rounds: int) -> int
         return None
     before, last = (sum(completed in own for own in held) for completed in (newest - 1, newest))
     can_join = newest + LEAD_ROUNDS < num_rounds
-    return newest if last >= before or (can_join and 2 * last > before) else newest - 1
+    others_can_join = can_join and 2 * last > before
+    return newest if last >= before or others_can_join else newest - 1
 
 
 LEFT_IN_ORDER = ("drained", "stopped")  # causes after which a worker does not come back by itself

@@ -275,7 +275,8 @@ class Membership:
     def attach(self, request: WatchRequest, now_s: float) -> None:
         """Handle a process's subscription to the views. Raises `EventRefused` if it was evicted."""
         record = self.living(request)
-        record.attached = record.ever_attached = True
+        record.attached = True
+        record.ever_attached = True
         self._note_contact(record, now_s)
         record.settling = False
         record.last_progress_s = now_s
@@ -402,7 +403,8 @@ class Membership:
             if request.failure:
                 self._spoil(record, request.failure)
             elif record.cause == SPOILT:  # of the process before it
-                record.cause = record.reason = ""
+                record.cause = ""
+                record.reason = ""
             self.revision += 1
         else:
             was_draining = record.worker in self.leaving
@@ -420,7 +422,8 @@ class Membership:
 
     def retire(self, record: MemberRecord, reason: str) -> None:
         """Stop counting on a worker that is away, and on the checkpoints that it has."""
-        record.retired, record.retires_at_s = True, None
+        record.retired = True
+        record.retires_at_s = None
         self.accounts.retire(record.worker)
         saved = self.saved.retire(record.worker)
         if saved > max(self.saved.by_worker.values(), default=0) and self.phase == "gathering":
@@ -451,7 +454,9 @@ class Membership:
             if record.alive:
                 self._lose(record, "stopped", reason, now_s)
             elif record.phase == "finished":
-                record.phase, record.cause, record.reason = "lost", "stopped", reason
+                record.phase = "lost"
+                record.cause = "stopped"
+                record.reason = reason
                 record.entry = None
             record.rounds_completed = 0
             restrict(record, self.rollbacks)
@@ -545,9 +550,11 @@ class Membership:
         """Record a contact with a process. All leases restart after a long silence of all."""
         if now_s - self._last_contact_s > self.plan.deadline_s / 2:
             for other in self.seats:
-                other.last_report_s = other.last_progress_s = now_s
+                other.last_report_s = now_s
+                other.last_progress_s = now_s
                 other.in_vain_s = {}
-        self._last_contact_s = record.last_report_s = now_s
+        self._last_contact_s = now_s
+        record.last_report_s = now_s
         # Without a watch stream, only dialling shows that a process has ended.
         dial_at_s = now_s + self.plan.keepalive_s
         record.suspicion = None if record.attached else Suspicion(dial_at_s)
@@ -562,9 +569,11 @@ class Membership:
         """Revise the rounds to save and to keep, once each running worker has reported."""
         workers = [record for record in workers_of(self.seats) if record.phase == "running"]
         if all(record.figures for record in workers):
-            given, lead = self.plan.founding.checkpoint_every, LEAD_ROUNDS + self.unheard_rounds
+            given = self.plan.founding.checkpoint_every
+            lead = LEAD_ROUNDS + self.unheard_rounds
             plan = with_uploads(revised(self.checkpoints, given, workers, lead), self.seats)
-            self.revision += plan != self.checkpoints
+            if plan != self.checkpoints:
+                self.revision += 1
             self.checkpoints = plan
 
     def _evict_blocker(self, now_s: float) -> None:
@@ -625,7 +634,8 @@ class Membership:
                 permanent=True,
             )
         early = self._early_joiners()
-        if (passed := round_started - record.round_started) > 0:
+        passed = round_started - record.round_started
+        if passed > 0:
             record.round_s = max(0.0, now_s - record.round_began_s) / passed
             record.round_began_s = now_s
         record.round_started = max(record.round_started, round_started)
@@ -655,7 +665,8 @@ class Membership:
         self, record: MemberRecord, start: Start, round_index: int = 0, donor: int | None = None
     ) -> None:
         """Set how a worker gets its state."""
-        record.attempts += start == "donor"
+        if start == "donor":
+            record.attempts += 1
         record.entry = Entry(
             worker=record.worker,
             incarnation=record.incarnation,
@@ -703,11 +714,8 @@ class Membership:
         record.suspicion = None
         record.entry = None
         self.overdue.pop(record.worker, None)
-        if (
-            record.worker in self.leaving
-            and cause in ("crash", "stopped")
-            and self._has_staying_worker()
-        ):
+        has_ended_while_leaving = record.worker in self.leaving and cause in ("crash", "stopped")
+        if has_ended_while_leaving and self._has_staying_worker():
             record.cause = "drained"  # all the same, so it is not awaited
         record.retired = record.cause == "drained"
         self.accounts.end(record.worker, record.cause)
@@ -798,7 +806,9 @@ class Membership:
             return
         if (split := split_of(mixing)) is not None:
             group, since = split
-            names = ", ".join(map(str, group[:8])) + " and more" * (len(group) > 8)
+            names = ", ".join(map(str, group[:8]))
+            if len(group) > 8:
+                names += " and more"
             self._spoil(
                 self.seats[min(mixing.keys() & group)],
                 f"workers {names} have not mixed with the others from round {since} on, and the "
@@ -857,17 +867,23 @@ class Membership:
         self.lacks_state = self.history and not source.rounds
         return None if self.setback or self.lacks_state else source
 
+    def _warn_of_rounds_given_up(self, resumed_round: int) -> None:
+        if any((s.role, s.phase) == ("syncer", "running") for s in self.seats):
+            return  # such a syncer keeps the merges
+        if text := self.saved.given_up(resumed_round):
+            self._events.append(("warning", {"code": "rounds_given_up", "message": text}))
+
     def _start_run(self, now_s: float) -> None:
         """Start the run, from the seed or from checkpoints, if there are enough processes."""
         ready = self._gathered(now_s)
         workers = [record for record in ready if record.role == "worker"]
         self.lacks_state &= bool(workers)
-        if not workers or (source := self._resume_point(ready, now_s)) is None:
+        source = self._resume_point(ready, now_s) if workers else None
+        if source is None:
             return
         rounds = source.rounds or None
-        keeps_merges = any((s.role, s.phase) == ("syncer", "running") for s in self.seats)
-        if rounds and not keeps_merges and (text := self.saved.given_up(max(rounds.values()))):
-            self._events.append(("warning", {"code": "rounds_given_up", "message": text}))
+        if rounds:
+            self._warn_of_rounds_given_up(max(rounds.values()))
         self.saved = SavedRounds(dict(rounds or {}))
         self.listing.note_start(source)
         start: Start = "seed"
@@ -888,7 +904,8 @@ class Membership:
         round_index = min(rounds.values())
         if not self.plan.num_syncers:  # which keep what was merged
             self.accounts.go_back(round_index)
-        if start == "seed" and self.log.newest_started < 0 and not self.log.of_round(0).workers:
+        is_first_start = start == "seed" and self.log.newest_started < 0
+        if is_first_start and not self.log.of_round(0).workers:
             self.log = MemberLog(members, lead=LEAD_ROUNDS)
         else:
             self.log.restart(round_index, members)
@@ -903,7 +920,8 @@ class Membership:
             first = rounds.get(record.worker, 0)
             record.phase = "running"
             record.round_started = first - 1
-            record.last_progress_s = record.last_report_s = now_s
+            record.last_progress_s = now_s
+            record.last_report_s = now_s
             self.enter(record, start, first, source.lenders.get(record.worker))
         if round_index >= self.plan.num_rounds:
             self.phase = "ended"  # the founders have the last state, and say so

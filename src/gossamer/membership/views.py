@@ -92,7 +92,8 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
     if membership.phase == "running" and queue and first >= plan.num_rounds:
         return f"{_names(queue, plan)} came too late for the last rounds, and wait for the end"
     for record in waiting:
-        if membership.phase == "running" and (peers := cut_from(records, record)):
+        peers = cut_from(records, record) if membership.phase == "running" else None
+        if peers:
             return (
                 f"worker {record.worker} waits until it and {_names(peers, plan)} can reach each "
                 f"other: {link_advice([record, *(records[peer] for peer in peers)])}"
@@ -105,7 +106,8 @@ def note_of(membership: Membership, *, restarts: bool = False) -> str:
 
 def _why_gathering(membership: Membership) -> str:
     """Return why the run has not begun, or begun again."""
-    plan, records = membership.plan, membership.seats
+    plan = membership.plan
+    records = membership.seats
     ready = [s for s in records if s.phase == "waiting" and s.attached]
     workers = [s for s in ready if s.role == "worker"]
     if workers and membership.listing.is_wanted and not membership.lacks_state:
@@ -133,7 +135,8 @@ def _why_gathering(membership: Membership) -> str:
 def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     """Return how many processes are ready, which are missing, and how to start without them."""
     if membership.setback is not None:
-        note, holder = membership.setback.note(), membership.setback.holder
+        note = membership.setback.note()
+        holder = membership.setback.holder
         if any(s.worker == holder and s.retires_at_s is not None for s in membership.seats):
             note += f"; they are also given up {_retired_when(membership.plan)}"
         return note
@@ -154,12 +157,10 @@ def _who_is_missing(membership: Membership, ready: list[MemberRecord]) -> str:
     rounds = rounds_to_resume_from(
         workers, num_rounds=plan.num_rounds, in_step=not plan.num_syncers
     )
-    if (
-        rounds is None
-        or plan.founding.min_workers is not None
-        or (not plan.beside and any(s.role == "syncer" for s in absent))
-        or not workers_of(absent)
-    ):
+    if rounds is None or plan.founding.min_workers is not None:
+        return note
+    awaits_syncer = not plan.beside and any(s.role == "syncer" for s in absent)
+    if awaits_syncer or not workers_of(absent):
         return note
     return (
         f"{note}; the run continues without them from round {max(rounds.values())} once they are "
@@ -184,13 +185,15 @@ def _names(peer_ids: list[int], plan: RunSpec) -> str:
         indices = [str(peer_id - first) for peer_id in peer_ids if plan.role_of(peer_id) == role]
         more = f" and {len(indices) - 8} more" if len(indices) > 8 else ""
         if indices:
-            groups.append(f"{role}{'s' * (len(indices) > 1)} {', '.join(indices[:8])}{more}")
+            noun = f"{role}s" if len(indices) > 1 else role
+            groups.append(f"{noun} {', '.join(indices[:8])}{more}")
     return " and ".join(groups)
 
 
 def view_of(membership: Membership) -> View:
     """Return the view that the workers are sent."""
-    log, founding = membership.log.dump(), membership.plan.founding
+    log = membership.log.dump()
+    founding = membership.plan.founding
     return View(
         run_id=membership.run_id,
         revision=membership.revision,

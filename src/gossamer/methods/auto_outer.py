@@ -132,8 +132,9 @@ def outer_note(
         return None
     rule = method.outer_up_to(num_workers, most or num_workers, num_rounds)
     own = outer_values_in(method.identity()) or rule
-    size = f"{num_workers} worker{'s' * (num_workers != 1)} and {num_rounds} round"
-    size += "s" * (num_rounds != 1)
+    workers = "worker" if num_workers == 1 else "workers"
+    rounds = "round" if num_rounds == 1 else "rounds"
+    size = f"{num_workers} {workers} and {num_rounds} {rounds}"
     if own == rule and resolve_outer(method, num_workers, num_rounds).merges_often(num_workers):
         return None  # that outer step has no values to choose
     if own == rule:

@@ -232,8 +232,10 @@ class Method(Settings):
 
     def encoding(self, state: MethodState) -> Encoding:
         """Return the encoding of payloads for a process that starts or resumes from `state`."""
-        sends, codec = self.sends or Sends(), self.codec_in_use
-        residuals = state.residuals if self._feeds_back(codec) and sends.averages else None
+        sends = self.sends or Sends()
+        codec = self.codec_in_use
+        keeps_residuals = self._feeds_back(codec) and sends.averages
+        residuals = state.residuals if keeps_residuals else None
         codec, across = (PLAIN, codec) if sends.across else (codec, PLAIN)
         return Encoding(
             codec,
@@ -542,7 +544,8 @@ class Method(Settings):
         own: dict[str, Writing] = {}
         if not self.moments_are_shared:
             own["moments.*"] = "log8" if self.compresses else "bf16"
-        if self.compresses and self.sends and self.sends.points and not self.sends.averages:
+        only_mixes = self.sends and self.sends.points and not self.sends.averages
+        if self.compresses and only_mixes:
             own |= {"state.momentum": "bf16"}
         return own
 

@@ -471,7 +471,8 @@ class DecoupledDiLoCo(OuterMethod):
             notify_once("merges_averaged", text, severity="info")
         rule = self._rule(ctx)
         given = ctx, state_of(LearnerState, state), rule, self.cut(ctx.replica.layout)
-        if (stepwise := self._stepwise_learner(ctx, rule)) is None:
+        stepwise = self._stepwise_learner(ctx, rule)
+        if stepwise is None:
             await DefaultLearner(*given).run()
         elif ctx.rules.answers_between_steps:
             await stepwise(*given, None).run()
@@ -482,9 +483,9 @@ class DecoupledDiLoCo(OuterMethod):
         """Return the learner's class under the paper's rule; None under the default rule."""
         if rule.due_steps is None:
             return None
-        return (
-            BackgroundLearner if ctx.rules.works_beside_steps and not rule.in_step else PaperLearner
-        )
+        if ctx.rules.works_beside_steps and not rule.in_step:
+            return BackgroundLearner
+        return PaperLearner
 
     def init_syncer(self, replica: Replica, num_workers: int) -> SyncerState:
         start = replica.parameters
@@ -567,7 +568,8 @@ class DecoupledDiLoCo(OuterMethod):
         weights = list[float]()
         merged: dict[int, tuple[int, int]] = {}
         for answer in answers:
-            steps, tokens = answer.steps, answer.tokens
+            steps = answer.steps
+            tokens = answer.tokens
             weight = token_weight(tokens, steps)
             # A learner that has not received the last merge it was in would be counted twice.
             if weight > 0 and answer.version >= int(state.merged_in[p, answer.sender]):

@@ -85,7 +85,8 @@ def with_fragments_marked(method: Mapping[str, Any]) -> dict[str, Any]:
 
 def compresses_weights(method: Mapping[str, Any]) -> bool:
     """Return whether a method's settings had a codec round the weights, up to 0.4.0."""
-    name, codec = method.get("name"), "none"
+    name = method.get("name")
+    codec = "none"
     if name == "decoupled_diloco":
         codec = method.get("codec_down", codec)
     elif name in _GOSSIP and method.get("mix1") != "none" and method.get("base") != "local":

@@ -35,7 +35,8 @@ _GASLOC_ONLY = {"form": "A", "local_steps": "equal"}  # what gasloc_accelerated 
 def upgrade_recipe(tables: Mapping[str, Any]) -> dict[str, Any]:
     """Return a recipe's tables in today's form, and tell the user of what has changed."""
     tables = upgrade_keys(tables)
-    if isinstance(method := tables.get("method"), dict) and "name" in method:
+    method = tables.get("method")
+    if isinstance(method, dict) and "name" in method:
         name, settings = upgrade_method(method["name"], method)
         tables["method"] = settings | {"name": name}
     read: list[str] = []
@@ -56,7 +57,8 @@ def upgrade_stored_method(tables: Mapping[str, Any], stored_format: int) -> dict
     if not isinstance(method, dict) or not isinstance(method.get("inner_steps"), int):
         return dict(tables)
     method = dict(method)
-    if stored_format == 1 and (count := former_fragments_in(method)):
+    count = former_fragments_in(method) if stored_format == 1 else None
+    if count:
         method[FRAGMENTS] = count
     # Format 3 has this key only for a run of an earlier release.
     release = release_in({FORMER_RULES: stored_format < 3, **method})
@@ -147,7 +149,8 @@ def upgrade_method(name: Any, settings: Mapping[str, Any]) -> tuple[Any, dict[st
     `gasloc_first` for the variants that the former does not have.
     """
     given = settings.keys()
-    if name != "gasloc" or given.isdisjoint(_GASLOC_THEN) or not given.isdisjoint(_GASLOC_NOW):
+    has_former_settings = not given.isdisjoint(_GASLOC_THEN) and given.isdisjoint(_GASLOC_NOW)
+    if name != "gasloc" or not has_former_settings:
         return name, dict(settings)
     kept = _GASLOC_DEFAULTS | dict(settings)
     if any(kept.get(key, only) != only for key, only in _GASLOC_ONLY.items()):

@@ -12,7 +12,9 @@ COMPUTE = ("compute",)  # an event in version 1 only
 _AHEAD = ("ahead",)
 MOVED_VIEWS = (_AHEAD, ("present",))
 _WORK = ("compute", "train", "gradient", "gradients")
-_CONTRIBUTION, _VOTE = 0, 2  # phases of an all-reduce
+# Phases of an all-reduce.
+_CONTRIBUTION = 0
+_VOTE = 2
 
 # A tape names the rules that its release knew. These are the values before that.
 _UNTIL_0_2_0: dict[str, Any] = {

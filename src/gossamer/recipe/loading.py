@@ -268,7 +268,8 @@ def build_recipe(values: Mapping[str, Any], *, base: Path) -> Recipe:
             if name in values
         }
     train = sections.get("train") or Training()
-    task = sections["task"] = locate_task(parse_task(values.get("task", {})), train, base)
+    task = locate_task(parse_task(values.get("task", {})), train, base)
+    sections["task"] = task
     try:
         sections["method"] = parse_method(values["method"])
     except ConfigError:
@@ -286,7 +287,8 @@ def _within_limits(recipe: Recipe) -> Recipe:
     """Return the recipe. Raises `ConfigError` for more processes than a coordinator takes."""
     recipe.train.check_data_weights(recipe.cluster.max_workers)
     if recipe.run.world == "cluster":
-        workers, syncers = recipe.train.workers, recipe.method.num_syncers
+        workers = recipe.train.workers
+        syncers = recipe.method.num_syncers
         check_limit(workers, CLUSTER_WORKERS_MAX, "train.workers: workers as real processes")
         check_limit(syncers, SYNCERS_MAX, "method.syncers: syncers as real processes")
     return recipe
@@ -351,7 +353,9 @@ def split_method(text: str) -> tuple[str, dict[str, Any]]:
     name, _, written = text.partition(":")
     if "," in name:
         raise ConfigError(f"--method {text!r}: one method each; repeat --method for the others")
-    if name not in METHODS and name not in PRESETS and (own := _OWN_CLASS.match(text)):
+    is_built_in = name in METHODS or name in PRESETS
+    own = None if is_built_in else _OWN_CLASS.match(text)
+    if own:
         name, written = own.groups(default="")
     given: dict[str, Any] = {}
     for pair in filter(None, split_outside_brackets(written)):
@@ -382,7 +386,9 @@ def variant(recipe: Recipe, text: str, *, base: Path | None = None) -> Recipe:
     _refuse_unknown_method_keys(name, kind, given)
     preset = without_replaced_outer(preset, given)
     shared = without_replaced_outer(shared, preset | given)
-    if kind.sends in (None, Method.sends) and (codec := shared.pop("codec", None)):
+    takes_no_codec = kind.sends in (None, Method.sends)
+    codec = shared.pop("codec", None) if takes_no_codec else None
+    if codec:
         shared.pop("error_feedback", None)
         note = f"{kind.name} takes no codec, and runs without the recipe's {codec}"
         notify_once("setting_unused", note, severity="info")
@@ -408,7 +414,8 @@ def with_changes(recipe: Recipe, changes: Sequence[str], *, base: Path | None = 
 
 def _changed(tables: dict[str, Any], changes: Sequence[str]) -> dict[str, Any]:
     """Return a recipe's tables with `key.key=value` overrides applied to them."""
-    method, given = tables.get("method"), apply_overrides({}, changes).get("method")
+    method = tables.get("method")
+    given = apply_overrides({}, changes).get("method")
     if isinstance(method, dict) and isinstance(given, dict):
         tables = {**tables, "method": without_replaced_outer(method, given)}
     return apply_overrides(tables, changes)
@@ -422,7 +429,8 @@ def with_outer_values(recipe: Recipe, stored: Mapping[str, Any] | None = None) -
             as are its former defaults.
     """
     kept = outer_values_in(stored or {})
-    train, most = recipe.train, recipe.cluster.max_workers
+    train = recipe.train
+    most = recipe.cluster.max_workers
     method = resolve_outer(recipe.method, train.workers, train.rounds, kept, most=most)
     is_kept = kept and method is not recipe.method
     method = with_former_defaults(method, stored)
@@ -447,7 +455,8 @@ def with_stored_task(recipe: Recipe, stored: Mapping[str, Any] | None) -> Recipe
 
 def with_one_worker(recipe: Recipe) -> Recipe:
     """Return the baseline of a recipe: its fastest worker alone, without links or faults."""
-    train, timing = recipe.train, recipe.timing
+    train = recipe.train
+    timing = recipe.timing
     if train.data_weights is not None:
         raise ConfigError(
             "train.data_weights: one worker alone lacks the others' data, so it is no baseline; "
@@ -471,7 +480,8 @@ def first_difference(old: Recipe, new: Recipe, *, ignore: Sequence[str] = ()) ->
 
     Keys that match one of the globs in `ignore` may differ.
     """
-    before, after = dict(flat(recipe_tables(old))), dict(flat(recipe_tables(new)))
+    before = dict(flat(recipe_tables(old)))
+    after = dict(flat(recipe_tables(new)))
     for key in dict.fromkeys([*before, *after]):
         ignored = any(fnmatch.fnmatchcase(key, pattern) for pattern in ignore)
         if not ignored and before.get(key) != after.get(key):

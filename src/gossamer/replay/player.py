@@ -299,7 +299,8 @@ class Player:
         if not self.part.rules.trains_in_turns:
             method = with_stepwise_learner(method)
         state = await self._first_state()
-        self.state, self._method = state, method
+        self.state = state
+        self._method = method
         self.keep_lent()
         if self.is_worker:
             settle(state, self.replica)
@@ -341,7 +342,8 @@ class Player:
         return state
 
     def _take_loan(self) -> MethodState:
-        method, replica = self._job.method, self.replica
+        method = self._job.method
+        replica = self.replica
         remainder, *weights = (self._kept.lent[key] for key in _borrowed_by(self.part))
         for part, values in zip(method.lent_fragments(replica.layout), weights, strict=False):
             scatter(replica.parameters, part.slices, values.to(replica.parameters.device))
@@ -374,26 +376,31 @@ class Player:
         kept = self._kept
         generation = self._sender.generation
         if self.is_worker:
-            completed = number = state.rounds_completed
+            completed = state.rounds_completed
+            number = completed
             if (self.peer_id, generation, completed) in kept.given:
                 rounded = self._job.method.rounded_for_joiners
                 if not self.part.rules.encodes_differences:
                     rounded = rounded | formerly_rounded(self._job.method)
                 donation = pack(self.replica, state, self._job.moments, rounded=rounded)
                 kept.donations[self.peer_id, generation, completed] = ctx, donation
-            if (key := (*self._origin, completed)) in kept.borrowed:
+            key = (*self._origin, completed)
+            if key in kept.borrowed:
                 kept.lent[key] = remainder_of(self.replica, state)
         else:
-            self._merge = number = self._merge + 1
+            self._merge += 1
+            number = self._merge
         self._keep(state, number)
         self.keep_lent()
 
     def keep_lent(self) -> None:
         """Keep a syncer's fragments that a joiner has borrowed as they are now."""
-        kept, state = self._kept, self.state
+        kept = self._kept
+        state = self.state
         if kept.borrowed and isinstance(state, SyncerState):
             for p, version in enumerate(state.versions.tolist()):
-                if (key := (*self._origin, version, p)) in kept.borrowed and key not in kept.lent:
+                key = (*self._origin, version, p)
+                if key in kept.borrowed and key not in kept.lent:
                     part = self._job.method.lent_fragments(self.replica.layout)[p]
                     kept.lent[key] = gather(state.point, part.slices)
 
@@ -447,7 +454,8 @@ class Player:
         self.task.cancel()
         self.recorder.end()
         await asyncio.wait([self.task])
-        if not self.task.cancelled() and (error := self.task.exception()) is not None:
+        error = None if self.task.cancelled() else self.task.exception()
+        if error is not None:
             raise error
         if not self.is_worker and self.state is not None:  # a syncer saves when it ends
             self._keep(self.state, self._merge + 1)

@@ -155,7 +155,8 @@ def lacking_keys(
 
     def lacks(text: str, key: str) -> bool:
         method = _method_of(base, text, directory)
-        section, name, *_ = *key.split("."), ""
+        section, _, rest = key.partition(".")
+        name = rest.partition(".")[0]
         if text == ALONE:
             return section in _NOT_ALONE or f"{section}.{name}" in _NOT_ALONE
         if section == "method":
@@ -273,7 +274,8 @@ class Comparison:
         self.tuning = tuning
         self.directory = directory or Path.cwd()
         self.is_plan = is_plan
-        self._is_new = self._made_folder = False
+        self._is_new = False
+        self._made_folder = False
 
     @classmethod
     def create(
@@ -293,7 +295,8 @@ class Comparison:
         on them, and some runs may be done later, in other processes.
         """
         if path is None:
-            path, made_folder = claim_next(stem), True
+            path = claim_next(stem)
+            made_folder = True
         else:
             made_folder = claim_folder(path)
         run = recipe.run.model_copy(

@@ -90,7 +90,8 @@ class RunFolder:
         nothing left in it, where the disk is full.
         """
         if path is None:
-            path, made_here = claim_next(recipe.method.name), True
+            path = claim_next(recipe.method.name)
+            made_here = True
         else:
             made_here = claim_folder(path)
         folder = cls(path)
@@ -520,7 +521,8 @@ def read_json_object(path: Path) -> dict[str, Any]:
 def check_folder_version(path: Path) -> None:
     """Raise `UnknownVersion` where a release with another layout has written to a run's folder."""
     texts = {file: file.read_bytes() for file in path.glob("*.json") if file.name in _VERSIONED}
-    if (metrics := path / METRICS).is_file():
+    metrics = path / METRICS
+    if metrics.is_file():
         with metrics.open("rb") as lines:
             texts[metrics] = lines.readline()
     for file, text in texts.items():

@@ -154,6 +154,11 @@ class WorkerContext(Outlet, Mail):
     is_replayable = True
     hands_on: Callable[[MethodState], bool] | None = None
     leaves_at: Callable[[int], bool] | None = None
+    round_steps = 0  # of the same time as `round_loss`
+    round_samples = 0  # likewise
+    _loss_sum = 0.0
+    _loss_steps = 0
+    _loss_samples = 0
     _guard: UpdateGuard | None = None
     _is_in_parts = False  # the newest training
 
@@ -223,9 +228,6 @@ class WorkerContext(Outlet, Mail):
         self.round_loss: float | None = None  # mean training loss since the boundary before
         self.round_activity: dict[str, Any] | None = None  # see `Activity.end_round`
         self.left_out: list[int] = []  # members without which an average of this round was repeated
-        self.round_steps = self.round_samples = 0  # of the same time as `round_loss`
-        self._loss_sum = 0.0
-        self._loss_steps = self._loss_samples = 0
         progress.forget_round()
 
     # ------------------------------------------------------------------------------------ questions
@@ -402,7 +404,8 @@ class WorkerContext(Outlet, Mail):
         self, src: int, tag: Tag, *, timeout: float | None = None, read: Read | None = None
     ) -> Tensor:
         self._check_peer(src, tag)
-        progress, wait_s = self.progress, self.deadline if timeout is None else timeout
+        progress = self.progress
+        wait_s = self.deadline if timeout is None else timeout
         if tag.attempt > 0:
             self._note_repeats()
         asks = timeout is None and tag.kind not in STATE_KINDS
@@ -653,7 +656,8 @@ class WorkerContext(Outlet, Mail):
         await (self._training("train", work) if has_steps else work)
 
     async def _take_turn_by_steps(self, turn: Turn) -> None:
-        replica, has_steps = self.replica, turn.limit > 0
+        replica = self.replica
+        has_steps = turn.limit > 0
         if self._parts is not None:
             for write in turn.writes:
                 await self._parts.refresh(write.slices, to_write=True)
@@ -663,7 +667,8 @@ class WorkerContext(Outlet, Mail):
             turn.on_copied(await self.compute(turn.exchange, replica.parameters))
         if turn.buffers is not None:
             await self.compute(turn.buffers.apply, replica.buffers, replica.counters)
-        rounds_passed, done = replica.rounds_passed, 0
+        rounds_passed = replica.rounds_passed
+        done = 0
         while has_steps:
             began_s = self.now()
             report = await self.train(1, in_parts=True)
@@ -756,9 +761,11 @@ class WorkerContext(Outlet, Mail):
         self.round_loss = self._loss_sum / self._loss_steps if self._loss_steps else None
         if self.round_loss is not None:
             progress.loss = self.round_loss if math.isfinite(self.round_loss) else None
-        self.round_steps, self.round_samples = self._loss_steps, self._loss_samples
+        self.round_steps = self._loss_steps
+        self.round_samples = self._loss_samples
         self._loss_sum = 0.0
-        self._loss_steps = self._loss_samples = 0
+        self._loss_steps = 0
+        self._loss_samples = 0
         self.round_activity = progress.end_round()
         progress.counter += 1
         progress.rounds_completed = state.rounds_completed
@@ -818,7 +825,8 @@ class _Rounds:
         await self._ctx.checkpoint(self._state)
         if self._state.rounds_completed >= self._ctx.num_rounds:
             raise StopAsyncIteration
-        ctx, state = self._ctx, self._state
+        ctx = self._ctx
+        state = self._state
         round_ = ctx.planned_round(state.rounds_completed)
         await prepare_differences(ctx, round_, state)
         if ctx.encoding.origin is not state.codec_origin:

@@ -135,8 +135,10 @@ class Mailbox(Generic[P]):
 
     def arrive(self, incoming: P) -> None:
         """Deliver a message that was received completely."""
-        incoming.state, tag = "arrived", incoming.key[1]
-        if tag.phase == RENEWAL and (average := self._averages.get(tag[:3])) is not None:
+        incoming.state = "arrived"
+        tag = incoming.key[1]
+        average = self._averages.get(tag[:3]) if tag.phase == RENEWAL else None
+        if average is not None:
             average.renew()
         if tag.phase >= DECISION + GROUP:
             self._split(self._splits.hear(incoming.key[0], tag))
@@ -148,7 +150,8 @@ class Mailbox(Generic[P]):
     def _note_newest(self, incoming: P) -> None:
         """Note a sender's newest round and step, and fail the waits for its earlier messages."""
         src, tag = incoming.key
-        position, newest = (tag.round_index, tag.step, tag.epoch), self._newest.get((src, tag.kind))
+        position = (tag.round_index, tag.step, tag.epoch)
+        newest = self._newest.get((src, tag.kind))
         if newest is None or position > newest:
             self._newest[src, tag.kind] = position
             self._wake_left_behind(src)
@@ -193,7 +196,8 @@ class Mailbox(Generic[P]):
             return self._split_from(src)
         if self._is_coming(key):
             return None
-        newest, position = self._newest.get((src, tag.kind), ()), (tag.round_index, tag.step)
+        newest = self._newest.get((src, tag.kind), ())
+        position = (tag.round_index, tag.step)
         if newest[:2] > position or src in self._finished:
             return OutOfSync(f"worker {src} has continued without this worker")
         if newest > (*position, tag.epoch):
@@ -277,7 +281,8 @@ class Mailbox(Generic[P]):
         try:
             return await waiter
         except asyncio.CancelledError:
-            if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
+            has_result = waiter.done() and not waiter.cancelled() and waiter.exception() is None
+            if has_result:
                 incoming = waiter.result()  # it came in the instant of the cancellation: keep it
                 incoming.state = "arrived" if incoming.error is None else "failed"
             raise
@@ -292,22 +297,25 @@ class Mailbox(Generic[P]):
         """Time out or extend a wait; a transfer under way is left to arrive or fail by itself."""
         if key not in self._waiting or self._waiting[key].done() or self._is_coming(key):
             return
-        (src, tag), loop = key, asyncio.get_running_loop()
+        src, tag = key
+        loop = asyncio.get_running_loop()
         average = self._averages.get(tag[:3])
         is_absent = self._newest.get((src, tag.kind), ())[:2] < (tag.round_index, tag.step)
         # A timer may be early by rounding, so the time alone does not show a renewal.
         after_s = max(loop.time(), renewed_s)
-        if average is not None and (until_s := average.until_s) > after_s:
+        until_s = -math.inf if average is None else average.until_s
+        if until_s > after_s:
             self._timers[key] = loop.call_at(until_s, self._expire, key, timeout_s, until_s)
-        elif average is not None and average.absent is not None and is_absent:
+            return
+        if average is not None and average.absent is not None and is_absent:
             average.absent(key, timeout_s)
             timeout_s = average.deadline_s
             self._timers[key] = loop.call_later(timeout_s, self._expire, key, timeout_s)
-        elif (
-            self.extender is not None
-            and not self._splits.has_passed(src, tag)
-            and (later_s := self.extender.extend(src, after_s))
-        ):
+            return
+        later_s = None
+        if self.extender is not None and not self._splits.has_passed(src, tag):
+            later_s = self.extender.extend(src, after_s)
+        if later_s:
             self._timers[key] = loop.call_at(later_s, self._expire, key, timeout_s, later_s)
         else:
             self._abandon(key, TimedOut(f"nothing from worker {src} within {timeout_s:g} s"))

@@ -247,7 +247,8 @@ def _moments_per_value(training: Training) -> float:
     """Return the number of values that the inner optimizer keeps per parameter, by a trial step."""
     side = 64
     layout = ParameterLayout((Slot("probe", (side, side), 0, torch.float32, decay=True),))
-    parameters, gradient = torch.ones(side**2, device="cpu"), torch.zeros(side**2, device="cpu")
+    parameters = torch.ones(side**2, device="cpu")
+    gradient = torch.zeros(side**2, device="cpu")
     optimizer = InnerOptimizer(
         parameters, gradient, side**2, training, layout=layout, hidden=("probe",)
     )

@@ -32,9 +32,12 @@ class Activity:
     """
 
     def __init__(self) -> None:
-        self.trainings = self.waits = 0
+        self.trainings = 0
+        self.waits = 0
         self._since_s: float | None = None  # None: it has passed no boundary
-        self._hidden_s = self._training_s = self._blocked_s = 0.0
+        self._hidden_s = 0.0
+        self._training_s = 0.0
+        self._blocked_s = 0.0
         self.sent_to = Counter[int]()
         self.last_sent_to: tuple[int, ...] = ()
         self._all_hidden_s = 0.0
@@ -72,7 +75,9 @@ class Activity:
         }
         was_seen = self._since_s is not None
         self._since_s = asyncio.get_running_loop().time()
-        self._hidden_s = self._training_s = self._blocked_s = 0.0
+        self._hidden_s = 0.0
+        self._training_s = 0.0
+        self._blocked_s = 0.0
         self.sent_to.clear()
         return times if was_seen else None
 
@@ -197,7 +202,8 @@ class Progress(Activity):
 
     def count(self) -> None:
         """Count progress of the communication, except during training: that may hang meanwhile."""
-        self.counter += not self.trainings
+        if not self.trainings:
+            self.counter += 1
 
     def count_bytes(self, total: int) -> None:
         """Count the bytes that have moved so far, as a transfer may take longer than a lease."""

@@ -234,7 +234,8 @@ def _check_counters(
     header: Mapping[str, Any], blank: MethodState, donor: int, round_index: int
 ) -> None:
     """Raise `PayloadCorrupt` unless a header is of this method, and of the round that is due."""
-    state, steps = header["state"], header["steps_completed"]
+    state = header["state"]
+    steps = header["steps_completed"]
     if not isinstance(state, dict) or not state.keys() <= {f.name for f in fields(blank)}:
         raise PayloadCorrupt(f"worker {donor} has a state of another method")
     completed = state.get("rounds_completed")
@@ -274,7 +275,8 @@ async def share_start(
 
     Raises `OutOfSync` where nothing comes, and `ConfigError` where the models differ.
     """
-    replica, first = ctx.replica, workers[0]
+    replica = ctx.replica
+    first = workers[0]
     tensors = [t for t in (replica.parameters, replica.buffers, replica.counters) if t.numel()]
     own = []
     for tensor in tensors:
@@ -311,7 +313,8 @@ async def _ask_for_start(
         raise _no_start(first)
     try:
         given = json.loads(bytes(received.tolist()))
-        model, theirs = given["model"], list(given["digest"])
+        model = given["model"]
+        theirs = list(given["digest"])
     except (KeyError, TypeError, ValueError) as error:
         raise PayloadCorrupt(f"worker {first} has sent no initial weights: {error!r}") from None
     wants = [False] * len(digests)

@@ -144,7 +144,8 @@ class Worker(Participant):
                 f"{self._ctx.num_rounds} rounds; it has to go through `ctx.rounds(state)` to the "
                 f"end"
             )
-        exchanges, takes_part = self._ctx.exchanges, self._log.takes_part
+        exchanges = self._ctx.exchanges
+        takes_part = self._log.takes_part
         unmixed = exchanges.failure(self.peer_id, self._ctx.num_rounds, takes_part)
         self.drift = self._ctx.failure or unmixed or self._judge.failure
         self.mixing = exchanges.mixing(takes_part)
@@ -237,7 +238,8 @@ class Worker(Participant):
             state = await self._while_it_holds(entry, self._accept(self._ctx, entry))
             reason = f"the state of {self._ctx.spec.name_of(entry.donor)} did not come"
         except PayloadCorrupt as error:
-            state, reason = None, str(error)
+            state = None
+            reason = str(error)
         if state is None and self._holds(entry) and loop.time() - started < _RETRY_S:
             await asyncio.sleep(_RETRY_S)
         if not self._holds(entry):

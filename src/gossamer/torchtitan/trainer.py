@@ -86,7 +86,8 @@ class SiteTrainer:
         """Join as soon as there is a process group: loader and schedule depend on the run."""
         result = init_distributed()
         training = self._job.config.training
-        run = self._run = join(site=dist.group.WORLD)
+        run = join(site=dist.group.WORLD)
+        self._run = run
         if run.method.makes_own_steps:
             raise ConfigError(
                 f"{run.method.name} makes its own steps, in place of torchtitan's optimizer; "
@@ -108,7 +109,8 @@ class SiteTrainer:
 
     def train(self) -> None:
         """Run torchtitan's loop until the run is over. Raises `ConfigError` if the data ends."""
-        run, parts = self._run, self._parts
+        run = self._run
+        parts = self._parts
         if self._checkpointer is not None:
             self._load_initial_weights()
         state = {"data": self._data, "counts": parts.engine, "ema": parts.ema}
@@ -180,7 +182,8 @@ class SiteTrainer:
         return not self._run.over
 
     def _step(self, train_step: partial[Any]) -> None:
-        part, self._loss = self._part, 0.0
+        part = self._part
+        self._loss = 0.0
         train_step()
         part.end_pause()
         # torchtitan's loss is a sum over the ranks with different tokens; the run takes a mean.

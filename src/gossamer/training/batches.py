@@ -55,7 +55,8 @@ def moved(batch: Any, device: torch.device) -> Any:
             # From other memory a copy waits for all that the GPU has been asked to do before.
             return batch.pin_memory().to(device, non_blocking=True)
         return batch.to(device)
-    if callable(to := getattr(batch, "to", None)):
+    to = getattr(batch, "to", None)
+    if callable(to):
         return to(device)
     parts = _parts_of(batch)
     if parts is None:
@@ -88,7 +89,8 @@ def cut(batch: Any, count: int) -> list[tuple[Any, float]]:
 def cut_to(batch: Any, size: int | None) -> list[tuple[Any, float]]:
     """Return the fewest parts of at most `size` samples, as `cut` does; one if it has no length."""
     length = size and length_of(batch)
-    return cut(batch, -(-length // size) if size and length else 1)
+    num_parts = -(-length // size) if size and length else 1
+    return cut(batch, num_parts)
 
 
 def length_of(batch: Any) -> int | None:

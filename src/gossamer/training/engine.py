@@ -206,7 +206,8 @@ class Engine:
 
     def _new_rows(self, count: int) -> Tensor:
         """Return a tensor [count, P] with gaps after its rows, so that each row is aligned."""
-        size, dtype = self.layout.numel, self.layout.dtype
+        size = self.layout.numel
+        dtype = self.layout.dtype
         stride = size + -size % (ROW_ALIGNMENT_BYTES // dtype.itemsize)
         return torch.empty_strided((count, size), (stride, 1), dtype=dtype, device=self.device)
 
@@ -264,7 +265,8 @@ class Engine:
         for name, view in self.layout.views(parameters).items():
             parameter = self._parameters[name]
             if parameter.dtype is self.layout.dtype:
-                parameter.data = self._views[name] = view
+                parameter.data = view
+                self._views[name] = view
         self._refresh_cast(parameters)
         self.buffer_layout.load(self.model, buffers, counters)
 
@@ -363,7 +365,8 @@ class Engine:
         replica.learning_rate = self.learning_rate(replica)
         batch = self._load(replica)
         drawn = self.generators.states()
-        floats, integers = torch.empty_like(replica.buffers), torch.empty_like(replica.counters)
+        floats = torch.empty_like(replica.buffers)
+        integers = torch.empty_like(replica.counters)
         loss: Number = 0.0
         for index, (point, total) in enumerate(zip(points, sums, strict=True)):
             self.attach(point, replica.buffers, replica.counters)

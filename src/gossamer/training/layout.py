@@ -29,7 +29,8 @@ _FEW_SLICES = 3
 BLOCK_VALUES = 7 << 15
 # Each operation on a sharded block is a message to all ranks, and should have work for all. On a
 # device it is a kernel launch.
-SHARDED_BLOCKS, SHARDED_BLOCK_VALUES = 32, 1 << 21
+SHARDED_BLOCKS = 32
+SHARDED_BLOCK_VALUES = 1 << 21
 _HUGE_PAGE_BYTES = 2 << 20
 WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
 """Names of a module inside what `torch.compile` and activation checkpointing put around it."""
@@ -216,7 +217,8 @@ def _check_parameter(name: str, parameter: nn.Parameter) -> None:
             f"`torch.view_as_real(...)`, and use `torch.view_as_complex` in `forward`"
         )
     # A subclass that wraps a dense tensor may allow copies; its user finds out.
-    if (kind := unusual_kind(parameter)) and not hasattr(parameter, "__tensor_flatten__"):
+    kind = unusual_kind(parameter)
+    if kind and not hasattr(parameter, "__tensor_flatten__"):
         raise ConfigError(
             f"parameter {name!r} is {kind}, and trained parameters must be dense: train its values "
             f"as a dense parameter, and build the tensor from them in `forward`"
@@ -242,9 +244,11 @@ def overlap(part: slice, held: slice) -> slice:
 
 def cut_slices(slices: Sequence[slice], sizes: Iterable[int]) -> list[tuple[slice, ...]]:
     """Divide slices, in their order, into groups with at most these numbers of values."""
-    left, groups = list(reversed(slices)), []
+    left = list(reversed(slices))
+    groups = []
     for size in sizes:
-        group, room = [], size
+        group = []
+        room = size
         while left and room:
             piece = left.pop()
             stop = min(piece.stop, piece.start + room)
@@ -314,7 +318,8 @@ def scatter(flat: Tensor, slices: Sequence[slice], values: Tensor) -> None:
     if isinstance(flat, ShardedTensor):
         copy_all([(part, own) for own, part in paired(flat, slices, values)])
         return
-    if len(slices) > _FEW_SLICES and values.numel() <= BLOCK_VALUES and type(values) is Tensor:
+    has_many_small_slices = len(slices) > _FEW_SLICES and values.numel() <= BLOCK_VALUES
+    if has_many_small_slices and type(values) is Tensor:
         # One call, as each takes the interpreter's lock; it is too short to need heartbeats.
         parts = [part for _, part in pieces_in(slices, values)]
         torch._foreach_copy_(list(views_of(flat, slices)), parts)

@@ -208,7 +208,8 @@ class Training(Settings):
     @model_validator(mode="after")
     def _no_setting_is_ignored(self) -> Self:
         for name, (choice, readers) in _READ_BY.items():
-            value, default = getattr(self, name), type(self).model_fields[name].default
+            value = getattr(self, name)
+            default = type(self).model_fields[name].default
             if value != default and getattr(self, choice) not in readers:
                 only = " and ".join(map(repr, readers))
                 raise ValueError(

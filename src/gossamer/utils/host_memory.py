@@ -22,7 +22,9 @@ from torch import Tensor
 
 from gossamer.utils.forks import private
 
-_TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8  # <malloc.h>
+_TRIM_THRESHOLD = -1  # <malloc.h>
+_MMAP_THRESHOLD = -3  # <malloc.h>
+_ARENA_MAX = -8  # <malloc.h>
 
 _LARGE_BYTES = 1 << 20  # smaller ones would make steps slower: a fresh page costs time as well
 _SPARE_BYTES = 16 << 20
@@ -94,7 +96,8 @@ def keep_blocks(owner: object, sizes: Sequence[int]) -> None:
 @contextmanager
 def keeping_blocks(sizes: Sequence[int]) -> Iterator[None]:
     """Do `keep_blocks` until the `with` ends."""
-    keep_blocks(owner := object(), sizes)
+    owner = object()
+    keep_blocks(owner, sizes)
     try:
         yield
     finally:

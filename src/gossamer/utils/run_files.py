@@ -25,14 +25,17 @@ from typing import Final
 
 SUMMARY = "summary.json"
 FINAL = "final.safetensors"
-OUTSIDE_MODEL, EMA_WEIGHTS = "outside_model", "ema_weights"  # a model's subfolders, and prefixes
+# A model's subfolders, and prefixes.
+OUTSIDE_MODEL = "outside_model"
+EMA_WEIGHTS = "ema_weights"
 EMA_STEPS = "ema_weights_steps"  # the kept tensor that counts an EMA's updates
 TEMPLATE = "template"  # see `gossamer.cluster.storage.pretrained`
 PROGRAM_MODEL = "model"  # in the folder of a worker with `gm.join`
 LAST_MERGE = "last_merge"  # beside it; see `gossamer.cluster.storage.revised_model`
 REVISED = "revised"  # the key in the summary of a worker that has both
 BEST: Final = "best"
-BEST_RECORD, BEST_SIMULATED = "best.json", "best.safetensors"
+BEST_RECORD = "best.json"
+BEST_SIMULATED = "best.safetensors"
 DELIVERED = "delivered"
 DELIVERED_RECIPE = "recipe-1.json"  # beside fetched workers' folders; the number is its version
 

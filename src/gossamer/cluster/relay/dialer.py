@@ -169,7 +169,8 @@ class Dialer:
                 trials += [tasks.start(self._try(path, target)) for path in paths[1:]]
             errors = []
             for path, trial in zip(paths, trials, strict=False):
-                if (error := await trial) is None:
+                error = await trial
+                if error is None:
                     return self._remember(target, path)
                 errors.append(error)
         finally:
@@ -195,7 +196,8 @@ class Dialer:
     async def accept(self, _: Any, context: Context) -> None:
         """Handle a call back."""
         call = await request_of(await context.read(), Call, context)
-        awaited, caller = self._awaited.get(call.ticket), caller_of(context)
+        awaited = self._awaited.get(call.ticket)
+        caller = caller_of(context)
         if awaited is None or caller is None or caller.name != awaited.owner:
             await context.abort(StatusCode.NOT_FOUND, "nobody waits for this tunnel")
         pipe = ServedPipe(context)
@@ -243,7 +245,8 @@ class Dialer:
 
     async def _open_by(self, path: Path, target: Target, keepalives: float) -> Pipe:
         """Open a connection within so many keepalives. Raises `NoPath`."""
-        port, settings = target.port, self._settings
+        port = target.port
+        settings = self._settings
         try:
             async with self._timeout(keepalives):
                 if path == DIRECT:
@@ -263,7 +266,8 @@ class Dialer:
         if not self._settings.may_dial(self.address):
             raise NoPath(f"other machines cannot dial {self.address}")
         ticket = uuid.uuid4().hex
-        awaited = self._awaited[ticket] = _Awaited(port.owner)
+        awaited = _Awaited(port.owner)
+        self._awaited[ticket] = awaited
         request = CallBackRequest(port=port, address=self.address, ticket=ticket)
         asking = asyncio.create_task(self._ask(relay, request))
         try:
@@ -289,7 +293,8 @@ class Dialer:
                     await method(packed(request), wait_for_ready=True)
                 return NoPath(f"{request.port.owner} cannot dial {request.address}")
             except aio.AioRpcError as error:
-                if not isinstance(failure := failure_of(error, relay), ServerAway):
+                failure = failure_of(error, relay)
+                if not isinstance(failure, ServerAway):
                     return failure
             # Or a connection that a proxy has just ended would make a relayed path look best.
             await asyncio.sleep(self._settings.keepalive_s / 16)

@@ -27,7 +27,8 @@ from gossamer.cluster.relay.protocol import (
     request_of,
 )
 
-_PAUSE_S, _PAUSE_MAX_S = 0.05, 0.5
+_PAUSE_S = 0.05
+_PAUSE_MAX_S = 0.5
 
 
 class PortListener:

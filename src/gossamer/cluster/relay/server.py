@@ -136,7 +136,8 @@ class RelayService:
                 await self._refuse(context, f"{caller.name} has no port of {port.owner!r}")
             if (former := self._listeners.get(port)) is not None:
                 former.set()
-            news = self._listeners[port] = asyncio.Event()
+            news = asyncio.Event()
+            self._listeners[port] = news
             told: set[str] = set()  # membership tests only
             try:
                 while self._listeners.get(port) is news:
@@ -158,7 +159,8 @@ class RelayService:
             if not answer.done():
                 code = StatusCode.UNAVAILABLE if self._is_new else StatusCode.NOT_FOUND
                 await context.abort(code, f"{port.owner} has no port {port.address} at this relay")
-            own, other = ServedPipe(context), answer.result()
+            own = ServedPipe(context)
+            other = answer.result()
             await own.write(b"")
             await splice(own, other)
 
@@ -197,7 +199,8 @@ class RelayService:
     @contextlib.asynccontextmanager
     async def _serving(self, context: Context, kind: str, most: int) -> AsyncIterator[Identity]:
         """Yield a member that may have one more stream of a kind; refuse all others."""
-        caller, task = caller_of(context), asyncio.current_task()
+        caller = caller_of(context)
+        task = asyncio.current_task()
         assert caller is not None and task is not None
         # If a first write is cancelled, gRPC repeats its headers, and the stream never ends.
         await context.send_initial_metadata(())
@@ -231,7 +234,8 @@ class RelayService:
             await self._check_member(context, port.owner)
             if call.ticket in self._ringing:
                 await self._refuse(context, "a ticket is used once")
-            ringing = self._ringing[call.ticket] = _Ringing(port, call)
+            ringing = _Ringing(port, call)
+            self._ringing[call.ticket] = ringing
             if port in self._listeners:
                 self._listeners[port].set()
             try:

@@ -43,7 +43,8 @@ class Tunnels:
     def __init__(self, settings: TunnelSettings, *, is_quiet: bool = False) -> None:
         self.settings = settings
         self._is_quiet = is_quiet
-        self._tasks, self._copies = Tasks(), Tasks()
+        self._tasks = Tasks()
+        self._copies = Tasks()
         self._is_review_due = asyncio.Event()
         self._listener = PortListener(settings, self._copies, self._is_review_due.set)
         self._dialer = Dialer(settings, self._listener, self._note_path)

@@ -49,7 +49,8 @@ from gossamer.utils.tensors import as_one_call, is_finite
 BUFFERS_MAX = 1 << 20  # values that are copied in each round; more are tables, not statistics
 _OVERFLOW = 1e19  # the norm whose square fp32 can just hold
 _SAMPLED_MIN = 1 << 22  # values, of which a sample gives the norm
-_STRIDE, _RUN = 32_749, 1024  # a sample has a run in each stride; a prime meets all columns
+_STRIDE = 32_749  # a prime meets all columns
+_RUN = 1024  # the values of a sample in each stride
 
 
 class GuardedContext(Context, Protocol):
@@ -127,14 +128,16 @@ class UpdateGuard:
             self._base = await self._ctx.compute(self._own_copy.copy_, parameters)
 
     def _declared_base(self) -> Tensor | None:
-        state, name = self._state, self._state.update_base
+        state = self._state
+        name = self._state.update_base
         if not name and state.equals_parameters and self._trainings == 1:
             name = state.equals_parameters[0]
         return getattr(state, name) if name else None
 
     async def check_parameters(self) -> None:
         """Undo the training since the last check, if it is an outlier."""
-        base, self._base = self._base, None
+        base = self._base
+        self._base = None
         if base is None:
             return
         parameters = self._replica.parameters
@@ -147,14 +150,16 @@ class UpdateGuard:
             self._ctx.progress.lose_round()
 
     def _measure(self, base: Tensor) -> float:
-        out = self._ctx.scratch() if self._keeps_updates and not self._is_in_parts else None
+        keeps_update = self._keeps_updates and not self._is_in_parts
+        out = self._ctx.scratch() if keeps_update else None
         norm = distance(self._replica.parameters, base, out)
         self._kept_from = base if out is not None and norm < _OVERFLOW else None
         return norm
 
     def measured_update(self, start: Tensor) -> Tensor | None:
         """See `Context.measured_update`."""
-        base, self._kept_from = self._kept_from, None
+        base = self._kept_from
+        self._kept_from = None
         self._keeps_updates = True
         return self._ctx.scratch() if base is start else None
 
@@ -222,7 +227,8 @@ class UpdateGuard:
         if base is not None and not await self._verdict(self._needs_all(base, is_handed_on)):
             self._base = None
         await self.check_parameters()
-        self._trainings, self._checks_copies = 0, False
+        self._trainings = 0
+        self._checks_copies = False
 
     async def _needs_all(self, base: Tensor, is_handed_on: bool) -> int:
         if is_handed_on or base.numel() < _SAMPLED_MIN or not has_blocks(base):

@@ -33,7 +33,8 @@ from gossamer.training.engine import Engine
 from gossamer.training.layout import ParameterLayout, plain_name
 from gossamer.training.tensor_kinds import dense_parts, unusual_kind
 
-SETTINGS, VALUES = "settings", "values"
+SETTINGS = "settings"
+VALUES = "values"
 _OF_TASK = "of_task"  # which can build the model again, unlike a user's program
 _FROZEN = "frozen parameter "  # begins a key, before the quoted name
 _NAMES_SHOWN = 8
@@ -75,7 +76,8 @@ def describe(
         if plain_name(name) not in trained:
             key = _frozen_key(plain_name(name))
             about[key] = f"of checksum {checksum_of(frozen):016x}"
-            if frozen.is_floating_point() and not frozen.is_meta and unusual_kind(frozen) is None:
+            has_readable_floats = frozen.is_floating_point() and not frozen.is_meta
+            if has_readable_floats and unusual_kind(frozen) is None:
                 values[key] = summary_of(totals(frozen), frozen.numel())
     return about | {SETTINGS: settings_of(model, tokenizer) | dict(_ties(model)), VALUES: values}
 
@@ -140,7 +142,8 @@ def _rotary_tables(model: nn.Module) -> Iterator[tuple[str, Summary]]:
     if any(is_of_transformers(vars(module).get("config")) for module in model.modules()):
         return  # the configuration has the base, and dynamic scaling rewrites the table
     for name, table in model.named_buffers():
-        if name.rpartition(".")[2] in _ROTARY and type(table) is Tensor and not table.is_meta:
+        is_rotary = name.rpartition(".")[2] in _ROTARY
+        if is_rotary and type(table) is Tensor and not table.is_meta:
             real = torch.real(table)
             key = f"buffer {plain_name(name)!r} of shape {list(table.shape)}"
             yield key, summary_of(totals_of(real), real.numel())
@@ -181,7 +184,8 @@ def check_model(
 def _differences(theirs: Any, mine: Mapping[str, Any], brought: Collection[str]) -> Iterator[str]:
     """Yield the differences; settings first, as they explain those of tensors."""
     for name, here in mine.get(SETTINGS, {}).items():
-        if (there := theirs.get(SETTINGS, {}).get(name, here)) != here:
+        there = theirs.get(SETTINGS, {}).get(name, here)
+        if there != here:
             yield f"{name} is {there} there, and {here} here"
     compared = {SETTINGS, VALUES, _OF_TASK, *brought}
     for name, here in mine.get(VALUES, {}).items():
@@ -195,6 +199,7 @@ def _differences(theirs: Any, mine: Mapping[str, Any], brought: Collection[str])
                     f"rounding to their precision explains"
                 )
     for name in {**mine, **theirs}:
-        there, here = theirs.get(name, "missing"), mine.get(name, "missing")
+        there = theirs.get(name, "missing")
+        here = mine.get(name, "missing")
         if there != here and name not in compared:
             yield f"{name} is {there} there, and {here} here"
