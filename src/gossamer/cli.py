@@ -128,9 +128,8 @@ PANELS: dict[str, tuple[Callable[..., None], ...]] = {  # of the help page
 }
 for panel, functions in PANELS.items():
     for function in functions:
-        kind = (
-            CommandWithProgram if function in (launch.launch, start.start) else CommandWithExamples
-        )
+        takes_program = function in (launch.launch, start.start)
+        kind = CommandWithProgram if takes_program else CommandWithExamples
         app.command(cls=kind, rich_help_panel=panel)(function)
 app.command("recipe", cls=CommandWithExamples, hidden=True)(info.recipes)  # as people type it
 planning.callback(cls=GroupWithExamples, invoke_without_command=True, no_args_is_help=True)(

@@ -44,14 +44,15 @@ def settings_of(recipe: Recipe) -> SharedSettings:
 def job_of(recipe: Recipe) -> Job:
     """Return the job that all processes must agree on. Raises `ConfigError` for unusable data."""
     tables = recipe_tables(recipe)
+    step_time_s = 0.0
+    if recipe.run.play:
+        step_time_s = recipe.timing.step_time / recipe.train.batch_divisor
     return Job(
         method=recipe.method,
         task=build_task(recipe.task, recipe.train),
         training=recipe.train,
         settings=settings_of(recipe),
-        step_time_s=recipe.timing.step_time / recipe.train.batch_divisor
-        if recipe.run.play
-        else 0.0,
+        step_time_s=step_time_s,
         checkpoint_every=recipe.run.checkpoint_every,
         about_task=_about_task(recipe),
         tape=recipe.run.tape,

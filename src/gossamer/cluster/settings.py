@@ -265,9 +265,10 @@ class CoordinatorSettings(FoundingSettings):
         try:
             self._check_changes(identity, is_finished=is_finished)
         except ConfigError as error:
+            remedy = "add --new-run" if self.prepared else "name another file"
             raise ConfigError(
                 f"{self.store} holds a run of another configuration: {error}; resume with "
-                f"that one, or {'add --new-run' if self.prepared else 'name another file'}"
+                f"that one, or {remedy}"
             ) from None
         if any(_may_train(record) for record in membership["seats"]):
             raise ConfigError(

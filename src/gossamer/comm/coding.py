@@ -136,11 +136,9 @@ class Encoding:
 
     def syncer_error_bytes(self, weight_bytes: int) -> int:
         """Return the bytes in which a syncer keeps the rounding error of one weight."""
-        return (
-            torch.bfloat16.itemsize
-            if self.keeps_error_down
-            else self.feeds_back_down * weight_bytes
-        )
+        if self.keeps_error_down:
+            return torch.bfloat16.itemsize
+        return weight_bytes if self.feeds_back_down else 0
 
     def coding(self, name: str, values: Tensor, *, parts: int = 1, feedback: bool = True) -> Coding:
         """Return the coding of `values`, the vector of this `name`, in an average that all adopt.

@@ -236,7 +236,10 @@ class Method(Settings):
         codec = self.codec_in_use
         keeps_residuals = self._feeds_back(codec) and sends.averages
         residuals = state.residuals if keeps_residuals else None
-        codec, across = (PLAIN, codec) if sends.across else (codec, PLAIN)
+        across = PLAIN
+        if sends.across:
+            across = codec
+            codec = PLAIN
         return Encoding(
             codec,
             sends.codec_down,

@@ -194,7 +194,8 @@ def _row(run: PlannedRun, end: SimulationResult | GossamerError) -> dict[str, An
 def _curves(history: Sequence[Mapping[str, Any]]) -> dict[str, list[float | None]]:
     """Return the figures of each measurement of a run, to five digits."""
     measured = [event for event in history if event["kind"] == "measure"]
-    return {
-        name: [None if (value := m[name]) is None else float(f"{value:.5g}") for m in measured]
-        for name in _CURVES
-    }
+    return {name: [_to_five_digits(event[name]) for event in measured] for name in _CURVES}
+
+
+def _to_five_digits(value: float | None) -> float | None:
+    return None if value is None else float(f"{value:.5g}")

@@ -376,11 +376,9 @@ class WorkerContext(Outlet, Mail):
         transfer: Transfer = _Unsent(message.dst)
         if self._members().takes_part(message.dst, round_index):
             transfer = self._endpoint.dispatch(in_host_memory(message) if self._copies else message)
-        return (
-            transfer
-            if self.recorder is None
-            else _RecordedTransfer(transfer, self.recorder, message)
-        )
+        if self.recorder is None:
+            return transfer
+        return _RecordedTransfer(transfer, self.recorder, message)
 
     def _check_peer(self, peer: object, tag: Tag) -> None:
         """Raise `ConfigError` unless a method has named another process of the run."""

@@ -320,9 +320,9 @@ async def _ask_for_start(
     wants = [False] * len(digests)
     frozen: list[str] = []
     try:
-        small = (
-            small_differences(model, replica.model, replica.layout.numel) if takes_frozen else []
-        )
+        small = []
+        if takes_frozen:
+            small = small_differences(model, replica.model, replica.layout.numel)
         check_model(model, replica.model, f"worker {first}", small)
         wants = [[each] != theirs[i : i + 1] for i, each in enumerate(digests)]
         frozen = small

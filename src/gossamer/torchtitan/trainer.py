@@ -101,9 +101,8 @@ class SiteTrainer:
         return result
 
     def _build_loader(self, build: partial[Any]) -> Any:
-        site, num_sites = (
-            (0, 1) if self._has_own_data else (self._run.worker, self._run.num_workers)
-        )
+        site = 0 if self._has_own_data else self._run.worker
+        num_sites = 1 if self._has_own_data else self._run.num_workers
         self._data = SiteData(build, site, num_sites)
         return self._data.loader
 

@@ -178,10 +178,12 @@ class Declarations:
         names = ", ".join(map(str, sorted(missing)[:8]))
         if len(missing) > 8:
             names += " and more"
-        limit = f"after {timeout_s:g} s the run begins with {least} or more"
+        limit = "to begin with fewer, set cluster.min_workers"
+        if least:
+            limit = f"after {timeout_s:g} s the run begins with {least} or more"
         self._note = (
             f"{len(here)} of {len(here | missing)} workers are ready to train; waiting for "
-            f"worker {names} ({limit if least else 'to begin with fewer, set cluster.min_workers'})"
+            f"worker {names} ({limit})"
         )
         raise EventRefused(UNDECIDED, self._note, permanent=False)
 

@@ -128,9 +128,10 @@ def environment_of(address: str | None) -> tuple[str, WorkerEnvironment]:
 
     If `address` is given, the launcher's environment variables are ignored.
     """
-    environment = (
-        WorkerEnvironment.of(os.environ) if address is None else WorkerEnvironment(address)
-    )
+    if address is None:
+        environment = WorkerEnvironment.of(os.environ)
+    else:
+        environment = WorkerEnvironment(address)
     if environment.coordinator is None:
         raise ConfigError(NEEDS_ADDRESS)
     return environment.coordinator, environment

@@ -244,9 +244,9 @@ class Registration(Run):
         worker = self.worker
 
         def look() -> dict[str, T]:
-            homes = (
-                [worker_folder(Home.of(folder).folder, n) for n in (worker, 0)] if folder else []
-            )
+            homes = []
+            if folder:
+                homes = [worker_folder(Home.of(folder).folder, n) for n in (worker, 0)]
             saved = (checkpoint for home in homes for checkpoint in complete(home).values())
             label = next(filter(None, map(read_label, saved)), None)
             return {"found": read(label) if label else default}

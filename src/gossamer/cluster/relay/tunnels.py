@@ -208,9 +208,9 @@ class Tunnels:
     def _note_path(self, target: Target, path: Path) -> None:
         port = target.port
         kind: PathKind = "relayed" if path.kind == "relay" else "tunnel"
-        self._kinds.setdefault(port.owner, {})[bool(port.port_id)] = (
-            "direct" if path == DIRECT else kind
-        )
+        if path == DIRECT:
+            kind = "direct"
+        self._kinds.setdefault(port.owner, {})[bool(port.port_id)] = kind
         is_closed = bool(port.port_id) and not target.is_behind_server
         if path.kind == "relay" and path.relay is not None:
             self._say_once(
