@@ -157,7 +157,7 @@ def launch(
     The workers train with a RECIPE. Or each worker is a PROGRAM of your own that calls
     `gossamer.join`, such as a torchrun job; it needs no address.
 
-    A restarted worker copies the state of another one. Ctrl-C stops the run within seconds.
+    A restarted worker copies a syncer's or another worker's state. Ctrl-C stops the run.
     --resume continues it from the newest checkpoints, optionally with different rounds, inner
     steps, outer settings, codec or learning rate, and for most methods another number of workers.
 

@@ -71,7 +71,7 @@ def drain(
     """Let one worker save a checkpoint and leave the run after its current round.
 
     The others do not wait for it. If you start the worker again with `gossamer worker`, it copies
-    the state of another one; `gossamer launch` does not restart it. If the run uses certificates,
+    the run's current state; `gossamer launch` does not restart it. If the run uses certificates,
     this command needs the coordinator's or the worker's own.
 
     Examples:

@@ -92,8 +92,8 @@ def syncer(
 ) -> None:
     """Start a syncer, which merges the results of the workers, for methods that need one.
 
-    An example is decoupled_diloco. The syncer saves each result before it sends it. If it fails,
-    the workers continue. Start it again with the same folder.
+    An example is decoupled_diloco. The syncer saves checkpoints as often as the workers do. If it
+    fails, the workers continue. Start it again with the same folder.
 
     Without a RECIPE, it gets the settings from the coordinator, and the model from a worker. If you
     give all of --method, --workers and --rounds, it fetches no settings, so repeat the

@@ -35,11 +35,11 @@ class OuterMethod(Method):
     outer_momentum: Annotated[float, Scope.CHANGEABLE] = outer_momentum()
     step_factor: Annotated[Literal["off", "auto", "always"], Scope.CHANGEABLE] = Field(
         "off",
-        description="\"auto\": where workers divide a program's epochs or a recipe's `tokens`, and "
-        "so take fewer steps than one alone, lengthen the inner steps by up to that ratio, as far "
-        'as is safe; "always": also delay the decay of rates that are too high for that, as in '
-        'training from scratch, which "auto" does only with frequent merges; "off": use the '
-        "learning rate as it is",
+        description="learning-rate scaling, where workers divide a program's epochs, its batch or "
+        'a recipe\'s `tokens`. "auto": raise the learning rate by up to the number of workers, '
+        'as far as is safe; "always": also delay the decay of a learning rate that is too '
+        'high for that, as in training from scratch, which "auto" does only with frequent merges; '
+        '"off": use the learning rate as it is',
     )
     began_with: MethodRelease | None = Field(
         None,

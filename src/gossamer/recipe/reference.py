@@ -30,7 +30,8 @@ _PLAIN: dict[Any, Any] = {bool: True, int: 1, float: 1.0, str: "..."}
 
 _INTRODUCTION = """\
 # Every setting of a recipe, with its default value. A commented-out setting is unset, and shows
-# an example. Your recipe only needs the settings that you change.
+# an example. Your recipe only needs the settings that you change. A setting that several tasks or
+# methods have is explained where it first appears.
 """
 
 
@@ -71,12 +72,32 @@ def _choices(section: str, kinds: Mapping[str, type[Settings]], shown: str) -> s
     lines = [f"[{section}]  # {about}", "# the other settings depend on the name"]
     lines.append(f'name = "{shown}"')
     lines += _keys(kinds[shown], but=("name",))
+    explained = {_meaning(key, field) for key, field in kinds[shown].model_fields.items()}
     for name, kind in kinds.items():
-        own = list(_keys(kind, but=("name", *common)))
         if name != shown:
-            keys = [line if line.startswith("#") else f"# {line}" for line in own]
+            keys = list(_alternative_keys(kind, explained, but=("name", *common)))
             lines += ["", f'# With name = "{name}":', *(keys or ["# no other settings"])]
     return "\n".join(lines)
+
+
+def _alternative_keys(
+    kind: type[Settings], explained: set[tuple[str, str]], but: tuple[str, ...]
+) -> Iterator[str]:
+    """Yield the keys of another choice as comments, and add their meanings to `explained`."""
+    for name, field in kind.model_fields.items():
+        if name in but:
+            continue
+        *explanation, line = _key(name, field)
+        meaning = _meaning(name, field)
+        if meaning not in explained:
+            explained.add(meaning)
+            yield from explanation
+        yield line if line.startswith("#") else f"# {line}"
+
+
+def _meaning(name: str, field: FieldInfo) -> tuple[str, str]:
+    """Return a key with its description, as one name may mean different things."""
+    return name, field.description or ""
 
 
 def _keys(kind: type[Settings], but: tuple[str, ...] = ()) -> Iterator[str]:

@@ -55,8 +55,8 @@ class Training(Settings):
         None,
         ge=1,
         description="token budget: tokens (or samples) of all workers together after which the run "
-        "ends, for methods that workers can join at any time; each round is an equal share of "
-        "them; if unset: every worker does all `rounds`",
+        "ends, for decoupled_diloco; each round is an equal share of them; if unset: "
+        "every worker does all `rounds`",
     )
     batch_size: int = Field(
         8, ge=1, le=BATCH_SIZE_MAX, description="sequences (or samples) in each batch of a worker"

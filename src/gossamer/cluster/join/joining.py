@@ -92,8 +92,8 @@ def join(
     `method`, `seed`, `batch_sizes` and `rejoin_moments` default to the coordinator's values, and
     must match them if given. Without `method` this call waits for the coordinator.
 
-    A worker that joins late or returns copies the parameters, the optimizer state and the scheduler
-    state of another worker.
+    A worker that joins late or returns copies the parameters and the scheduler's state from a
+    syncer or another worker; `rejoin_moments` decides about its optimizer's state.
 
     Some methods, such as `local_mixvr`, replace `optimizer.step()` with `run.step(closure)`, and
     take only the learning rate from the optimizer. Step the scheduler after that call.
@@ -119,13 +119,12 @@ def join(
             Several models go in a dict or list. Parameters that the optimizers train outside the
             model are exchanged too. A DeepSpeed engine brings its `optimizer`, `scheduler` and
             `site`.
-        optimizer: one or several; a worker that joins later copies their state. The run warns if
-            the sites' learning rates differ.
+        optimizer: one or several. The run warns if the sites' learning rates differ.
         scheduler: one or several learning-rate schedulers that count the run's steps. Give
             schedulers that are written for training without Gossamer to `Run.prepare` instead.
         state: objects with `state_dict` and `load_state_dict` by name, such as a GradScaler. They
             are saved per rank, and never taken from another site. The coordinator keeps a copy of
-            up to 128 KiB, for a site that loses its disk.
+            up to 128 KiB, for a site that loses its disk, unless the site has its own data.
         ema: a moving average of the weights with `state_dict` and `load_state_dict`, or a dict or
             list of them. It is checkpointed, copied to workers that join later, and ends equal at
             all sites.

@@ -183,7 +183,8 @@ class Network(Settings):
         gt=0,
         description="timeout after which an awaited message counts as lost, unless the transfers "
         "of its average still make progress; an all-reduce that needs all workers waits for "
-        "stragglers; if unset: computed from the network, the model and the step time",
+        "stragglers; if unset: 2 minutes between real processes, and in a simulation computed from "
+        "the network, the model and the step time",
     )
     keepalive: Annotated[Duration, Scope.PROGRAMS | Scope.REAL] = Field(
         default=KEEPALIVE_S,
