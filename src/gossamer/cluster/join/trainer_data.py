@@ -162,6 +162,11 @@ class TrainerData:
         """
         self._run._compares_ranks = False
 
+    @property
+    def began_before_0_7(self) -> bool:
+        """The former name of `TrainerRun.began_before("0.7.0")`."""
+        return self._run._began_before("0.7.0")
+
     def warn_of_own_order(self, obstacle: str) -> None:
         """Warn that the run cannot divide the Trainer's data among the sites, due to `obstacle`."""
         if is_site(self._run) and self._run.num_workers > 1:

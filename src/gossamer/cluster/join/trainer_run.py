@@ -82,6 +82,11 @@ class TrainerRun:
         """Return whether the run keeps the rules from before `release`."""
         return self.run._began_before(release)
 
+    @property
+    def began_before_0_6(self) -> bool:
+        """The former name of `began_before("0.6.0")`."""
+        return self.began_before("0.6.0")
+
     def mark(self) -> dict[str, Any]:
         """Return the metadata that marks a Trainer's checkpoint as written during this run."""
         if not is_site(self.run):
