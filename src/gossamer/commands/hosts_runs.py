@@ -77,7 +77,8 @@ def clean(
     freed_bytes = 0
     with _inventory_of(folders) as inventory:
         chosen = [run for run in inventory.runs if run.folder or not folders]
-        for run in (run for run in chosen if run.parts or run.state == "unknown"):
+        maybe_on_hosts = (run for run in chosen if run.parts or run.state == "unknown")
+        for run in maybe_on_hosts:
             failures += inventory.remove_key(run)
             reason = run.reason_to_keep()
             if reason:

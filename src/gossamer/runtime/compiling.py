@@ -28,7 +28,8 @@ def prepare_kernels(method: Method, parameters: Tensor, num_values: int) -> None
     """
     encoding = method.encoding(MethodState())
     codecs = encoding.codec, encoding.codec_down, encoding.codec_across
-    if num_values < LARGE_VALUES or not parameters.is_cpu or not any(map(has_kernels, codecs)):
+    is_large_on_cpu = num_values >= LARGE_VALUES and parameters.is_cpu
+    if not is_large_on_cpu or not any(map(has_kernels, codecs)):
         return
     with _explaining_wait():
         if isinstance(parameters, ShardedTensor):

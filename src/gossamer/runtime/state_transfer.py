@@ -327,9 +327,8 @@ async def _ask_for_start(
         wants = [[each] != theirs[i : i + 1] for i, each in enumerate(digests)]
         frozen = small
     finally:  # the first worker does not wait for one that is refused
-        answer = torch.tensor(
-            [*wants, *"\n".join(frozen).encode()], dtype=torch.uint8, device="cpu"
-        )
+        names = "\n".join(frozen).encode()
+        answer = torch.tensor([*wants, *names], dtype=torch.uint8, device="cpu")
         await send_until_delivered(ctx, first, _START._replace(phase=1), answer, CONTROL)
     for part, piece in enumerate(_wanted_pieces(tensors, wants)):
         await _take_start(ctx, first, part, piece)

@@ -219,7 +219,8 @@ class ModelCollector:
 
         if site.hello.is_revised and self._revising is None:
             self._revising = asyncio.create_task(self._collect_revised(worker))
-        (self._revising or self.collect()).add_done_callback(release)
+        collecting = self._revising or self.collect()
+        collecting.add_done_callback(release)
 
     def _announce(self, hello: SiteHello) -> None:
         """Say where the final model will be."""

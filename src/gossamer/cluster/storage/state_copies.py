@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from gossamer.membership.lineage import is_abandoned
 from gossamer.membership.protocol import CheckpointPlan, Rollback, View
@@ -20,6 +21,14 @@ from gossamer.utils.files import write_atomically
 _NAME = re.compile(r"(\d+)-(\d+)\.safetensors")  # generation and round
 _NEWEST_KEPT = 4  # reports of checkpoints lag
 _AT_SITE = ".states"  # hidden folders are not copied to the bucket
+
+
+class _Copy(NamedTuple):
+    """A stored copy; they sort from the oldest to the newest."""
+
+    generation: int
+    round: int
+    path: Path
 
 
 def copies_folder(store: Path) -> Path:
@@ -72,17 +81,19 @@ class StateCopies:
 
     def keep(self, round_index: int, content: bytes) -> None:
         """Store a copy, and remove those that are outdated."""
-        own = self._generation, round_index
+        own = self._folder / f"{self._generation}-{round_index}.safetensors"
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
-            write_atomically(self._folder / "{}-{}.safetensors".format(*own), content)
+            write_atomically(own, content)
             copies = self._newest_first()
-            due = [key for key, _ in copies if self._plan.is_due(key[1])][:1]  # may be unwritten
-            for age, (key, path) in enumerate(copies):
-                is_saved = key in due or any(key[1] in rounds for rounds in self._saved)
+            # The checkpoint that was due last may not be written yet.
+            last_due = next((copy for copy in copies if self._plan.is_due(copy.round)), None)
+            for age, copy in enumerate(copies):
+                is_saved = copy == last_due or any(copy.round in rounds for rounds in self._saved)
                 is_needed = age < _NEWEST_KEPT or is_saved
-                if key != own and (key[1] >= round_index or not is_needed):
-                    path.unlink(missing_ok=True)
+                is_replaced = copy.round >= round_index
+                if copy.path != own and (is_replaced or not is_needed):
+                    copy.path.unlink(missing_ok=True)
         except OSError as error:
             text = f"{self._folder} cannot keep a copy of the site's `state=`: {error.strerror}"
             notify_once("state_not_copied", text)
@@ -90,16 +101,19 @@ class StateCopies:
     def find(self, round_index: int | None, after: int = -1) -> bytes:
         """Return the newest copy up to a round, or of any; empty unless it is after `after`."""
         undone = [back for back in self._rollbacks if not back.skip_data]
-        for key, path in self._newest_first():
-            is_skipped = is_abandoned(self._rollbacks, *key)
-            is_in_time = round_index is None or key[1] <= round_index or is_skipped
-            if is_in_time and not is_abandoned(undone, *key):
+        for generation, own_round, path in self._newest_first():
+            is_skipped = is_abandoned(self._rollbacks, generation, own_round)
+            is_in_time = round_index is None or own_round <= round_index or is_skipped
+            if is_in_time and not is_abandoned(undone, generation, own_round):
                 try:
-                    return path.read_bytes() if key[1] > after else b""
+                    return path.read_bytes() if own_round > after else b""
                 except OSError as error:
                     notify_once("state_not_copied", f"{path} cannot be read: {error.strerror}")
         return b""
 
-    def _newest_first(self) -> list[tuple[tuple[int, int], Path]]:
-        named = ((_NAME.fullmatch(path.name), path) for path in self._folder.glob("*"))
-        return sorted((((int(n[1]), int(n[2])), path) for n, path in named if n), reverse=True)
+    def _newest_first(self) -> list[_Copy]:
+        copies = []
+        for path in self._folder.glob("*"):
+            if numbers := _NAME.fullmatch(path.name):
+                copies.append(_Copy(int(numbers[1]), int(numbers[2]), path))
+        return sorted(copies, reverse=True)

@@ -436,9 +436,11 @@ class MergePolicy:
             return False
         if not self._rule.is_frequent:
             return True
+        is_window_full = len(pulled) >= self._window
         # Answers that begin together also end together, which would leave the link idle.
         opened_now = sum(step == self._now for step in pulled.values())
-        if self._rules.paces_pulls and max(len(pulled), 2 * opened_now) >= self._window:
+        has_opened_half = 2 * opened_now >= self._window
+        if self._rules.paces_pulls and (is_window_full or has_opened_half):
             return False
         # Answers should go up while updates go down. Fragments that are always due would else
         # travel together, in one direction at a time, and the small would crowd out the large.

@@ -568,7 +568,8 @@ class UserEngine:
             loss = math.nan
         else:
             self._loss_sum = self._loss_sum + loss
-        if self.replica.steps_completed == self._num_done == 0:
+        is_first_step = self.replica.steps_completed == 0 and self._num_done == 0
+        if is_first_step:
             self.replica.first_loss = float(loss)
         self.replica.note_loss(loss)
 
@@ -1018,7 +1019,8 @@ class UserEngine:
         shared = self.shared_model(is_at_boundary)
         self.projections.stop_recording()
         with ExitStack() as stack:
-            if self.outcome is None and self.site.sum([shared is not None])[0]:
+            is_replaced = self.outcome is None and self.site.sum([shared is not None])[0] > 0
+            if is_replaced:
                 whole = self.values.whole if shared is None else shared  # only rank 0's is read
                 with self.copying():
                     stack.enter_context(self.values.replaced_by(whole))
