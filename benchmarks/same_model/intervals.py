@@ -28,7 +28,7 @@ STEP_TOKENS = 2**20
 
 
 class Figures(NamedTuple):
-    """The steps between merges, the time after the last step, and a site's bytes in each step."""
+    """The steps between merges, the wait for the last merge, and a site's bytes in each step."""
 
     interval: float
     end_s: float
@@ -63,7 +63,7 @@ def simulated(job: Job, rounds_max: int = ROUNDS_MAX, task: gm.Task | None = Non
     steps = summary["rounds"] * method.inner_steps
     return Figures(
         interval=summary["records"][EFFECTIVE_STEPS]["mean"],
-        end_s=summary["time_s"] - steps * job.step_s,
+        end_s=summary["records"]["last_merge_s"]["mean"],
         step_bytes=summary["bytes_sent"] / steps,
     )
 

@@ -36,7 +36,7 @@ def test_merges_take_a_twentieth_of_the_loops_time_at_most(step_s: float, steps:
 def test_a_small_model_merges_as_the_one_that_it_is_timed_as(ranks: int | None, steps: int) -> None:
     # Copies of 8e9 values take 4 s, which the ranks share, and 24 hand-offs 0.14 s.
     more = {"network": Network(bandwidth="8Tbit/s"), "numerics": "none", "rounds": 3}
-    timing = Timing(step_time=4.0, parameters=8 * 10**9, ranks=ranks)
+    timing = Timing(step_time=4.0, parameters=8 * 10**9, payload_dtype="int8", ranks=ranks)
     result = run(DecoupledDiLoCo(inner_steps=30, **AUTO), workers=2, timing=timing, **more)
     assert 0.7 * steps < mean(result, EFFECTIVE_STEPS) < 1.1 * steps  # the last merge is shorter
 

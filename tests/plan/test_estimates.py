@@ -146,7 +146,7 @@ def test_a_plan_counts_the_end_that_a_simulation_shows(
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("network", "rounds"), [("50Mbit/s", 3), ("5Mbit/s", 20)])
+@pytest.mark.parametrize(("network", "rounds"), [("100Mbit/s", 3), ("5Mbit/s", 20)])
 def test_a_plan_has_the_interval_and_the_last_merge_of_the_preset(
     network: str, rounds: int
 ) -> None:
@@ -189,7 +189,6 @@ def round_costs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Set round numbers: for 1B parameters 8 s of arithmetic, and 1 s to copy a vector."""
     monkeypatch.setattr(rank_costs, "PAUSE_S_PER_PARAMETER", 8e-9)
     monkeypatch.setattr(rank_costs, "CODEC_PAUSE_FACTOR", 1.5)
-    monkeypatch.setitem(rank_costs.METHOD_PAUSE_FACTORS, "decoupled_diloco", 0.25)
     monkeypatch.setattr(rank_costs, "SHARDED_PAUSE_FACTOR", 1.0)
     monkeypatch.setattr(rank_costs, "DIRECTING_SHARE", 0.0)
     monkeypatch.setattr(rank_costs, "CHECKPOINT_COPY_BYTES_PER_S", 4e9)
@@ -211,15 +210,15 @@ def two_sites(**changes: Any) -> Question:
         ("diloco", "fp32", (8 + 5) / 2),  # all wait for the site of two ranks
         ("diloco", "bf16", (1.5 * 8 + 5) / 2),
         ("data_parallel", "fp32", (10 * 8 + 3) / 2),  # an exchange in each step
-        # Each site for itself, with one merge in a round.
-        ("decoupled_diloco", "fp32", (2 + 4) * (1 / 2 + 1 / 8) / 2),
+        # Each site for itself, with one merge in a round: its copies, and 24 hand-offs.
+        ("decoupled_diloco", "fp32", (0.5 + 4) * (1 / 2 + 1 / 8) / 2 + 24 * 0.006),
     ],
 )
 def test_the_pause_lengthens_each_round(method: str, dtype: str, pause_s: float) -> None:
     planned = estimate(two_sites(payload_dtype=dtype), method)
     assert planned.pause_s == pytest.approx(pause_s, rel=1e-3)
-    assert planned.time_s == pytest.approx(10 * (10 + pause_s), rel=0.02)
-    assert planned.utilization == pytest.approx(10 / (10 + pause_s), rel=0.02)
+    assert planned.time_s == pytest.approx(10 * (10 + pause_s) + planned.end_s, rel=0.02)
+    assert planned.utilization == pytest.approx(100 / planned.time_s, rel=0.02)
     assert planned.pause_share == pytest.approx(pause_s / (10 + pause_s), rel=0.02)
 
 

@@ -12,6 +12,7 @@ import pytest
 from gossamer.errors import ConfigError
 from gossamer.measure.settings import Measure
 from gossamer.methods import build_method
+from gossamer.mixing.costs import MergeCosts
 from gossamer.plan import rank_costs
 from gossamer.plan.decision import best_for
 from gossamer.plan.estimate import estimate, planned_settings
@@ -143,11 +144,16 @@ def test_merges_are_as_rare_as_in_a_simulation() -> None:
 
 
 def test_a_syncer_with_too_few_cores_costs_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rank_costs, "SYNCER_S_PER_PARAMETER", {2: 20e-9, 4: 40e-9})  # 210 s for 3
+    costs = MergeCosts(encode_s=0, decode_s=10e-9, step_s=0, apply_s=0)  # 210 s for three sites
+    monkeypatch.setattr("gossamer.plan.question.costs_with", lambda *_: costs)
     asked = question(network="100Gbit/s", step_time="1s", inner_steps=30)
     enough, few = (estimate(asked.changed({"syncer_cores": n}), "decoupled_diloco") for n in (8, 2))
     assert enough.syncer and (enough.syncer.cores, enough.effective_steps) == (7, 30)
     assert few.effective_steps == pytest.approx(105)
+    assert few.syncer and (few.syncer.lacking_cores, enough.syncer.lacking_cores) == (
+        "syncer",
+        None,
+    )
     assert (few.loss_increase or 0) > 2 * (enough.loss_increase or math.inf)
 
 
@@ -201,7 +207,7 @@ def test_the_preset_merges_as_often_as_in_a_simulation(
 ) -> None:
     sizes = {"parameters": size, "tokens": "360M", "step_tokens": "2M", "step_time": "2s"}
     asked = question(**sizes, network=rate, codec="int8", spread_syncers=is_spread)
-    asked = asked.changed({"inner_steps": 30, "syncer_cores": 64})  # simulated merges take no time
+    asked = asked.changed({"inner_steps": 30})
     settings = planned_settings(asked, "recommended") | {"codec": "none", "codec_down": "none"}
     summary = simulate(
         method=build_method("recommended", settings), task=asked.model(), workers=3, rounds=6,

@@ -305,14 +305,21 @@ def needs_lines(question: Question, shown: RunEstimate) -> list[str]:
             f"{_rate(syncer.rate)} in each direction."
         )
         lines += _spread_lines(question, shown, syncer)
-        if shown.effective_steps > _NOTICEABLE * shown.inner_steps:
-            is_busy = syncer.cores >= question.syncer_cores
-            limit = "its cores" if is_busy else "the links and the model's size"
+        if limit := _limit_of_merges(shown, syncer):
             lines.append(
                 f"The syncer merges only every {shown.effective_steps:,.0f} steps, as {limit} "
                 f"allow no more. The extra tokens include that."
             )
     return [f"A run with {title_of(shown.method)} needs:", *(f"  {line}" for line in lines)]
+
+
+def _limit_of_merges(shown: RunEstimate, syncer: SyncerNeeds) -> str | None:
+    """Return what makes merges rarer than they should be; None if nothing is worth a line."""
+    if syncer.lacking_cores is not None:
+        return {"syncer": "its cores", "site": "the sites' CPU cores"}[syncer.lacking_cores]
+    if shown.effective_steps > _NOTICEABLE * shown.inner_steps:
+        return "the links and the model's size"
+    return None
 
 
 def _spread_lines(question: Question, shown: RunEstimate, syncer: SyncerNeeds) -> list[str]:

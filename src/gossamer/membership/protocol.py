@@ -651,6 +651,13 @@ class RoundSums(Message):
     merges: tuple[float, float] = (0.0, 0.0)  # of its fragments, and the steps in them
 
 
+class ArithmeticTime(Message):
+    """The time that a process has spent in its method's arithmetic, until `at_s` on its clock."""
+
+    total_s: Seconds = 0.0
+    at_s: float = 0.0
+
+
 class ModelSize(Message):
     """The number of values that workers exchange, and their bytes without a codec."""
 
@@ -719,6 +726,7 @@ class ProgressReport(Figures):
     pairs: Annotated[tuple[PairRate, ...], Field(max_length=PAIRS_REPORTED)] = ()  # to this process
     pairs_left_out: Index = 0
     effort: Effort | None = None  # None: before its first round
+    arithmetic: ArithmeticTime = ArithmeticTime()
     sums: RoundSums = RoundSums(rounds=0)
     size: ModelSize | None = None  # of a worker
     learning_rates: Annotated[tuple[UsedRate, ...], Field(max_length=RATES_REPORTED)] = ()

@@ -1,6 +1,6 @@
 """Frequent merges give a better model but take time from training: this rule sets their interval.
 
-Real learners time a merge's copies and arithmetic. Simulations and plans use `merge_cost_s`.
+Real learners time a merge's copies and arithmetic. Simulations and plans use `mixing.costs`.
 A link needs no term here: a fragment is not pulled again before its last merge is done.
 """
 
@@ -11,23 +11,29 @@ from collections import deque
 from collections.abc import Callable
 from statistics import median_low
 
+from gossamer.mixing.costs import FRAGMENT_S, NOT_COMPILED, MergeCosts, loop_s
+
 MERGES_PER_RUN = 1000
 """More merges would cost traffic, and hardly improve the model."""
 
 _STEPS_LEAST = 3  # for the pull, for the update, and one on the merged values
 _LOOP_SHARE = 0.05  # of the loop's time, that merges may take
-_FRAGMENT_S = 0.006  # two hand-offs, and messages that hold the interpreter's lock
-_VALUE_S = 0.5e-9  # copies between a GPU and its host
-_CPU_VALUE_S = 20e-9  # a loop on the CPU also shares its cores with the codecs
 _COSTS_KEPT = 4
 
 
 def merge_cost_s(
-    num_values: float, num_fragments: int, *, ranks: int = 1, is_on_cpu: bool = False
+    num_values: float,
+    num_fragments: int,
+    *,
+    ranks: int = 1,
+    is_on_cpu: bool = False,
+    costs: MergeCosts = NOT_COMPILED,
 ) -> float:
     """Return the estimated time that one merge of all fragments takes from a site's loop."""
-    value_s = _CPU_VALUE_S if is_on_cpu else _VALUE_S
-    return num_fragments * _FRAGMENT_S + num_values * value_s / ranks
+    seconds = loop_s(num_values, num_fragments, ranks)
+    if is_on_cpu:  # the loop also shares its cores with the codecs
+        seconds += costs.learner_s(num_values) / ranks
+    return seconds
 
 
 def merge_interval(inner_steps: int, num_rounds: int, cost_steps: float) -> int:
@@ -59,5 +65,6 @@ class MergeCost:
         if self._num_updates % self._num_fragments == 0:
             before_s, self._total_s = self._total_s, self._overhead_s()
             if self._total_s > before_s:
-                self._recent.append(self._total_s - before_s + merge_cost_s(0, self._num_fragments))
+                messages_s = self._num_fragments * FRAGMENT_S
+                self._recent.append(self._total_s - before_s + messages_s)
                 self.seconds = median_low(self._recent)  # disturbances only ever add time

@@ -535,7 +535,7 @@ def _pauses_s(
     has_codec = method.sends is None or question.payload_dtype not in ("fp32", "fp64")
     ranks = [site.num_gpus for site in question.sites]
     exchanges = [factor * exchange_s(question.num_trained, n, has_codec=has_codec) for n in ranks]
-    if resolved(question, method).merges_often(question.num_sites):  # the cost behind its interval
+    if merges_fragments(method):
         count = num_fragments(question, method)
         exchanges = [merge_cost_s(question.num_trained, count, ranks=n) for n in ranks]
     copies = [state.checkpoint_s(n) for n in ranks]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Literal
 
 import torch
 
@@ -14,8 +15,8 @@ from gossamer.membership.checkpoint_plan import SMALL_MODEL_BYTES, older_kept, r
 from gossamer.membership.settings import CHECKPOINTS_KEPT
 from gossamer.methods.base import Method
 from gossamer.plan.question import Question
-from gossamer.plan.rank_costs import StateBytes, syncer_cpu_s
-from gossamer.plan.syncer import num_fragments, open_share, syncer_shares
+from gossamer.plan.rank_costs import StateBytes
+from gossamer.plan.syncer import CpuTimes, cpu_times, num_fragments, open_share, syncer_shares
 from gossamer.runtime.memory import plan_memory, syncer_peak_bytes, syncer_state_bytes
 from gossamer.runtime.remedies import merges_fragments
 from gossamer.training.settings import Training
@@ -49,6 +50,7 @@ class SyncerNeeds:
         memory, disk: bytes.
         rate: bytes per second from other sites, and as many back.
         is_spread: each site has one.
+        lacking_cores: whose arithmetic sets the pace of the merges, if anyone's does.
     """
 
     cores: int
@@ -56,6 +58,7 @@ class SyncerNeeds:
     disk: float
     rate: float
     is_spread: bool = False
+    lacking_cores: Literal["syncer", "site"] | None = None
 
 
 def replica_bytes(question: Question, method: Method) -> dict[str, float]:
@@ -128,10 +131,18 @@ def syncer_needs(
         num_workers=sites,
     )
     remote = sites - (method.spreads_syncers or question.syncer_site() is not None)
+    cpu_s = question.merge_costs().syncer_s(values, sites)
     return SyncerNeeds(
-        cores=max(1, math.ceil(round(syncer_cpu_s(values, sites) / cycle_s, 3))),
+        cores=max(1, math.ceil(round(cpu_s / cycle_s, 3))),
         memory=memory,
         disk=max(2, saving.count) * held,  # it always saves at its start and its end
         rate=remote * share * question.payload_bytes / cycle_s,
         is_spread=method.spreads_syncers,
+        lacking_cores=_lacking_cores(cpu_times(question, method), cycle_s),
     )
+
+
+def _lacking_cores(times: CpuTimes, cycle_s: float) -> Literal["syncer", "site"] | None:
+    if not math.isclose(max(times), cycle_s):
+        return None
+    return "syncer" if times.syncer_s >= times.site_s else "site"

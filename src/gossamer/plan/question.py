@@ -11,8 +11,10 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AfterValidator, Field, model_validator
 
 from gossamer.cluster.transport.growth import CONNECTIONS_MAX
+from gossamer.comm.syncers.codec_costs import costs_with
 from gossamer.errors import ConfigError, nearest
 from gossamer.membership.settings import Interval
+from gossamer.mixing.costs import MergeCosts
 from gossamer.notices import notify_once
 from gossamer.plan.hardware import GPUS, Gpu, parse_gpus
 from gossamer.plan.links import (
@@ -31,6 +33,7 @@ from gossamer.plan.model import PlannedModel, lora_count, planned_model
 from gossamer.settings import Settings
 from gossamer.sim.compute import BYTES_PER_VALUE, PayloadDtype, Timing
 from gossamer.sim.network.settings import Network, PairLink, RelayLink
+from gossamer.utils.cores import THREADS_MAX
 from gossamer.utils.limits import PLANNED_SITES_MAX
 from gossamer.utils.units import Count, Duration, Size, format_count
 
@@ -170,7 +173,11 @@ class Question(Settings):
         description="whether decoupled_diloco has a syncer at each site, for a part of the model; "
         "if unset: only if that is clearly faster",
     )
-    syncer_cores: int = Field(16, ge=1, description="number of CPU cores that a syncer may use")
+    syncer_cores: int = Field(
+        THREADS_MAX,
+        ge=1,
+        description=f"number of CPU cores of a syncer, which uses at most {THREADS_MAX}",
+    )
     sequence_length: int = Field(2048, ge=1, description="number of tokens in a sequence")
     inner_steps: int = Field(
         100, ge=1, le=100_000, description="H, number of inner steps in a round; if unset: searched"
@@ -379,6 +386,10 @@ class Question(Settings):
         work = self.flops_per_token * self.step_tokens
         return work / self.num_sites / max(self._step_speeds())
 
+    def merge_costs(self) -> MergeCosts:
+        """Return the CPU time for each value of a merge through a syncer."""
+        return costs_with(self.payload_dtype, self.num_trained)
+
     def timing(self) -> Timing:
         """Return the simulator's settings for the sites."""
         times = self.step_times()
@@ -386,6 +397,7 @@ class Question(Settings):
             parameters=self.num_trained,
             payload_dtype=self.payload_dtype,
             ranks=min(site.num_gpus for site in self.sites),
+            syncer_cores=self.syncer_cores,
             step_time=min(times),
             speeds=tuple(min(times) / time for time in times),
         )

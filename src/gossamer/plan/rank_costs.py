@@ -1,7 +1,8 @@
-"""The planner's constants for costs beside training: pauses, merges, host memory and disk.
+"""The planner's constants for costs beside training: pauses, host memory and disk.
 
 A site has one rank for each GPU, and each rank works on its own share of the model with one core.
 The constants are measured on a CPU, with the benchmarks `pause`, `round_costs` and `site_memory`.
+The costs of merges through a syncer are in `gossamer.mixing.costs`.
 """
 
 from __future__ import annotations
@@ -16,14 +17,8 @@ PAUSE_S_PER_PARAMETER = 0.65 / 64e6
 CODEC_PAUSE_FACTOR = 1.3
 """The factor on that time with a codec."""
 
-METHOD_PAUSE_FACTORS = {
-    "decoupled_diloco": 0.35,
-    "GlobalM1": 0.3,
-}
+METHOD_PAUSE_FACTORS = {"GlobalM1": 0.3}
 """The pause of a preset or a method, as a multiple of DiLoCo's; 1 for all others."""
-
-SYNCER_S_PER_PARAMETER = {2: 2.4 / 100e6, 4: 4.1 / 100e6}
-"""A syncer's CPU seconds to receive, merge and send the model once, with 2 and with 4 learners."""
 
 DISK_BYTES_PER_S = 1e9
 """The rate at which each machine of a site is assumed to write a checkpoint."""
@@ -69,12 +64,6 @@ class StateBytes:
     def save_s(self, num_processes: int, num_machines: int) -> float:
         """Return the seconds in which they copy a checkpoint and write it."""
         return self.checkpoint_s(num_processes) + self.saved / DISK_BYTES_PER_S / num_machines
-
-
-def syncer_cpu_s(num_parameters: float, num_learners: int) -> float:
-    """Return a syncer's CPU seconds for one merge of the whole model."""
-    two, four = SYNCER_S_PER_PARAMETER[2], SYNCER_S_PER_PARAMETER[4]
-    return num_parameters * (two + (four - two) * (num_learners - 2) / 2)
 
 
 def exchange_s(num_parameters: float, num_ranks: int, *, has_codec: bool) -> float:

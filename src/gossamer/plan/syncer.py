@@ -11,15 +11,16 @@ import math
 from collections import defaultdict
 from dataclasses import dataclass
 from statistics import median_low
+from typing import NamedTuple
 
 from gossamer.comm.syncers.merge_policy import OPEN_SHARE, open_values_max
 from gossamer.comm.syncers.precision import deserves_precision
 from gossamer.methods.auto_outer import resolve_outer
 from gossamer.methods.base import Method
 from gossamer.methods.decoupled_diloco import DecoupledDiLoCo
+from gossamer.mixing.costs import syncer_threads
 from gossamer.mixing.interval import merge_cost_s, merge_interval
 from gossamer.plan.question import Question
-from gossamer.plan.rank_costs import syncer_cpu_s
 from gossamer.sim.network.flow import RATE_PER_BYTE_PER_S
 from gossamer.sim.network.paths import SimPaths
 from gossamer.sim.network.settings import Network
@@ -32,7 +33,7 @@ class MergeCycle:
     """One merge of the whole model.
 
     Args:
-        time_s: the shortest duration that the links, the pulls and the syncer's cores allow.
+        time_s: the shortest duration that the links, the pulls and the cores allow.
         kept: the share of the tokens from learners whose answers come in time.
         last_s: the duration of the last merge, for which the sites wait.
         last_size: the size of its payloads, as a multiple of the usual one.
@@ -82,6 +83,25 @@ def syncer_shares(question: Question, method: Method) -> list[float]:
     return [share.numel / layout.numel for share in shares if share is not None]
 
 
+class CpuTimes(NamedTuple):
+    """The seconds for which one merge keeps the busiest syncer and the busiest site computing."""
+
+    syncer_s: float
+    site_s: float
+
+
+def cpu_times(question: Question, method: Method) -> CpuTimes:
+    """Return the durations of a merge's arithmetic, on the cores that it really uses."""
+    costs = question.merge_costs()
+    largest_share = max(syncer_shares(question, method)) * question.num_trained
+    syncer_cpu_s = costs.syncer_s(largest_share, question.num_sites)
+    fewest_ranks = min(site.num_gpus for site in question.sites)
+    return CpuTimes(
+        syncer_s=syncer_cpu_s / syncer_threads(question.syncer_cores),
+        site_s=costs.learner_s(question.num_trained) / fewest_ranks,
+    )
+
+
 def merge_cycle(
     question: Question, method: Method, network: Network, round_s: float, precise_size: float
 ) -> MergeCycle:
@@ -107,8 +127,7 @@ def merge_cycle(
         times[site] = max(times[site], time_s + merges * (up.latency_ns + down.latency_ns) / 1e9)
     awaited_s = median_low(times.values()) + _AWAITED_ROUNDS * round_s
     shares = question.shares()
-    most = max(parts.values()) * question.num_trained
-    arithmetic_s = syncer_cpu_s(most, sites) / question.syncer_cores
+    arithmetic_s = max(cpu_times(question, method))
     # A pull is answered when a step ends, and a syncer awaits only so many values at once.
     step_s, opened = round_s / method.inner_steps, open_share(question, method)
     cycle_s = max(arithmetic_s, step_s / opened, *times.values())

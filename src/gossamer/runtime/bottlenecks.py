@@ -1,4 +1,4 @@
-"""Finds what holds a run back: a straggler, one slow link, or links that cannot carry the run.
+"""Finds what holds a run back: a straggler, slow links, or too little CPU time for its merges.
 
 The simulator and a cluster's coordinator pass in the same measurements. A finding needs a symptom
 (workers wait, work is discarded, merges fall behind) and a cause that is large enough to explain
@@ -12,7 +12,7 @@ from statistics import fmean, median, median_low
 from typing import NamedTuple
 
 from gossamer.comm.slow_links import SHARE_MIN
-from gossamer.membership.protocol import ModelSize, RoundSums
+from gossamer.membership.protocol import ArithmeticTime, ModelSize, RoundSums
 from gossamer.methods.base import Method
 from gossamer.printing import with_machine
 from gossamer.runtime import remedies
@@ -23,6 +23,8 @@ _PERIOD_SHARE = 0.1  # of the rounds so far: in a long run, chance would fill th
 _STRAGGLER = 1.3  # a round takes this many times as long as the others need
 _SLOW_LINK = 2.5  # the other links are this many times as fast
 _WASTED = 0.15  # of a learner's work, or of its merges
+_BUSY = 0.75  # of a process's time in arithmetic, from which it sets the pace of merges
+_MERGE_S = 1.0  # a shorter merge waits for steps and messages, more than for arithmetic
 
 Rates = Mapping[tuple[int, int], float]  # bytes/s while under way, by source and destination
 
@@ -36,11 +38,16 @@ class _Round(NamedTuple):
     discarded_s: float
     sent_bytes: float
     pair_bytes: float
+    merged_steps: float  # between two merges of a fragment; 0 if there was none
 
     @classmethod
     def between(cls, before: RoundSums, now: RoundSums) -> _Round:
         count = now.rounds - before.rounds
-        return cls(*((getattr(now, name) - getattr(before, name)) / count for name in cls._fields))
+        summed = cls._fields[:-1]
+        means = {name: (getattr(now, name) - getattr(before, name)) / count for name in summed}
+        merges = now.merges[0] - before.merges[0]
+        steps = now.merges[1] - before.merges[1]
+        return cls(**means, merged_steps=steps / merges if merges else 0.0)
 
     @property
     def time_s(self) -> float:
@@ -51,10 +58,13 @@ Findings = dict[tuple[str, int | None], str]  # lines, by their topic and the wo
 
 
 class BottleneckWatch:
-    """Watches a run's rounds, and has one line at most for a straggler, and one for the links.
+    """Watches a run's rounds, and has one line at most for each of stragglers, links and cores.
 
     Args:
         period_least_s: shorter periods are not judged, as a busy machine distorts them.
+
+    Attributes:
+        arithmetic: the newest report of each worker and syncer, by peer id.
     """
 
     def __init__(self, method: Method, num_workers: int, *, period_least_s: float = 0.0) -> None:
@@ -63,6 +73,8 @@ class BottleneckWatch:
         self._syncers = range(num_workers, num_workers + method.num_syncers)
         self._period_least_s = period_least_s
         self._before: Mapping[int, RoundSums] = {}
+        self.arithmetic: dict[int, ArithmeticTime] = {}
+        self._arithmetic_before: dict[int, ArithmeticTime] = {}
         self._streaks: dict[tuple[str, int | None], int] = {}
         self._said = set[str]()
         self.machines: Mapping[int, str] = {}  # names by peer id, in a run between machines
@@ -75,7 +87,11 @@ class BottleneckWatch:
         if not rounds:
             return []
         found = self._stragglers(rounds)
-        if "links" not in self._said and (known := rates()):
+        short_of_cores = self._busy_process(rounds)
+        found |= short_of_cores
+        # A process without CPU time also sends and receives slowly.
+        blames_links = not short_of_cores and "links" not in self._said
+        if blames_links and (known := rates()):
             if remedies.merges_fragments(self._method):
                 found |= self._late_merges(rounds, known, size)
             else:
@@ -123,6 +139,36 @@ class BottleneckWatch:
                     + remedies.for_straggler(self._method, usual.train_s / own.train_s)
                 )
         return found
+
+    def _busy_process(self, rounds: Mapping[int, _Round]) -> Findings:
+        """Return the syncer or worker whose arithmetic sets the pace of the merges, if any."""
+        shares = self._arithmetic_shares({*rounds, *self._syncers})
+        if not shares or not remedies.merges_fragments(self._method):
+            return {}
+        peer_id = max(shares, key=shares.__getitem__)
+        slowest = max(rounds.values(), key=lambda own: own.merged_steps)
+        merge_s = slowest.merged_steps / self._method.inner_steps * slowest.time_s
+        is_quick = 0 < merge_s < _MERGE_S
+        if shares[peer_id] < _BUSY or is_quick:
+            return {}
+        pace = f", and merges come only every {format_duration(merge_s)}" if merge_s else ""
+        line = (
+            f"{self._name(peer_id)} lacks CPU time: it spends {min(1.0, shares[peer_id]):.0%} of "
+            f"its time on the arithmetic of merges{pace}. "
+            + remedies.for_cores(is_syncer=peer_id in self._syncers)
+        )
+        return {("cores", peer_id): line}
+
+    def _arithmetic_shares(self, peer_ids: set[int]) -> dict[int, float]:
+        """Return the share of the period that each of these processes has spent in arithmetic."""
+        shares = {}
+        for peer_id in sorted(peer_ids & self._arithmetic_before.keys()):
+            before = self._arithmetic_before[peer_id]
+            now = self.arithmetic[peer_id]
+            if now.at_s > before.at_s:
+                shares[peer_id] = (now.total_s - before.total_s) / (now.at_s - before.at_s)
+        self._arithmetic_before = dict(self.arithmetic)
+        return shares
 
     def _slow_exchanges(
         self, rounds: Mapping[int, _Round], rates: Rates, size: ModelSize

@@ -56,6 +56,7 @@ from gossamer.membership.exchanges import FAILED_EXCHANGES, RETRIES, Exchanges
 from gossamer.membership.member_log import MemberLog
 from gossamer.membership.protocol import PEERS_SHOWN, Blame
 from gossamer.membership.spec import RunSpec
+from gossamer.mixing.costs import MergeWork
 from gossamer.notices import Notify
 from gossamer.runtime.advice import AGREED_PARTNERS, MethodAdvice
 from gossamer.runtime.guard.judge import Judge
@@ -138,6 +139,7 @@ class WorkerContext(Outlet, Mail):
         rules: see `gossamer.comm.context.Context`.
         needed_ahead: returns the answer of `bytes_ahead`; None: 0, or in a replay the tape's.
         measured_stall_s: likewise, the answer of `stall_s`.
+        modelled_work: takes the time of `spend`; None: the work takes its own time, or none.
         is_replayable: false for a user's loop, whose tape needs no checksums.
         hands_on: returns whether the state at this boundary is saved, donated or the result.
         leaves_at: returns whether the worker shuts down gracefully at a boundary.
@@ -151,6 +153,7 @@ class WorkerContext(Outlet, Mail):
     rules: Rules = Rules()
     needed_ahead: Callable[[], int] | None = None
     measured_stall_s: Callable[[int], float] | None = None
+    modelled_work: Callable[[MergeWork, int], Awaitable[None]] | None = None
     is_replayable = True
     hands_on: Callable[[MethodState], bool] | None = None
     leaves_at: Callable[[int], bool] | None = None
@@ -304,6 +307,11 @@ class WorkerContext(Outlet, Mail):
     def overhead_s(self) -> float:
         """See `gossamer.comm.syncers.letters.LetterContext`."""
         return self._taped("overhead", self.progress.overhead_s())
+
+    async def spend(self, work: MergeWork, num_values: int) -> None:
+        """See `gossamer.comm.syncers.letters.LetterContext`."""
+        if self.modelled_work is not None:
+            await self.modelled_work(work, num_values)
 
     def weight(self, worker: int) -> int:
         return self._settings.share_of_batch(worker)[0]

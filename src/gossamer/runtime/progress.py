@@ -133,6 +133,7 @@ class Progress(Activity):
         self.sums = RoundSums(rounds=0)
         self.aside_s = 0.0  # of the training time, in which a user's loop took no steps
         self._aside_before_s = 0.0  # at the last boundary
+        self.arithmetic_s = 0.0  # on the wall clock, so with the waits for a core
         self._discarded_before_s = self.discarded_s()  # in a resumed simulation
 
     def count_failed_transfer(self) -> None:

@@ -11,6 +11,7 @@ from gossamer.comm.slow_links import SHARE_MIN
 from gossamer.membership.protocol import ModelSize
 from gossamer.methods.base import Method
 from gossamer.migrations.modules import former_names
+from gossamer.utils.cores import THREADS_MAX
 from gossamer.utils.units import format_bytes
 
 EACH_STEP = frozenset({"data_parallel", "ad_psgd", "a2cid2", "dadam", "dsgd", "sgp"})
@@ -177,6 +178,16 @@ def for_merges(method: Method, size: ModelSize, load: Load, num_workers: int) ->
             f"sites' links are as fast as the syncer's)",
         )
     return ". ".join(filter(None, (first, _sentence(choices))))
+
+
+def for_cores(*, is_syncer: bool) -> str:
+    """Return the advice for a process whose arithmetic makes merges rare."""
+    if is_syncer:
+        return (
+            f"Give it up to {THREADS_MAX} free cores, or divide the model among more syncers "
+            f"(a new run with `gossamer prepare --spread-syncers`)"
+        )
+    return "Leave a core free for each of its ranks, as with fewer workers in its data loaders"
 
 
 def _choices(method: Method, size: ModelSize, excess: Callable[[str, str], float]) -> list[str]:

@@ -19,6 +19,7 @@ from gossamer.errors import ConfigError, check
 from gossamer.settings import Scope, Settings
 from gossamer.sim.clock import to_ns
 from gossamer.sim.faults.schedule import FaultPlan
+from gossamer.utils.cores import THREADS_MAX
 from gossamer.utils.seeding import stream
 from gossamer.utils.units import Count, Duration
 
@@ -56,8 +57,14 @@ class Timing(Settings):
     ranks: int | None = Field(
         default=None,
         ge=1,
-        description="number of GPUs of each worker, which share the cost of a merge under "
-        '`merge_every = "auto"`; if unset: 1',
+        description="number of GPUs of each worker, which share its work in a merge through a "
+        "syncer, with one CPU core each; if unset: 1",
+    )
+    syncer_cores: int | None = Field(
+        default=None,
+        ge=1,
+        description=f"number of CPU cores of each syncer, which uses at most {THREADS_MAX}; if "
+        f"unset: {THREADS_MAX}",
     )
     step_time: Annotated[Duration, Scope.PLAYED] = Field(
         default=0.1,

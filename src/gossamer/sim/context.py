@@ -10,6 +10,7 @@ from gossamer.membership.member_log import MemberLog
 from gossamer.runtime.context import WorkerContext
 from gossamer.runtime.patience import Patience
 from gossamer.sim.boundaries import Boundaries
+from gossamer.sim.merge_clock import MergeClock
 from gossamer.sim.run_state import RunState
 from gossamer.sim.trainer import SimTrainer
 
@@ -48,6 +49,8 @@ def new_context(
         data_weights=run.engine.data_weights,
     )
     ctx.rules = replace(ctx.rules, ranks=run.timing.ranks or 1, size_scale=run.size_scale)
+    if not run.method.began_before("0.8.0"):  # a stored simulation keeps its clock
+        ctx.modelled_work = MergeClock(run, peer_id).spend
     return ctx
 
 

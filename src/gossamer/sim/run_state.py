@@ -22,7 +22,7 @@ from gossamer.comm.syncers.messages import Metadata, Remainder
 from gossamer.measure.settings import Measure
 from gossamer.measure.site_shares import SiteWork
 from gossamer.membership import persistence as stored
-from gossamer.membership.protocol import ModelSize, SiteTime
+from gossamer.membership.protocol import ArithmeticTime, ModelSize, SiteTime
 from gossamer.membership.records import LEFT_IN_ORDER
 from gossamer.membership.settings import FIRST_STEP_S, FoundingSettings
 from gossamer.membership.spec import Moments, RunSpec, SharedSettings
@@ -403,6 +403,9 @@ class RunState:
         size = ModelSize(numel=numel, num_bytes=numel * width)
         sums = {w: self.stats[w].sums for w in sorted({*self.connected(), *self._just_finished()})}
         rates = partial(self.network.rates.take, self.loop.time_ns())
+        for peer_id in (*sums, *self.syncers):
+            spent = ArithmeticTime(total_s=self.stats[peer_id].arithmetic_s, at_s=self.loop.time())
+            self._bottlenecks.arithmetic[peer_id] = spent
         for line in self._bottlenecks.look(sums, rates, size):
             self.advise("bottleneck", line)
         if warning := self._balance.look({worker: self.work[worker] for worker in sums}):

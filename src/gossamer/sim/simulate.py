@@ -386,7 +386,8 @@ def _header(
     """Return the settings that decide the run, as JSON; a resumed run must agree with them."""
     every = settings.checkpoint_every if settings.faults.has_crashes else None
     revision = engine.task.revision if isinstance(engine.task, Revised) else 1
-    unset = None if settings.timing.ranks else {"ranks"}  # as in the headers before 0.7.0
+    # Headers of earlier releases lack these.
+    unset = {name for name in ("ranks", "syncer_cores") if getattr(settings.timing, name) is None}
     return json.dumps(
         {
             **({"checkpoint_every": every} if every else {}),  # it decides what happens there

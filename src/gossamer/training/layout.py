@@ -236,6 +236,11 @@ def merge(slices: Iterable[slice]) -> tuple[slice, ...]:
     return tuple(merged)
 
 
+def length_of(slices: Iterable[slice]) -> int:
+    """Return the number of values in slices that do not overlap."""
+    return sum(part.stop - part.start for part in slices)
+
+
 def overlap(part: slice, held: slice) -> slice:
     """Return the elements of `part` that lie in the range `held`, counted from its start."""
     ends = (min(max(end, held.start), held.stop) - held.start for end in (part.start, part.stop))
@@ -289,7 +294,7 @@ def views_of(flat: Tensor, slices: Sequence[slice]) -> Sequence[Tensor]:
 def gather(flat: Tensor, slices: Sequence[slice], out: Tensor | None = None) -> Tensor:
     """The selected elements of `flat`, contiguous, in `out` or a tensor of their own."""
     if flat.is_meta:  # nothing to copy, and torch works out shapes at length
-        return torch.empty(sum(s.stop - s.start for s in slices), dtype=flat.dtype, device="meta")
+        return torch.empty(length_of(slices), dtype=flat.dtype, device="meta")
     parts = list(views_of(flat, slices))
     if out is not None:
         return torch.cat(parts, out=out)

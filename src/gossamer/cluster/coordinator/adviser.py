@@ -52,6 +52,8 @@ class Adviser:
     def note(self, report: Report, generation: int = 0) -> None:
         """Keep the measurements of a report, and compare its learning rates."""
         self._sums[report.worker] = report.sums
+        if self._watch is not None:
+            self._watch.arithmetic[report.worker] = report.arithmetic
         self._size = report.size or self._size
         if generation != self._learning_rates.generation:
             self._learning_rates = RateComparison(generation)

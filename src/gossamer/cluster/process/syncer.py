@@ -259,6 +259,7 @@ class SyncerProcess(Process):
                 bytes_sent=progress.ledger.total(),
                 ages=progress.ages(),
                 effort=self.progress.effort(),
+                arithmetic=progress.arithmetic(),
                 saves_at_signal=self._is_unsaved or self._is_large,
                 platform=self._platform,
                 gpus=self._gpus,

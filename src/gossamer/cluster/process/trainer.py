@@ -32,7 +32,7 @@ from gossamer.cluster.job import GradientEngine, PartsEngine, Queued, StepEngine
 from gossamer.comm.ledger import Ledger
 from gossamer.errors import ConfigError
 from gossamer.events import ProcessTotals
-from gossamer.membership.protocol import Age, Busy, Effort
+from gossamer.membership.protocol import Age, ArithmeticTime, Busy, Effort
 from gossamer.runtime.participant import Stopped
 from gossamer.runtime.progress import Progress
 from gossamer.training.devices import SideStream
@@ -142,10 +142,16 @@ class ProcessProgress(Progress):
 
     def compute(self, work: Callable[[], R]) -> R:
         began_s = time.thread_time()  # unlike the wall clock, it does not grow on a loaded machine
+        began_at_s = time.monotonic()
         result = work()
+        self.arithmetic_s += time.monotonic() - began_at_s
         if self.trains_on_cpu:
             self.taken_from_loop_s += time.thread_time() - began_s
         return result
+
+    def arithmetic(self) -> ArithmeticTime:
+        """Return the time that the method's arithmetic has taken until now."""
+        return ArithmeticTime(total_s=self.arithmetic_s, at_s=time.monotonic())
 
     def useful_s(self) -> float:
         """Return the training seconds that count for goodput, less ongoing non-training work."""

@@ -475,6 +475,7 @@ class WorkerProcess(Process, Worker):
             sent_to=progress.last_sent_to[:PEERS_SHOWN],
             effort=progress.effort(),
             sums=progress.sums,
+            arithmetic=progress.arithmetic(),
             update_norms=progress.update_norms,
             size=size,
             platform=self._platform,

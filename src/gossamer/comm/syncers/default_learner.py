@@ -31,6 +31,7 @@ from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
 from gossamer.comm.syncers.answers import advance_anchor, encode_answer
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
+from gossamer.comm.syncers.codec_costs import costs_with
 from gossamer.comm.syncers.fragment_record import (
     FragmentRecord,
     PendingAnswer,
@@ -58,11 +59,13 @@ from gossamer.comm.syncers.precision import (
 )
 from gossamer.comm.syncers.rule import MergeRule
 from gossamer.metrics import OVERWRITTEN_STEPS
+from gossamer.migrations.releases import is_before
+from gossamer.mixing.costs import NOT_COMPILED, MergeWork
 from gossamer.mixing.final_model import kept_age_max
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.interval import MergeCost, merge_cost_s, merge_interval
 from gossamer.mixing.schedule import Schedule
-from gossamer.training.layout import gather
+from gossamer.training.layout import gather, length_of
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write
 
@@ -93,15 +96,23 @@ class DefaultLearner(Learner):
         self._has_work = asyncio.Event()
         self._buffers = LearnerBuffers(ctx, state, rule.schedule.period)
         self._has_buffers = False  # merged buffers have arrived, and are not applied yet
-        rules, count = ctx.rules, len(fragments)
-        size = state.anchor.numel() * rules.size_scale
-        estimate_s = merge_cost_s(size, count, ranks=rules.ranks, is_on_cpu=rules.trains_on_cpu)
-        self._cost = MergeCost(estimate_s, count, ctx.overhead_s)
+        self._cost = MergeCost(self._estimated_cost_s(), len(fragments), ctx.overhead_s)
         # Only a program's data order can give a learner more work after an outage.
         self._outage = None if ctx.replica.rounds_passed is None else OutageWatch(ctx)
         ctx.replica.on_settled(0, False, state.versions.tolist())
         self._turn = Turn()
         self._turn_began = 0  # `state.step` at the start of the current turn
+
+    def _estimated_cost_s(self) -> float:
+        """Return the time that a merge is assumed to take from the loop, until it is measured."""
+        rules = self.ctx.rules
+        size = self.state.anchor.numel() * rules.size_scale
+        costs = costs_with(self.ctx.encoding.codec, size)
+        if is_before(self.rule.release, "0.8.0"):  # as in its tapes
+            costs = NOT_COMPILED
+        return merge_cost_s(
+            size, len(self.fragments), ranks=rules.ranks, is_on_cpu=rules.trains_on_cpu, costs=costs
+        )
 
     async def run(self) -> None:
         with reusing_fragments(self.state.anchor, self.fragments):
@@ -145,7 +156,7 @@ class DefaultLearner(Learner):
         """
         await self._send_answers()
         if self._has_updates:
-            await self.ctx.take_turn(Turn(writes=self._take_writes()))
+            await self._hand_over(Turn(writes=self._take_writes()))
         for record in list(self._copying):  # the guard suspects one of these copies
             assert record.answer is not None
             slices = self.fragments[record.index].slices
@@ -261,9 +272,17 @@ class DefaultLearner(Learner):
             self._has_work.set()
         del writes
         self._limit_turn()
-        await self.ctx.take_turn(self._turn)
+        await self._hand_over(self._turn)
         if limit and state.step == self._turn_began:  # a program's loop has ended
             self.length.add(1, 0)
+
+    async def _hand_over(self, turn: Turn) -> None:
+        """Give the trainer a turn, which begins with its copies."""
+        for slices in [write.slices for write in turn.writes]:  # the trainer frees the values
+            await self.ctx.spend(MergeWork.WRITE, length_of(slices))
+        for slices in turn.reads:
+            await self.ctx.spend(MergeWork.READ, length_of(slices))
+        await self.ctx.take_turn(turn)
 
     def _limit_turn(self) -> None:
         """Shorten the current run of steps, to end when an update or a pull needs the model."""
@@ -410,6 +429,7 @@ class DefaultLearner(Learner):
     async def _send(self, record: FragmentRecord, weights: Tensor) -> None:
         answer, part = record.answer, self.fragments[record.index]
         assert answer is not None
+        await self.ctx.spend(MergeWork.ENCODE, part.numel)
         if self.ctx.encoding.keeps_error:
             anchor, codec = self.state.anchor, self._codec_for(answer)
             sent = payload = await self.ctx.compute(
@@ -468,6 +488,7 @@ class DefaultLearner(Learner):
         record.update_step, record.answered_at = update.step, -1
         if update.version <= int(state.versions[p]):
             return
+        await self.ctx.spend(MergeWork.APPLY, part.numel)
         merged, steps = self._merged_tokens(update), int(state.steps[p])
         sent, work = state.residuals.pop(f"{SENT}{p}", None), record.sent
         drops_stale = self.ctx.rules.drops_stale_steps

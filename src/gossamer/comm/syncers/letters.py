@@ -31,6 +31,7 @@ from gossamer.comm.context import Context, Outgoing
 from gossamer.comm.tags import Tag
 from gossamer.comm.traffic import PAYLOAD, Traffic, traffic_of
 from gossamer.errors import ConfigError, PayloadCorrupt
+from gossamer.mixing.costs import MergeWork
 from gossamer.training.turn import Turn
 
 NOTHING = torch.zeros(1, dtype=torch.uint8, device="cpu")
@@ -166,6 +167,9 @@ class LetterContext(Context, Mail, Protocol):
 
     def overhead_s(self) -> float:
         """Return the total time that copies and arithmetic have taken from training, or 0."""
+
+    async def spend(self, work: MergeWork, num_values: int) -> None:
+        """Let the time of a merge's work pass in a simulation; real work takes its own time."""
 
     async def copy_parameters(self, slices: Sequence[slice], out: Tensor | None) -> Tensor:
         """Copy slices of the parameters while no step runs; check the copy with `is_suspect`."""

@@ -41,6 +41,7 @@ from gossamer.comm.syncers.rule import MergeRule
 from gossamer.comm.syncers.shards import ByFragment, ByLearner
 from gossamer.comm.syncers.token_budget import Tally, budget_of
 from gossamer.migrations.releases import is_before
+from gossamer.mixing.costs import MergeWork
 from gossamer.mixing.fragments import Fragment
 from gossamer.mixing.merge import APART_STEPS, merge_fragment, weights_if_apart
 from gossamer.outer.rule import OuterValues, outer_rule
@@ -241,6 +242,7 @@ class SyncerFragments:
             return answers
         # Work on an older version would undo the merges since.
         answers = [answer for answer in answers if not self._is_behind(answer, pulled.part)]
+        await self._spend_on(answers, pulled.part)
         kind, steps, *_ = self._outer.occasion = pulled.occasion
         has_shared_data = self._ctx.data_weights is None
         self._may_be_apart = steps > APART_STEPS and has_shared_data and kind == MergeKind.OVERDUE
@@ -252,6 +254,11 @@ class SyncerFragments:
             else kind != MergeKind.USUAL
         )
         return answers
+
+    async def _spend_on(self, answers: Sequence[Answer], part: Fragment) -> None:
+        if answers:
+            await self._ctx.spend(MergeWork.DECODE, len(answers) * part.numel)
+            await self._ctx.spend(MergeWork.STEP, part.numel)
 
     def _share_of(self, answers: Sequence[Answer], part: Fragment) -> float:
         """Return the weighted share of the recently active learners that take part in a merge.

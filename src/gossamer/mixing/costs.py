@@ -1,0 +1,69 @@
+"""The CPU time of merges through a syncer, for the simulator, the planner and the interval rule.
+
+A merge takes time in three places. A site's loop copies the values to its host and back. Beside the
+loop, one thread of each rank encodes and applies its share of them. The syncer decodes the sites'
+answers and takes the outer step, on several threads.
+
+The constants are measured between real processes, by `benchmarks/merge_costs.py`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from gossamer.utils.cores import THREADS_MAX
+
+FRAGMENT_S = 0.006
+"""The loop's time for each fragment: two hand-offs, and messages that hold the interpreter."""
+
+_COPIES_S = 0.5e-9  # for each value, between a GPU and its host in both directions
+
+
+class MergeWork(Enum):
+    """The work of one fragment's merge, in the order in which it is done."""
+
+    READ = auto()  # the loop copies the parameters
+    ENCODE = auto()  # a learner checks and encodes the copy
+    DECODE = auto()  # the syncer adds one learner's answer to the mean
+    STEP = auto()  # the syncer takes the outer step, and encodes it
+    APPLY = auto()  # a learner decodes and checks the update
+    WRITE = auto()  # the loop adds it to the parameters
+
+
+@dataclass(frozen=True, kw_only=True)
+class MergeCosts:
+    """The seconds of one core for each value, by the names in `MergeWork`."""
+
+    encode_s: float
+    decode_s: float
+    step_s: float
+    apply_s: float
+
+    def learner_s(self, num_values: float) -> float:
+        """Return a site's CPU seconds beside its loop, for one merge."""
+        return num_values * (self.encode_s + self.apply_s)
+
+    def syncer_s(self, num_values: float, num_learners: int) -> float:
+        """Return a syncer's CPU seconds for one merge."""
+        return num_values * (self.step_s + num_learners * self.decode_s)
+
+
+COMPILED = MergeCosts(encode_s=1.5e-9, decode_s=0.4e-9, step_s=2.2e-9, apply_s=2e-9)
+"""With the kernels of `gossamer.codec.kernels`."""
+
+NOT_COMPILED = MergeCosts(encode_s=9.5e-9, decode_s=3.5e-9, step_s=16e-9, apply_s=10e-9)
+"""With a codec in plain PyTorch."""
+
+UNCOMPRESSED = MergeCosts(encode_s=1.5e-9, decode_s=8.5e-9, step_s=7e-9, apply_s=2e-9)
+"""Without a codec."""
+
+
+def loop_s(num_values: float, num_fragments: int, ranks: int) -> float:
+    """Return the seconds for which one merge stops the loop of a site with GPUs."""
+    return num_fragments * FRAGMENT_S + num_values * _COPIES_S / ranks
+
+
+def syncer_threads(cores: int) -> int:
+    """Return how many of its machine's cores a syncer uses."""
+    return min(cores, THREADS_MAX)

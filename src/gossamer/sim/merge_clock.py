@@ -1,0 +1,40 @@
+"""The virtual time that the copies and the arithmetic of a merge take in one simulated process."""
+
+from __future__ import annotations
+
+from gossamer.comm.syncers.codec_costs import costs_with
+from gossamer.mixing.costs import MergeWork, loop_s, syncer_threads
+from gossamer.sim.clock import sleep_until_ns, to_ns
+from gossamer.sim.run_state import RunState
+from gossamer.utils.cores import THREADS_MAX
+
+
+class MergeClock:
+    """Lets the time of `gossamer.mixing.costs` pass, for the model that the run is timed as."""
+
+    def __init__(self, run: RunState, peer_id: int) -> None:
+        self._run = run
+        self._peer_id = peer_id
+        timing = run.timing
+        self._ranks = timing.ranks or 1
+        threads = syncer_threads(timing.syncer_cores or THREADS_MAX)
+        codec = timing.payload_dtype or run.method.codec_in_use
+        costs = costs_with(codec, timing.parameters or run.engine.layout.numel)
+        self._value_s = {
+            MergeWork.ENCODE: costs.encode_s / self._ranks,
+            MergeWork.DECODE: costs.decode_s / threads,
+            MergeWork.STEP: costs.step_s / threads,
+            MergeWork.APPLY: costs.apply_s / self._ranks,
+        }
+
+    async def spend(self, work: MergeWork, num_values: int) -> None:
+        """Wait for the time of this work on `num_values` of the trained model."""
+        run = self._run
+        timed_values = num_values * run.size_scale
+        if work in self._value_s:
+            seconds = timed_values * self._value_s[work]
+            run.stats[self._peer_id].arithmetic_s += seconds
+        else:
+            seconds = loop_s(timed_values, 1, self._ranks) / 2  # one of two directions
+        await sleep_until_ns(run.loop.time_ns() + to_ns(seconds))
+        await run.thaw(self._peer_id)

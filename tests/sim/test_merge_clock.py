@@ -1,0 +1,148 @@
+"""The simulator charges the CPU time of merges, as `plan` and the interval rule do."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import pytest
+
+import gossamer as gm
+from gossamer.cluster.coordinator.adviser import Adviser
+from gossamer.cluster.process.trainer import ProcessProgress
+from gossamer.comm.syncers.codec_costs import costs_with
+from gossamer.membership.protocol import ArithmeticTime, ModelSize, Report, RoundSums
+from gossamer.mixing.costs import COMPILED, FRAGMENT_S, loop_s
+from gossamer.plan.estimate import estimate
+from gossamer.plan.model import planned_model
+from gossamer.plan.question import build_question
+from gossamer.runtime.bottlenecks import PERIODS, BottleneckWatch
+from gossamer.sim.listener import Listener
+
+SIZE = 2_000_000_000
+ROUNDS, H = 7, 30
+FRAGMENTS = 6  # enough to overlap, and quicker to simulate than the 24 of this size
+TINY = planned_model("1M")
+
+
+class Advice(Listener):
+    def __init__(self) -> None:
+        self.lines: list[str] = []
+
+    def on_event(self, kind: str, fields: Any) -> None:
+        if kind == "warning" and fields.get("is_advice"):
+            self.lines.append(fields["message"])
+
+
+def simulated(
+    step_s: float, ranks: int, cores: int, *, rounds: int = ROUNDS, **settings: Any
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the summary and the advice of two sites on links that are no limit."""
+    advice = Advice()
+    result = gm.simulate(
+        method=gm.build_method("recommended", {"fragments": FRAGMENTS, **settings}),
+        task=TINY,
+        workers=2,
+        rounds=rounds,
+        network=gm.Network(bandwidth="1Tbit/s"),
+        timing=gm.Timing(step_time=step_s, parameters=SIZE, ranks=ranks, syncer_cores=cores),
+        measure=gm.Measure(every=0),
+        numerics="none",
+        listener=advice,
+    )
+    return result.summary, advice.lines
+
+
+def interval_of(summary: dict[str, Any]) -> float:
+    return summary["records"]["effective_inner_steps"]["mean"]
+
+
+def planned_interval(step_s: float, ranks: int, cores: int) -> float:
+    question = {
+        "parameters": SIZE,
+        "sites": [{"gpus": f"{ranks}xH100"}] * 2,
+        "network": {"bandwidth": "1Tbit/s"},
+        "step_time": step_s,
+        "step_tokens": 2**20,
+        "tokens": ROUNDS * H * 2**20,
+        "syncer_cores": cores,
+    }
+    return estimate(build_question(question), "recommended").effective_steps
+
+
+def test_a_syncer_with_one_core_sets_the_interval_and_says_so() -> None:
+    summary, lines = simulated(0.25, ranks=64, cores=1)
+    steps = COMPILED.syncer_s(SIZE, 2) / 0.25
+    assert interval_of(summary) == pytest.approx(steps, rel=0.2)
+    assert planned_interval(0.25, ranks=64, cores=1) == pytest.approx(steps)
+    (line,) = lines
+    assert line.startswith("syncer 0 lacks CPU time") and "8 free cores" in line
+
+
+def test_with_enough_cores_the_loop_gives_a_twentieth_of_its_time_to_merges() -> None:
+    summary, lines = simulated(0.25, ranks=64, cores=8, rounds=3, fragments=24)
+    assert interval_of(summary) == pytest.approx(planned_interval(0.25, 64, 8), rel=0.25)
+    assert 0.9 < summary["utilization"] < 0.96  # with the wait for the last merge
+    assert lines == []
+
+
+def test_a_syncer_uses_eight_cores_at_most() -> None:
+    eight, many = (simulated(0.02, 512, cores, rounds=2)[0] for cores in (8, 64))
+    assert many["time_s"] == eight["time_s"] < simulated(0.02, 512, 4, rounds=2)[0]["time_s"]
+
+
+def test_the_ranks_of_a_site_share_its_arithmetic() -> None:
+    step_s = 0.1  # a round of one rank is shorter than its arithmetic
+    summary, lines = simulated(step_s, ranks=1, cores=8, rounds=12)
+    merges = summary["records"]["merged_learners"]["count"] / FRAGMENTS  # of the whole model
+    merge_s = summary["time_s"] / merges
+    assert COMPILED.learner_s(SIZE) * 0.9 < merge_s < COMPILED.learner_s(SIZE) * 1.5
+    assert planned_interval(step_s, 1, 8) == pytest.approx(COMPILED.learner_s(SIZE) / step_s)
+    assert [line.split(":")[0][8:] for line in lines] == [" lacks CPU time"]
+    assert lines[0].startswith("worker") and "each of its ranks" in lines[0]
+
+
+@pytest.mark.parametrize("settings", [{"began_with": "0.7.0"}, {"due_steps": 2, "fragments": 4}])
+def test_stored_runs_and_the_papers_rule_keep_their_clock(settings: dict[str, Any]) -> None:
+    few, many = (simulated(0.25, 8, cores, rounds=2, **settings)[0] for cores in (1, 8))
+    assert few["time_s"] == many["time_s"]
+    assert few["train_time_s"] == pytest.approx(2 * H * 0.25)
+
+
+def test_only_large_models_with_a_codec_have_the_kernels_costs() -> None:
+    assert costs_with("ternary", SIZE) is costs_with("int4", SIZE) is COMPILED
+    assert costs_with("ternary", 1e6) is costs_with("bf16", SIZE) is not COMPILED
+    assert costs_with("none", SIZE) is costs_with("fp32", 1e6) is not COMPILED
+    assert loop_s(SIZE, 3, ranks=4) == pytest.approx(3 * FRAGMENT_S + 0.25)
+
+
+@pytest.mark.parametrize(
+    ("busy", "merged_steps", "said"),
+    [
+        (0.95, 90, "syncer 0 lacks CPU time"),
+        (0.3, 90, "the links cannot"),
+        (0.95, 0.5, "the links"),
+    ],
+)
+def test_slow_transfers_of_a_busy_syncer_are_not_the_links_fault(
+    busy: float, merged_steps: float, said: str
+) -> None:
+    watch = BottleneckWatch(gm.build_method("decoupled_diloco", {"inner_steps": H}), 2)
+    size = ModelSize(numel=SIZE, num_bytes=4.0 * SIZE)
+    rates = {(0, 2): size.num_bytes / 90, (1, 2): size.num_bytes / 90}
+    lines = []
+    for rounds in range(1, PERIODS + 4):
+        merges = float(rounds), float(rounds * merged_steps)
+        sums = RoundSums(rounds=rounds, train_s=30.0 * rounds, merges=merges)
+        watch.arithmetic[2] = ArithmeticTime(total_s=busy * 30 * rounds, at_s=30.0 * rounds)
+        lines += watch.look({0: sums, 1: sums}, lambda: rates, size)
+    (line,) = lines
+    assert line.startswith(said)
+
+
+def test_the_coordinator_hears_how_long_a_process_has_computed() -> None:
+    progress, adviser = ProcessProgress(), Adviser(gm.build_method("recommended", {}), 2)
+    progress.compute(lambda: time.sleep(0.05))  # as when it waits for a core
+    report = Report.model_construct(worker=2, arithmetic=progress.arithmetic())
+    adviser.note(report)
+    assert adviser._watch is not None and adviser._watch.arithmetic[2].total_s >= 0.05
