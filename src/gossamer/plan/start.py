@@ -6,6 +6,7 @@ import json
 import math
 import shlex
 from dataclasses import dataclass
+from fractions import Fraction
 from typing import Any
 
 from gossamer.cluster.net.addresses import join_address
@@ -15,6 +16,7 @@ from gossamer.methods.auto_outer import OuterMethod
 from gossamer.methods.base import Method
 from gossamer.plan.estimate import RunEstimate, planned_settings, settled
 from gossamer.plan.question import PlannedSite, Question
+from gossamer.training.step_plan import StepPlan
 from gossamer.utils.limits import BATCH_SIZE_MAX
 from gossamer.utils.shell import gossamer_command, installed_program, printable
 from gossamer.utils.units import format_count
@@ -146,10 +148,24 @@ def _start(
         if listen and method.spreads_syncers:  # sites may share a host
             listen += ["--syncer-port", str(question.port + 1 + len(sites) + 2 * index)]
         commands += _site_lines(hub, site, index, tokens[index], listen)
-    return Start(math.ceil(steps / method.inner_steps), _call(method, steps), tuple(commands))
+    call = _call(method, _step_plan(question, sites, steps))
+    return Start(math.ceil(steps / method.inner_steps), call, tuple(commands))
 
 
-def _call(method: Method, steps: int) -> str:
+def _step_plan(question: Question, sites: list[tuple[PlannedSite, float]], steps: int) -> StepPlan:
+    """Return the steps of a planned run, whose sites together keep the batch of one site alone."""
+    batch = round(question.step_tokens)
+    largest_share = max(share for _, share in sites)
+    return StepPlan(
+        sites=len(sites),
+        steps=steps,
+        global_batch=batch,
+        program_batch=batch,
+        batch_divisor=Fraction(1 / largest_share).limit_denominator(100),
+    )
+
+
+def _call(method: Method, plan: StepPlan) -> str:
     """Return the lines for a training program that has a `loader` and a `train_step`."""
     more = ""
     if not method.is_built_in:  # no code comes from the coordinator
@@ -162,11 +178,16 @@ def _call(method: Method, steps: int) -> str:
         "import gossamer as gm",
         f"run = gm.join(model=model, optimizer=optimizer{more})",
         "loader, scheduler = run.prepare(loader, scheduler)",
-        f"# Choose epochs for {steps:,} steps at each site, or use run.steps({steps:_}).",
+        f"# Choose epochs for {plan.steps:,} steps at each site, or use run.steps({plan.steps:_}).",
         "for epoch in run.epochs(1):",
         "    for batch in loader:",
         f"        {step}",
     ]
+    if plan.batch_divisor > 1:
+        lines.append(
+            f"# The plan keeps your batch, so a site takes at most {1 / plan.batch_divisor} of it."
+        )
+        lines.append("# Lower each site's batch, or accumulate run.accumulation(k) in place of k.")
     if getattr(method, "mix2_subset", None):
         lines.append("# mix2_subset needs a decoder with a numbered list of layers")
     return "\n".join(lines)
