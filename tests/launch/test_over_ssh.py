@@ -22,6 +22,7 @@ from gossamer import __version__, cli, exporting
 from gossamer.commands import hosts_ending
 from gossamer.errors import ConfigError, Interrupted, RunFailed
 from gossamer.launch.ssh import login, monitor, startup, supplies, transfer, working_folder
+from gossamer.launch.ssh.address import split_given
 from gossamer.launch.ssh.host import code_copy, folders, ports, processes
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.host_list import destination_of, parse_hosts
@@ -111,6 +112,31 @@ def test_a_port_after_a_colon_goes_to_ssh(name: str, words: str) -> None:
     assert destination_of(name) == words.split()
 
 
+@pytest.mark.parametrize(
+    ("given", "host", "port"),
+    [
+        ("gpu-1.lab", "gpu-1.lab", None),
+        ("10.0.0.1:40123", "10.0.0.1", 40123),
+        ("fe80::1%eth0", "fe80::1%eth0", None),
+        ("[fd00::1]", "fd00::1", None),
+        ("[::1]:22", "::1", 22),
+    ],
+)
+def test_the_coordinators_port_is_optional(given: str, host: str, port: int | None) -> None:
+    assert split_given(given) == (host, port)
+
+
+@pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
+def test_the_address_for_metrics_need_not_be_free_on_the_laptop(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(supplies, "current_of", fail)
+    with socket.create_server(("127.0.0.1", 0)) as used:
+        metrics = f"--metrics=127.0.0.1:{used.getsockname()[1]}"
+        cli.run(["launch", "--hosts=localhost", metrics, "--", "x"])
+    assert "connecting to localhost" in capsys.readouterr().err
+
+
 def test_the_record_of_the_last_release_opens(tmp_path: Path) -> None:
     stored = """{"version": 1, "directory": "/work", "hosts": [["a", 8], ["c", null]],
     "indices": [0, 2], "words": ["x"], "recipe": null, "attach": true, "activate": ". env",
@@ -153,7 +179,14 @@ def test_the_coordinators_address_goes_with_its_host(now: str, address: str | No
         ("--hosts ./absent -- x", "there is no hostfile ./absent"),
         ("--hosts hosts.txt -- x", "there is no hostfile hosts.txt"),
         ("--hosts localhost:8 -- x", "Horovod's number of GPUs"),
+        ("--hosts localhost[1-2]:8 -- x", "Horovod's number of GPUs"),
         ("--hosts localhost:ssh -- x", "no SSH port"),
+        ("--hosts localhost:0 -- x", "no SSH port"),
+        ("--hosts localhost --coordinator localhost:port -- x", "--coordinator: no host can"),
+        ("--hosts localhost --coordinator localhost:0 -- x", "--coordinator: no host can"),
+        ("--hosts localhost --coordinator http://localhost:80 -- x", "--coordinator: no host can"),
+        ("--hosts localhost --coordinator 0.0.0.0 -- x", "--coordinator: no host can"),
+        ("--hosts localhost --metrics 9700 -- x", "--metrics: an address is HOST:PORT"),
         ("--hosts localhost[4-1] -- x", "the lowest first"),
         ("--hosts localhost --data absent -- x", "no such file or folder"),
         ("--hosts localhost --data . -- x", "holds the working folder"),

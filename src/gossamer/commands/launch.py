@@ -176,9 +176,6 @@ def launch(
         gossamer launch --hosts a,b --tunnel --setup 'pip install .' -- python train.py
     """
     require_cluster_extra("ray" if on == "ray" else "cluster")
-    from gossamer.cluster.coordinator.metrics_server import check_metrics_address
-
-    check_metrics_address(metrics)
     if resume is not None and out is not None:
         raise ConfigError("--resume continues the run in its own folder; leave out --out")
     program = context.meta[PROGRAM]
@@ -191,7 +188,10 @@ def launch(
 
         launch_on_hosts(context.params | {"words": program, "recipe": recipe}, changes)
         return
+    from gossamer.cluster.coordinator.metrics_server import check_metrics_address
+
     _refuse_options_of_hosts(context.params)
+    check_metrics_address(metrics)
     resumes_program = resume is not None and (resume / PROGRAM_JSON).is_file()
     if program or resumes_program:
         _refuse_recipe(recipe, None if program else resume)

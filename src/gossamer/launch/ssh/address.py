@@ -1,15 +1,22 @@
 """The choice of the address at which the other hosts reach the coordinator on the first."""
 
+import re
 import secrets
 from functools import partial
 
-from gossamer.cluster.net.addresses import check_dialable, join_address, split_address
+from gossamer.cluster.net.addresses import is_wildcard, join_address, split_address
 from gossamer.errors import ConfigError, RunFailed
 from gossamer.launch.ssh.host import ports
 from gossamer.launch.ssh.login import LOCALHOST, ssh_settings
 from gossamer.launch.ssh.node import Node, failures_of, on_all
+from gossamer.utils.limits import shortened
 
 TUNNEL_ADVICE = "or add --tunnel, with which the hosts need only their SSH ports"
+_IPV6 = r"[\da-fA-F]*:[\da-fA-F]*:[\da-fA-F:.]*(?:%[\w.-]+)?"
+_GIVEN = re.compile(
+    rf"(?P<ipv6>{_IPV6})|(?P<host>\w[\w.-]*|\[{_IPV6}\])(?::(?P<port>[0-9]{{1,5}}))?"
+)
+_PORTS = range(1, 65536)
 
 
 def open_address(first: Node, others: list[Node]) -> str:
@@ -65,11 +72,17 @@ def split_given(given: str | None) -> tuple[str | None, int | None]:
     """Return the host and the port in --coordinator. Raises `ConfigError`."""
     if not given:
         return None, None
-    has_port = given.count(":") == 1 or "]:" in given
-    if not has_port:
-        return given.strip("[]"), None
-    check_dialable(given, "--coordinator")
-    return split_address(given)
+    found = _GIVEN.fullmatch(given)
+    if found:
+        host = (found["host"] or found["ipv6"]).strip("[]")
+        port = int(found["port"]) if found["port"] else None
+        is_port_valid = port is None or port in _PORTS
+        if is_port_valid and not is_wildcard(host):
+            return host, port
+    raise ConfigError(
+        f"--coordinator: no host can connect to {shortened(repr(given))}; give the first host's "
+        f"address as HOST or HOST:PORT, such as 10.0.0.1:7700"
+    )
 
 
 def _begin_trials(first: Node, given_port: int | None, token: str) -> list[int]:

@@ -16,7 +16,9 @@ _WITH_PORT = re.compile(r"(?P<login>(?:.*@)?(?:[^:\[\]]+|\[.*\])):(?P<port>[^:]*
 _RANGES = re.compile(r"\[(\d+(?:-\d+)?(?:,\d+(?:-\d+)?)*)\]")  # as in gpu[1-4,7]
 _COMMA_OUTSIDE_BRACKETS = re.compile(r",(?![^\[]*\])")
 _FILE_NAME = re.compile(r"[^:]*/.*|.*\.txt|hosts|.*hostfile")
-_SSH_PORTS = range(22, 65536)  # a lower number after a colon is Horovod's count of GPUs
+_PORT = re.compile(r"[0-9]{1,5}")
+_GPU_COUNTS = range(1, 22)  # what Horovod writes after a colon
+_SSH_PORTS = range(22, 65536)
 _RANGE_LENGTH_MAX = 1000
 
 
@@ -59,8 +61,9 @@ def _hosts_of(entry: str) -> list[Host]:
     counts = [_COUNT.fullmatch(word) for word in words]
     if not (_NAME.fullmatch(pattern) and pattern.isprintable() and all(counts)):
         raise _no_host(entry)
-    _check_port(pattern)
     names = _expanded(pattern)
+    for name in names:
+        _check_port(name)
     if not all(_LOGIN.fullmatch(name.removeprefix("ssh://")) for name in names):
         raise _no_host(entry)
     numbers = {count["key"].replace("-", "_"): int(count["number"]) for count in counts if count}
@@ -77,14 +80,18 @@ def _check_port(name: str) -> None:
     found = _WITH_PORT.fullmatch(name)
     if found is None or name.startswith("ssh://"):
         return
-    port = found["port"]
-    if not (port.isascii() and port.isdigit()) or int(port) >= _SSH_PORTS.stop:
-        raise ConfigError(f"--hosts: {name} has no SSH port after its colon; give one up to 65535")
-    if int(port) < _SSH_PORTS.start:
+    digits = _PORT.fullmatch(found["port"])
+    number = int(digits[0]) if digits else 0
+    if number in _GPU_COUNTS:
         raise ConfigError(
             f"--hosts: {name} looks like Horovod's number of GPUs, but a colon gives the SSH port; "
-            f"write {found['login']} and --gpus {port}, or `slots={port}` in a hostfile. If that "
-            f"is the port, write ssh://{name}"
+            f"write {found['login']} and --gpus {number}, or `slots={number}` in a hostfile. If "
+            f"that is the port, write ssh://{name}"
+        )
+    if number not in _SSH_PORTS:
+        raise ConfigError(
+            f"--hosts: {shortened(name)} has no SSH port after its colon; give one from 22 to "
+            f"65535, or leave the colon out. --gpus and --env CUDA_VISIBLE_DEVICES choose GPUs"
         )
 
 

@@ -5,8 +5,9 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from gossamer.cluster.net.addresses import split_address
 from gossamer.errors import ConfigError
-from gossamer.launch.ssh import data_paths
+from gossamer.launch.ssh import address, data_paths
 from gossamer.launch.ssh.host_list import parse_hosts
 from gossamer.launch.ssh.record import HostsRecord
 
@@ -45,6 +46,7 @@ def record_of(given: dict[str, Any], kept: HostsRecord | None) -> HostsRecord:
     if kept and record.tunnel and not kept.tunnel:  # the address now stands for the sshd
         record.coordinator = given.get("coordinator")
     _check_options(given, record)
+    _check_addresses(record)
     _check_this_machine(record)
     return record
 
@@ -67,6 +69,16 @@ def _check_options(given: dict[str, Any], record: HostsRecord) -> None:
         raise ConfigError("--attach is for a program; leave it out")
     if any("deliver_model" in change for change in given.get("changes", ())):
         raise ConfigError("--hosts needs deliver_model unchanged")
+
+
+def _check_addresses(record: HostsRecord) -> None:
+    """Check their form; only the hosts can tell whether they lead anywhere."""
+    address.split_given(record.coordinator)
+    try:
+        if record.metrics is not None:
+            split_address(record.metrics)
+    except ConfigError as error:
+        raise ConfigError(f"--metrics: {error}") from None
 
 
 def _check_this_machine(record: HostsRecord) -> None:
