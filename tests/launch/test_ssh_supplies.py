@@ -186,9 +186,9 @@ def test_results_are_no_environments_caches_or_data(work: Path) -> None:
 def test_data_outside_the_working_folder_is_found_by_the_command(work: Path) -> None:
     outside = work.parent / "sets"
     put(outside, {"a.txt": ""})
-    words = (f"--train={outside}/a.txt", "../sets/", "/mnt/other")
+    words = (f"--train={outside}/a.txt", "../sets/", "/mnt/other", f"--x=y={outside}/year=24")
     record = record_of({"hosts": "localhost", "words": words, "data": [outside]}, None)
-    assert record.words == ("--train=sets/a.txt", "sets/", "/mnt/other")
+    assert record.words == ("--train=sets/a.txt", "sets/", "/mnt/other", "--x=y=sets/year=24")
     put(work, {"sets/own.txt": ""})
     with pytest.raises(ConfigError, match="has another sets"):
         data_paths.by_name([outside], work)

@@ -2,12 +2,15 @@
 
 import hashlib
 import os
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh.host.folders import DATA
+
+_OPTION = re.compile(r"^[^/]*=")
 
 
 class DataPath(NamedTuple):
@@ -54,15 +57,20 @@ def by_name(given: Sequence[str | Path], directory: Path) -> dict[str, Path]:
 
 def in_copy(word: str, sources: dict[str, Path], directory: Path) -> str:
     """Return a word of the command as the hosts need it, if it leads to data by this machine."""
-    option, equals, value = word.rpartition("=")
+    value = value_in(word)
     if not value.startswith(("/", "../")):
         return word
     path = _absolute(directory / value)
     for name, source in sources.items():
         if path.is_relative_to(source):
             slash = "/" if value.endswith("/") else ""
-            return f"{option}{equals}{name / path.relative_to(source)}{slash}"
+            return f"{word.removesuffix(value)}{name / path.relative_to(source)}{slash}"
     return word
+
+
+def value_in(word: str) -> str:
+    """Return what may be a path in a command's word; a path may have `=`, as in data/year=2024."""
+    return _OPTION.sub("", word)
 
 
 def scan(name: str, source: Path) -> DataPath:

@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from gossamer.launch.ssh.data_paths import value_in
 from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
 from gossamer.launch.ssh.host.folders import ROOT
 from gossamer.notices import notify
@@ -137,7 +138,7 @@ def _tell_left_out(root: Path, words: Sequence[str], sent: list[str], ignored: l
     sent_paths = {Path(name) for name in sent}
     sent_folders = {parent for path in sent_paths for parent in path.parents}
     untold = list(ignored)
-    for name in dict.fromkeys(os.path.normpath(word.rpartition("=")[2]) for word in words):
+    for name in dict.fromkeys(os.path.normpath(value_in(word)) for word in words):
         path = Path(name)
         is_here = os.path.exists(root / name)  # noqa: PTH110  (`Path` raises for a long word)
         if name == "." or path.is_absolute() or not is_here:
