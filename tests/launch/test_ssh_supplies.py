@@ -37,6 +37,9 @@ from gossamer.launch.ssh.host import (
     storage,
 )
 from gossamer.launch.ssh.host.dependency_files import dependency_files
+from gossamer.launch.ssh.host.processes import State
+from gossamer.launch.ssh.host_list import parse_hosts
+from gossamer.launch.ssh.inventory import Inventory
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
@@ -477,6 +480,36 @@ def test_clean_leaves_the_key_of_a_run_that_trains(work: Path) -> None:
         assert cli.run(["clean"]) == 0
     lines = (Path.home() / ".ssh/authorized_keys").read_text().splitlines()
     assert [line.split()[-1] for line in lines] == ["gossamer:project/trains"]
+
+
+@pytest.mark.parametrize(
+    ("coordinators", "silent", "asked"),
+    [
+        ({"a": "running"}, [], []),
+        ({"a": "running", "b": "stopped"}, [], []),
+        ({"b": "stopped"}, ["a"], []),
+        ({"a": "killed"}, [], ["a"]),
+    ],
+)
+def test_clean_takes_no_key_through_a_host_that_may_share_its_home(
+    coordinators: dict[str, State],
+    silent: list[str],
+    asked: list[str],
+    work: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    HostsRecord(directory=work, hosts=parse_hosts("a,b"), indices=[0, 1]).write(work)
+    inventory = Inventory([work])
+    (run,) = inventory.runs
+    run.silent_hosts = silent
+    for host in {"a", "b"}.difference(silent):
+        run.parts[host] = storage.StoredRun(size_bytes=0, states={}, has_model=False)
+    for host, state in coordinators.items():
+        run.parts[host]["states"]["coordinator"] = state
+    revoked = []
+    monkeypatch.setattr(Node, "call_host", lambda each, *_: revoked.append(each.host))
+    assert inventory.remove_key(run) == []
+    assert revoked == asked
 
 
 @needs_rsync

@@ -8,7 +8,7 @@ from pathlib import Path
 from gossamer.launch.site_file import COORDINATOR_FILE
 from gossamer.launch.ssh.host import authorized_keys, storage
 from gossamer.launch.ssh.host.code_copy import is_environment_or_cache
-from gossamer.launch.ssh.host.processes import FAILED
+from gossamer.launch.ssh.host.processes import FAILED, State
 from gossamer.launch.ssh.node import Node, failures_of
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.launch.ssh.results import MODEL
@@ -53,16 +53,24 @@ class RunOnHosts:
         """Its state in a word, which is that of its coordinator."""
         if not self.parts:
             return "unknown" if self.silent_hosts and not self._is_removed else "removed"
-        hosts = [self.record.first_host] if self.record else list(self.parts)
-        if set(hosts) & set(self.silent_hosts):
+        if self.record is None and not self.coordinators:  # its first host was not asked
             return "unknown"
-        parts = (self.parts[host]["states"] for host in hosts if host in self.parts)
-        state = next(
-            (states["coordinator"] for states in parts if "coordinator" in states), "killed"
-        )
+        first_host = self.record.first_host if self.record else next(iter(self.coordinators))
+        if first_host in self.silent_hosts:
+            return "unknown"
+        state = self.coordinators.get(first_host, "killed")
         if state == "killed":
             return "stopped" if self.record and not self.record.is_under_way else "crashed"
         return "failed" if state in FAILED else state
+
+    @property
+    def coordinators(self) -> dict[str, State]:
+        """The states of its present and former coordinators, by host."""
+        return {
+            host: part["states"]["coordinator"]
+            for host, part in self.parts.items()
+            if "coordinator" in part["states"]
+        }
 
     @property
     def has_model_here(self) -> bool:
@@ -145,15 +153,14 @@ class Inventory:
             node.close()
 
     def remove_key(self, run: RunOnHosts) -> list[str]:
-        """Remove a run's key from each host on which its coordinator is not running."""
+        """Remove a run's key, unless the run may be going on; return the failures."""
 
         def revoke(node: Node) -> None:
             node.call_host(authorized_keys.revoke, run.remote)
 
-        idle = (
-            h for h, part in run.parts.items() if part["states"].get("coordinator") != "running"
-        )
-        return failures_of(revoke, [self._logins[host] for host in idle])
+        if run.state == "unknown" or "running" in run.coordinators.values():
+            return []  # on no host, as hosts may share their ~/.ssh
+        return failures_of(revoke, [self._logins[host] for host in run.coordinators])
 
     def remove(self, run: RunOnHosts) -> list[str]:
         """Remove a run from the hosts that answer; return the failures."""
