@@ -385,14 +385,30 @@ def fail(*_: object, **__: object) -> None:
 
 
 def test_a_host_that_is_lost_at_its_start_is_left_to_the_monitor(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     first, site = ScriptedNode(None, "killed"), ScriptedNode(0, "killed")
-    monkeypatch.setattr(startup, "settle", lambda *_: None)
-    monkeypatch.setattr(supplies, "give_current", lambda *_: None)
     monkeypatch.setattr(Node, "start", lambda node: fail() if node is site else first.start())
-    startup.start(tmp_path, supplies.Current([], []), [first, site], [])
+    startup.start([first, site])
     assert (first.now, site.now) == ("running", "killed")
+
+
+@pytest.mark.usefixtures("no_pauses")
+def test_ctrl_c_while_the_hosts_start_stops_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nodes: list[Node] = [ScriptedNode(None, "killed", {}), ScriptedNode(0, "killed")]
+
+    def start(node: Node) -> None:
+        ScriptedNode.start(node)
+        if node.index is None:
+            os.kill(os.getpid(), signal.SIGINT)
+
+    monkeypatch.setattr(Node, "start", start)
+    nodes[0].record.write(tmp_path)
+    with pytest.raises((Interrupted, KeyboardInterrupt)):
+        hosts_ending.follow(tmp_path, nodes, unstarted=nodes)
+    assert [node.state() for node in nodes] == ["stopped", "stopped"]
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
@@ -404,7 +420,7 @@ def test_a_failed_copy_leaves_a_folder_that_resumes(
         before.write(tmp_path)
     monkeypatch.setattr(startup, "settle", fail)
     with pytest.raises(ConfigError, match="has ended"):
-        startup.start(
+        startup.supply(
             tmp_path,
             supplies.Current([], []),
             nodes_of(now),
@@ -575,7 +591,7 @@ def test_a_program_that_fails_after_its_training_keeps_its_files(
     monkeypatch.setattr(hosts_ending, "write_page", lambda _: None)
     nodes[0].record.write(tmp_path)
     with pytest.raises(RunFailed, match="site-0: typo"):
-        hosts_ending.follow(tmp_path, nodes)
+        hosts_ending.follow(tmp_path, nodes, unstarted=[])
     assert (tmp_path / "files/scores").read_text() == "0.9"
     assert "the trained model is in" in capsys.readouterr().err
 

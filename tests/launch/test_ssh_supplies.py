@@ -518,7 +518,6 @@ def test_clean_takes_no_key_through_a_host_that_may_share_its_home(
 def test_clean_keeps_a_run_that_was_resumed_after_its_model_was_fetched(
     work: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(Node, "start", lambda _: None)
     monkeypatch.setattr(launch_hosts, "follow", lambda *_: None)
     assert cli.run(["launch", "--hosts=localhost", "--out=run", "--", "x"]) == 0
     # As `gossamer stop` leaves it.

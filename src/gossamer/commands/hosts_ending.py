@@ -10,7 +10,7 @@ from pathlib import Path
 from gossamer.commands.options import print_json
 from gossamer.commands.report import write_page
 from gossamer.errors import ConfigError, GossamerError, RunFailed
-from gossamer.launch.ssh import results, tunnels
+from gossamer.launch.ssh import results, startup, tunnels
 from gossamer.launch.ssh.host import processes
 from gossamer.launch.ssh.host.processes import ENDED, FAILED
 from gossamer.launch.ssh.monitor import Monitor
@@ -29,11 +29,16 @@ def refuse_removed(folder: Path, record: HostsRecord) -> None:
         )
 
 
-def follow(folder: Path, nodes: list[Node]) -> None:
-    """Show the run until it ends; then fetch its logs, its model and the program's files."""
+def follow(folder: Path, nodes: list[Node], unstarted: list[Node]) -> None:
+    """Start some nodes, show the run until it ends, and fetch its logs, model and other files."""
+
+    def begin() -> None:
+        startup.start(unstarted)
+        print_note(f"the run in {folder} goes on if this machine disconnects; Ctrl-C stops it")
+
     monitor = Monitor(nodes)
     try:
-        monitor.run()
+        monitor.run(begin)
         persistently(partial(results.fetch_records, folder, with_model=True), nodes[0])
         finished = [site for site in nodes[1:] if monitor.states[site] == "finished"]
         failed = [site for site in nodes[1:] if monitor.states[site] in FAILED]

@@ -5,7 +5,7 @@ import re
 import sys
 from contextlib import ExitStack, redirect_stdout
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossamer.commands.hosts_ending import follow, refuse_removed
 from gossamer.commands.options import print_json
@@ -31,9 +31,8 @@ def launch_on_hosts(options: dict[str, Any], changes: list[str]) -> None:
         stack.enter_context(details_to(None if "verbose" in given else Path(os.devnull)))
         launch = _Launch(given, changes)
         stack.callback(launch.close)
-        folder, nodes = launch.begin()
-        print_note(f"the run in {folder} goes on if this machine disconnects; Ctrl-C stops it")
-        follow(folder, nodes)
+        folder, nodes, unstarted = launch.prepare()
+        follow(folder, nodes, unstarted)
     if "json" in given:
         print_json({"folder": str(folder), "model": str(folder / MODEL)})
 
@@ -42,8 +41,16 @@ def _is_given(value: object) -> bool:
     return value is not False and value not in (None, (), [])
 
 
+class _Ready(NamedTuple):
+    """A run's folder, all of its nodes, and those of them that the launcher has to start."""
+
+    folder: Path
+    nodes: list[Node]
+    unstarted: list[Node]
+
+
 class _Launch:
-    """One `gossamer launch` until its run is under way. Raises `ConfigError`."""
+    """One `gossamer launch` until its nodes can start. Raises `ConfigError`."""
 
     def __init__(self, given: dict[str, Any], changes: list[str]) -> None:
         self._given = given
@@ -60,28 +67,28 @@ class _Launch:
         for node in (*self._former, *self._nodes):
             node.close()
 
-    def begin(self) -> tuple[Path, list[Node]]:
-        """Start what has to be started; return the run's folder and its nodes."""
+    def prepare(self) -> _Ready:
+        """Supply the nodes that have to be started."""
         print_note(f"connecting to {', '.join(host.name for host in self._record.hosts)}")
         if self._resumed is None:
-            return self._start(), self._nodes
+            return self._supply()
         refuse_removed(self._resumed, self._record)
         failures_of(Node.connect, self._former)
         first = self._former[0]
         state = first.state() if first.is_connected else "unreachable"
         is_changed = bool(self._settings or self._changes) or self._record != self._kept
         if state == "running" and is_changed:
-            self._add_hosts(self._resumed)
-            return self._resumed, self._former
+            new = self._add_hosts(self._resumed)
+            return _Ready(self._resumed, self._former, unstarted=new)
         has_more_to_show = state in ("running", "finished") and not self._record.is_fetched
         if has_more_to_show and not is_changed:
-            return self._resumed, self._former
+            return _Ready(self._resumed, self._former, unstarted=[])
         if state in ENDED:
             first.record.is_under_way = False
-        return self._start(), self._nodes
+        return self._supply()
 
-    def _add_hosts(self, folder: Path) -> None:
-        """Add hosts to the run that trains. Raises `ConfigError` for any other change."""
+    def _add_hosts(self, folder: Path) -> list[Node]:
+        """Return new sites for the run that trains. Raises `ConfigError` for any other change."""
         kept = self._former[0].record
         added = growth.added_hosts(kept, self._record.hosts)
         other_options = {
@@ -94,9 +101,9 @@ class _Launch:
                 f"the run is going on, so it takes only further hosts, as in --hosts {names},NEW; "
                 f"for other changes first run: {gossamer_command('stop', folder)}"
             )
-        growth.add(folder, self._former, added)
+        return growth.add(folder, self._former, added)
 
-    def _start(self) -> Path:
+    def _supply(self) -> _Ready:
         record = self._record
         source = self._donor() or supplies.current_of(record)
         address = startup.check(self._nodes, self._former)
@@ -109,8 +116,8 @@ class _Launch:
         record.remote = record.remote or f"{project}/{prepared.written[0].run}"
         record.has_model_here = False
         record.is_fetched = False
-        startup.start(folder, source, self._nodes, self._former)
-        return folder
+        startup.supply(folder, source, self._nodes, self._former)
+        return _Ready(folder, self._nodes, unstarted=self._nodes)
 
     def _donor(self) -> Node | None:
         """Return a site with the code that the run keeps; None if it takes this machine's."""

@@ -11,7 +11,7 @@ from gossamer.launch.site_file import COORDINATOR_FILE, read_site_file
 from gossamer.launch.ssh import address, gpu_use, startup, supplies, tunnels
 from gossamer.launch.ssh.host import code_copy
 from gossamer.launch.ssh.host_list import Host
-from gossamer.launch.ssh.node import Node, failures_of, on_all, persistently
+from gossamer.launch.ssh.node import Node, on_all, persistently
 from gossamer.launch.ssh.record import HostsRecord
 from gossamer.utils.files import write_atomically
 
@@ -23,8 +23,10 @@ def added_hosts(kept: HostsRecord, hosts: list[Host]) -> list[Host]:
     return list((Counter(hosts) - Counter(kept.hosts)).elements())
 
 
-def add(folder: Path, nodes: list[Node], hosts: list[Host]) -> None:
-    """Start a site on each of these hosts with the run's own code, and append it to `nodes`.
+def add(folder: Path, nodes: list[Node], hosts: list[Host]) -> list[Node]:
+    """Supply a site on each of these hosts with the run's own code; return those, unstarted.
+
+    They are also appended to `nodes`.
 
     Raises `ConfigError`, and then leaves the run as it was.
     """
@@ -50,7 +52,7 @@ def add(folder: Path, nodes: list[Node], hosts: list[Host]) -> None:
     record.write(folder)
     if not had_key:
         first.admit_tunnels()
-    failures_of(Node.start, new)  # the monitor reports and retries
+    return new
 
 
 @contextmanager

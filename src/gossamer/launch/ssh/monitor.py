@@ -4,6 +4,7 @@ import math
 import signal
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -49,9 +50,13 @@ class Monitor:
         self._is_stopping = False
         self._is_done = False
 
-    def run(self) -> None:
-        """Return when the run has finished. Raises `Interrupted`, `ConfigError` or `RunFailed`."""
-        self._watch()
+    def run(self, begin: Callable[[], None] | None = None) -> None:
+        """Return when the run has finished. Raises `Interrupted`, `ConfigError` or `RunFailed`.
+
+        Args:
+            begin: starts nodes; a Ctrl-C meanwhile already stops the run.
+        """
+        self._watch(begin)
         self.raise_failure(self._refused_at_start)
         if self.states[self._first] == "finished":
             return
@@ -66,9 +71,11 @@ class Monitor:
         self._is_interrupted = True
         self._watch()
 
-    def _watch(self) -> None:
+    def _watch(self, begin: Callable[[], None] | None = None) -> None:
         # SIGHUP and SIGTERM, as from a laptop that shuts down, end only the launcher.
         handler = signal.signal(signal.SIGINT, self._interrupt)
+        if begin:
+            begin()
         for node in self.states:
             threading.Thread(target=self._follow, args=[node], daemon=True).start()
         self._supervise()

@@ -40,10 +40,10 @@ def donor_among(nodes: list[Node]) -> Node | None:
     return next((site for site in sites if site.call(code_copy.has_started)), None)
 
 
-def start(
+def supply(
     folder: Path, source: supplies.Current | Node, nodes: list[Node], former: list[Node]
 ) -> None:
-    """Give the hosts the site files in `folder` and their supplies, and start the run.
+    """Give the hosts the site files in `folder` and their supplies.
 
     Args:
         source: this machine's code and data, or a site that has those which the run keeps.
@@ -64,9 +64,13 @@ def start(
     supplies.give_environments(nodes)
     record.is_under_way = True
     record.write(folder)
-    # The monitor reports and retries what fails here. The tunnels need the coordinator's key.
-    failures_of(Node.start, nodes[:1])
-    failures_of(Node.start, sites)
+
+
+def start(nodes: list[Node]) -> None:
+    """Start these nodes; the monitor reports and retries what fails here."""
+    coordinators = [node for node in nodes if node.index is None]
+    failures_of(Node.start, coordinators)  # first, as that admits the key of the sites' tunnels
+    failures_of(Node.start, [node for node in nodes if node.index is not None])
 
 
 def settle(folder: Path, former: list[Node], node: Node) -> None:
