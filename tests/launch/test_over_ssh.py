@@ -149,7 +149,7 @@ def test_the_record_of_the_last_release_opens(tmp_path: Path) -> None:
         json.loads(record.model_dump_json()).items()
         >= (json.loads(stored) | {"version": 2}).items()
     )
-    assert (record.workers, record.is_under_way, record.has_model_here) == (3, True, False)
+    assert (record.workers, record.was_stopped, record.has_model_here) == (3, False, False)
 
 
 @pytest.mark.parametrize(

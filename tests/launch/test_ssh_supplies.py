@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from gossamer import cli
-from gossamer.commands import launch_hosts
+from gossamer.commands import hosts_ending, launch_hosts
 from gossamer.errors import ConfigError
 from gossamer.launch.rank_launchers import ranks_started_by
 from gossamer.launch.ssh import (
@@ -430,8 +430,8 @@ def test_clean_removes_ended_runs_but_no_model_that_was_not_fetched(
     done = stored_run("done", "0", has_model_here=True)
     stored_run("unfetched", "0")
     stored_run("stopped", "130", has_model_here=True)
-    stored_run("crashed", None, is_under_way=True)
-    trains = stored_run("trains", None, is_under_way=True)
+    stored_run("crashed", None)
+    trains = stored_run("trains", None)
     stored_run("deleted", "0", has_model_here=True)
     shutil.rmtree("runs/deleted")
     project = done.parent
@@ -472,8 +472,8 @@ def test_clean_removes_ended_runs_but_no_model_that_was_not_fetched(
 @pytest.mark.extended
 @pytest.mark.processes
 def test_clean_leaves_the_key_of_a_run_that_trains(work: Path) -> None:
-    trains = stored_run("trains", None, is_under_way=True)
-    stored_run("crashed", None, is_under_way=True)
+    trains = stored_run("trains", None)
+    stored_run("crashed", None)
     for name in ("trains", "crashed"):
         authorized_keys._add(f"gossamer:project/{name}", "ssh-ed25519 AAAA", 7700)
     with folders.wait_for_lock(trains / "coordinator/lock"):
@@ -524,7 +524,7 @@ def test_clean_keeps_a_run_that_was_resumed_after_its_model_was_fetched(
     there = folders.root() / HostsRecord.read(work / "run").remote
     put(there, {"site-0/run/worker-000/round-000001/state.json": "", "coordinator/exit": "130"})
     put(work, {"run/model/model.safetensors": ""})
-    HostsRecord.update(work / "run", {"is_under_way": False, "has_model_here": True})
+    HostsRecord.update(work / "run", {"was_stopped": True, "has_model_here": True})
 
     assert cli.run(["launch", "--resume=run"]) == 0
     put(there, {"coordinator/exit": "0"})
@@ -536,11 +536,42 @@ def test_clean_keeps_a_run_that_was_resumed_after_its_model_was_fetched(
 @needs_rsync
 @pytest.mark.extended
 @pytest.mark.processes
+@pytest.mark.parametrize(
+    ("exit_code", "is_seen", "code"),
+    [("0", True, "own"), ("3", False, "own"), ("3", True, "next"), ("130", False, "next")],
+)
+def test_a_run_keeps_its_code_unless_it_was_stopped_or_seen_to_fail(
+    exit_code: str, is_seen: bool, code: str, work: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def end_at_once(each: Node) -> None:
+        put(folders.root() / each.folder, {"exit": exit_code, "a.pid": "", "console.log": ""})
+        put(folders.root() / each.folder, {"run/other": ""})
+
+    def follow(folder: Path, nodes: list[Node], unstarted: list[Node]) -> None:
+        startup.start(unstarted)
+        if is_seen:
+            hosts_ending.follow(folder, nodes, unstarted=[])
+
+    monkeypatch.setattr(Node, "start", end_at_once)
+    monkeypatch.setattr(launch_hosts, "follow", follow)
+    monkeypatch.setattr(hosts_ending, "_write_results", lambda *_, **__: None)
+    put(work, {"train.py": "own"})
+    cli.run(["launch", "--hosts=localhost", "--out=run", "--rounds=2", "--", "x"])
+    put(work, {"train.py": "next"})
+    monkeypatch.setattr(launch_hosts, "follow", lambda *_: None)
+    assert cli.run(["launch", "--resume=run", "--rounds=3"]) == 0
+    (copy,) = folders.root().glob("*/*/site-0/code/train.py")
+    assert copy.read_text() == code
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
 def test_a_run_that_trains_takes_only_hosts_beside_all_of_its_own(
     work: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(growth, "add", lambda *_: pytest.fail("a host is added"))
-    there = stored_run("trains", None, is_under_way=True)
+    there = stored_run("trains", None)
     with folders.wait_for_lock(there / "coordinator/lock"):
         assert cli.run(["launch", "--resume=runs/trains", "--hosts=new"]) == 2
     assert "only further hosts, as in --hosts localhost,NEW" in capsys.readouterr().err

@@ -349,7 +349,7 @@ def side_by_side(hosts: SshHosts) -> None:
         print(launcher.output())
         model = load_file(hosts.work / "runs" / run / "model/model.safetensors")
         assert abs(model["weight"] - target) < 0.1
-    print(hosts.gossamer("launch", "--resume=runs/my-work-1").output(2))  # with the other's code
+    assert "has finished" in hosts.gossamer("launch", "--resume=runs/my-work-1").output(2)
 
 
 def rented(hosts: SshHosts) -> None:

@@ -48,7 +48,7 @@ def follow(folder: Path, nodes: list[Node], unstarted: list[Node]) -> None:
         raise
     finally:
         if monitor.states[nodes[0]] in ENDED:
-            _note_end(folder, nodes[0])
+            _note_end(folder, nodes[0], was_stopped=not monitor.has_finished)
         _fetch_logs(folder, [node for node in nodes if node.about])
     _write_results(folder, is_finished=True, has_files=has_files)
     if not finished:  # the program may have failed on all hosts after its training
@@ -72,7 +72,7 @@ def stop_on_hosts(folder: Path, *, json: bool) -> None:
             notify("host_unreachable", f"{failure}. Its site may still run")
         connected = [node for node in nodes if node.is_connected]
         last_round = _stop(connected)
-        _note_end(folder, nodes[0])
+        _note_end(folder, nodes[0], was_stopped=True)
         has_model = _fetch_after_stop(folder, connected)
     if json:
         model = str(folder / results.MODEL) if has_model else None
@@ -112,8 +112,9 @@ def _fetch_after_stop(folder: Path, nodes: list[Node]) -> bool:
     return True
 
 
-def _note_end(folder: Path, first: Node) -> None:
-    HostsRecord.update(folder, {"is_under_way": False})
+def _note_end(folder: Path, first: Node, *, was_stopped: bool) -> None:
+    if was_stopped:
+        HostsRecord.update(folder, {"was_stopped": True})
     for failure in failures_of(tunnels.revoke, [first]):
         notify("key_not_removed", f"the tunnel's key may still be in authorized_keys: {failure}")
 

@@ -11,7 +11,6 @@ from gossamer.commands.hosts_ending import follow, refuse_removed
 from gossamer.commands.options import print_json
 from gossamer.errors import ConfigError
 from gossamer.launch.ssh import growth, startup, supplies
-from gossamer.launch.ssh.host.processes import ENDED
 from gossamer.launch.ssh.node import Node, failures_of, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
@@ -83,8 +82,13 @@ class _Launch:
         has_more_to_show = state in ("running", "finished") and not self._record.is_fetched
         if has_more_to_show and not is_changed:
             return _Ready(self._resumed, self._former, unstarted=[])
-        if state in ENDED:
-            first.record.is_under_way = False
+        if state == "finished" and not is_changed and not self._record.was_stopped:
+            raise ConfigError(
+                f"the run in {self._resumed} has finished; to train on, give more --rounds, or "
+                f"let it take your current code: {gossamer_command('stop', self._resumed)}"
+            )
+        if state == "stopped":  # perhaps while no launcher was there
+            first.record.was_stopped = True
         return self._supply()
 
     def _add_hosts(self, folder: Path) -> list[Node]:
@@ -121,7 +125,7 @@ class _Launch:
 
     def _donor(self) -> Node | None:
         """Return a site with the code that the run keeps; None if it takes this machine's."""
-        if self._resumed is None or self._kept is None or not self._kept.is_under_way:
+        if self._resumed is None or self._kept is None or self._kept.was_stopped:
             return None
         donor = startup.donor_among(self._former)
         if donor is None:

@@ -60,7 +60,7 @@ class RunOnHosts:
             return "unknown"
         state = self.coordinators.get(first_host, "killed")
         if state == "killed":
-            return "stopped" if self.record and not self.record.is_under_way else "crashed"
+            return "stopped" if self.record and self.record.was_stopped else "crashed"
         return "failed" if state in FAILED else state
 
     @property

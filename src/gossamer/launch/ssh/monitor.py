@@ -81,6 +81,12 @@ class Monitor:
         self._supervise()
         signal.signal(signal.SIGINT, handler)
 
+    @property
+    def has_finished(self) -> bool:
+        """True if the coordinator and at least one site have ended well."""
+        site_states = [self.states[site] for site in self._sites]
+        return self.states[self._first] == "finished" and "finished" in site_states
+
     def raise_failure(self, nodes: list[Node]) -> None:
         """Raise the error of the first of these nodes that has failed, if any."""
         for node in nodes:

@@ -41,7 +41,7 @@ class HostsRecord(BaseModel):
     remote: str = ""  # the run's folder, below the agents' root
     import_roots: list[str] = []  # the folders of the code that come first on Python's path
     data_versions: list[str] = []  # that the hosts have
-    is_under_way: bool = False  # it was started, and no launcher has seen it end or stopped it
+    was_stopped: bool = False  # by the user, or by a failure that a launcher has shown
     is_fetched: bool = False  # the run has finished, and its model is here
     has_model_here: bool = False  # that of its last end, which may have been a stop
     is_removed: bool = False  # from its hosts
@@ -131,7 +131,7 @@ def _migrated(fields: dict[str, Any]) -> dict[str, Any]:
         return fields | {
             "version": 2,
             "workers": max(fields["indices"]) + 1,
-            "is_under_way": not fields["is_fetched"],
+            "was_stopped": fields["is_fetched"],  # that release always took the current code
             "has_model_here": fields["is_fetched"],
         }
     return fields

@@ -62,7 +62,7 @@ def supply(
     else:
         supplies.give_current(source, sites)
     supplies.give_environments(nodes)
-    record.is_under_way = True
+    record.was_stopped = False
     record.write(folder)
 
 
