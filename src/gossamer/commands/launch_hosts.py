@@ -27,7 +27,8 @@ def launch_on_hosts(options: dict[str, Any], changes: list[str]) -> None:
     with ExitStack() as stack:
         if "json" in given:
             stack.enter_context(redirect_stdout(sys.stderr))
-        stack.enter_context(details_to(None if "verbose" in given else Path(os.devnull)))
+        details = None if "verbose" in given else Path(os.devnull)
+        stack.enter_context(details_to(details))
         launch = _Launch(given, changes)
         stack.callback(launch.close)
         folder, nodes, unstarted = launch.prepare()

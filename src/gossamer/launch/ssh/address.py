@@ -39,12 +39,17 @@ def open_address(first: Node, others: list[Node]) -> str:
         reached[node] = port
 
     names = [given_host] if given_host else _names_of(first, others)
-    working = (name for name in names if not failures_of(partial(dial, name), others))
-    host = next(working, names[0])
-    on_all(partial(dial, host), others)
-    record.port = next(iter(reached.values()), listening[0])
-    if record.port != dialled:
-        record.listens_at = join_address("::" if ":" in host else "0.0.0.0", record.port)
+    for host in names:
+        if not failures_of(partial(dial, host), others):
+            break
+    else:
+        host = names[0]
+        on_all(partial(dial, host), others)  # raises the failures of the likeliest name
+    record.port = reached[others[0]] if others else listening[0]
+    is_mapped = record.port != dialled
+    if is_mapped:
+        all_interfaces = "::" if ":" in host else "0.0.0.0"
+        record.listens_at = join_address(all_interfaces, record.port)
     reaches_itself = first.call_host(ports.port_behind, host, dialled, token) == record.port
     record.loopback = None if reaches_itself else f"127.0.0.1:{record.port}"
     first.call_host(ports.end_trials, record.port)

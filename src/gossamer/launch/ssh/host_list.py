@@ -104,7 +104,7 @@ def _expanded(pattern: str) -> list[str]:
     for part in found[1].split(","):
         first, _, last = part.partition("-")
         numbers = range(int(first), int(last or first) + 1)
-        if not numbers or numbers[_RANGE_LENGTH_MAX:]:
+        if not 1 <= numbers.stop - numbers.start <= _RANGE_LENGTH_MAX:
             wanted = f"1 to {_RANGE_LENGTH_MAX} numbers, the lowest first"
             raise ConfigError(f"--hosts: {pattern} has the range {part}; give {wanted}")
         for number in numbers:

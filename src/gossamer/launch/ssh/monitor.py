@@ -46,9 +46,9 @@ class Monitor:
         self._refused_at_start: list[Node] = []  # fails the launch, even if the run finishes
         self._lingers_until_s = math.inf
         self._signal: _Signal | None = None  # for all nodes
-        self._is_interrupted = False
-        self._is_stopping = False
-        self._is_done = False
+        self._is_interrupted = False  # the user has asked for a stop
+        self._is_stopping = False  # the nodes have been told to, for that or for a failure
+        self._is_done = False  # the threads may end
 
     def run(self, begin: Callable[[], None] | None = None) -> None:
         """Return when the run has finished. Raises `Interrupted`, `ConfigError` or `RunFailed`.
@@ -61,7 +61,8 @@ class Monitor:
         if self.states[self._first] == "finished":
             return
         has_given_up = self._is_stopping and not self._is_interrupted
-        self.raise_failure(list(self.states) if has_given_up else [self._first])
+        suspects = list(self.states) if has_given_up else [self._first]
+        self.raise_failure(suspects)
         away = {node.host for node, state in self.states.items() if state == "unreachable"}
         exception = f", except on {', '.join(sorted(away))}" if away else ""
         raise Interrupted(f"the run was stopped{exception}")
@@ -126,7 +127,8 @@ class Monitor:
                 if must_stop or self._is_interrupted:
                     self._stop()
             self._end_lingering_nodes(states)
-            self._is_done = self._is_ending() and "running" not in states.values()
+            is_any_running = "running" in states.values()
+            self._is_done = self._is_ending() and not is_any_running
 
     def _drain_vacant_sites(self) -> None:
         # Until the run trains: a new coordinator forgets a drain when it finds checkpoints.
@@ -147,11 +149,12 @@ class Monitor:
             status = self._ask("status")
             phase = status.get("phase")
             rows = status.get("workers", ())
-            idle = [row["worker"] for row in rows if row.get("has_stepped") is False]
-            if states[site] == "refused" and site.index in idle:
+            without_step = [row["worker"] for row in rows if row.get("has_stepped") is False]
+            if states[site] == "refused" and site.index in without_step:
                 self._refused_at_start = [site]
                 return phase != "ended"
-            if states[self._first] == "finished" or phase in ("running", "ended"):
+            goes_on_without = states[self._first] == "finished" or phase in ("running", "ended")
+            if goes_on_without:
                 self._reported.add(site)
                 notify("host_failed", self._errors[site])
             if phase == "gathering":
@@ -183,9 +186,11 @@ class Monitor:
 
     def _is_saving(self) -> bool:
         """Return whether the run has finished, but its coordinator or syncer is still at work."""
-        if self.states[self._first] != "running" or "finished" not in self.states.values():
+        has_a_site_finished = any(self.states[site] == "finished" for site in self._sites)
+        if self.states[self._first] != "running" or not has_a_site_finished:
             return False
-        return self._ask("status").get("phase") in ("ended", None)
+        status = self._ask("status")
+        return not status or status.get("phase") == "ended"
 
     # ------------------------------------------------------------------------------------ one node
 
@@ -217,7 +222,8 @@ class Monitor:
             notify("host_back", f"{node.label}: connected again", severity="info")
         state = node.state()
         self._show_output(node)
-        if state != "killed" or self._is_interrupted or self._is_ending():
+        is_wanted = not self._is_interrupted and not self._is_ending()
+        if state != "killed" or not is_wanted:
             return state
         notify("host_back", f"{node.label}: was killed or has rebooted; starting again")
         node.start()

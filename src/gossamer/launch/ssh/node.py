@@ -58,7 +58,9 @@ class Node:
     def label(self) -> str:
         """Its name in messages."""
         is_repeated = [each.name for each in self.record.hosts].count(self.host) > 1
-        return f"{self.host}/{self.name}" if is_repeated or self.index is None else self.host
+        if is_repeated or self.index is None:
+            return f"{self.host}/{self.name}"
+        return self.host
 
     @property
     def folder(self) -> str:
@@ -136,9 +138,8 @@ class Node:
         variables[LAUNCHED_VARIABLE] = os.devnull
         words = [f"./{record.recipe}"] if record.recipe else []
         if hides_details():
-            variables[DETAIL_CODES_VARIABLE] = " ".join(
-                _ROUTINE_WITH_TUNNELS if record.tunnel else _ROUTINE
-            )
+            routine = _ROUTINE_WITH_TUNNELS if record.tunnel else _ROUTINE
+            variables[DETAIL_CODES_VARIABLE] = " ".join(routine)
         else:
             variables[DETAIL_CODES_VARIABLE] = ""
             words.append("--verbose")
@@ -159,7 +160,8 @@ class Node:
         positions = self.record.gpus_of(self.index)
         count: int | None = 1  # a recipe's worker is one process
         if self.record.words:
-            count = ranks_started_by(self.record.words, torchrun_default=len(positions or [0]))
+            torchrun_default = len(positions) if positions else 1
+            count = ranks_started_by(self.record.words, torchrun_default=torchrun_default)
         visible = self.record.passed_variables().get(gpus.VISIBLE)
         return gpus.GpuRequest(positions=positions, count=count, visible=visible)
 

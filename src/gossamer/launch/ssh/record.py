@@ -95,21 +95,29 @@ class HostsRecord(BaseModel):
 
     def assign_sites(self, former: Self | None) -> None:
         """Give each host the site whose checkpoints it has, or else the lowest free one."""
-        unclaimed = former.sites if former else {}
-        kept: dict[int, int] = {}  # by the host's position
-        for position, host in enumerate(self.hosts):
-            own = [index for index, old in unclaimed.items() if old.name == host.name]
-            if own:
-                kept[position] = own[0]
-                del unclaimed[own[0]]
+        by_position = self._sites_kept_from(former) if former else {}
         positions = range(len(self.hosts))
-        free = (index for index in positions if index not in kept.values())
-        self.indices = [kept[at] if at in kept else next(free) for at in positions]
+        free = [index for index in positions if index not in by_position.values()]
+        for position in positions:
+            if position not in by_position:
+                by_position[position] = free.pop(0)
+        self.indices = [by_position[position] for position in positions]
         if former is None or set(self.indices) != set(former.indices):
             self.workers = max(self.indices) + 1
         if former:
             present = [host.name for host in self.hosts]
             self.former_hosts = [name for name in former.hosts_with_files if name not in present]
+
+    def _sites_kept_from(self, former: Self) -> dict[int, int]:
+        """Return the former sites of the hosts that stay, by those hosts' present positions."""
+        unclaimed = former.sites
+        kept = {}
+        for position, host in enumerate(self.hosts):
+            own = [index for index, old in unclaimed.items() if old.name == host.name]
+            if own:
+                kept[position] = own[0]
+                del unclaimed[own[0]]
+        return kept
 
     def gpus_of(self, index: int) -> list[int] | None:
         """Return the positions of a site's GPUs among those of its host; None: it sees all."""

@@ -38,11 +38,15 @@ def fetch_checkpoints(folder: Path, nodes: list[Node]) -> bool:
 
     Return whether the run has saved any round.
     """
-    newest = {node: node.call(storage.newest_checkpoint) for node in nodes}
-    rounds = {node: Path(path) for node, path in newest.items() if path}
-    delivered = rounds.pop(nodes[0], Path()).name
-    if all(path.name <= delivered for path in rounds.values()):
-        return bool(delivered)
+    first, *sites = nodes
+    delivered = first.call(storage.newest_checkpoint)
+    newest = {site: site.call(storage.newest_checkpoint) for site in sites}
+    rounds = {site: Path(path) for site, path in newest.items() if path}
+    if not rounds:
+        return delivered is not None
+    newest_name = max(path.name for path in rounds.values())
+    if delivered and Path(delivered).name >= newest_name:
+        return True
 
     def fetch(site: Node) -> None:
         worker = rounds[site].parent.name

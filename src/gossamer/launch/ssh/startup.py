@@ -50,15 +50,17 @@ def supply(
     """
     record = nodes[0].record
     tunnels.make_key(folder, record)
-    with_checkpoints = former or nodes
-    with_checkpoints[0].record.write(folder)  # with which `--resume` follows an interrupted copy
+    # After an interrupted copy, `--resume` must find the hosts that have the checkpoints.
+    stored = former[0].record if former else record
+    stored.write(folder)
     on_all(partial(persistently, partial(settle, folder, former)), nodes)
     sites = nodes[1:]
     if isinstance(source, Node):
-        places = [(old.host, old.index) for old in former]
-        new = [site for site in sites if not site.call(code_copy.has_started)]
-        moved = [site for site in sites if (site.host, site.index) not in places]
-        supplies.give_kept(folder, source, new, [site for site in moved if site not in new])
+        former_places = [(old.host, old.index) for old in former]
+        with_code = [site for site in sites if site.call(code_copy.has_started)]
+        new = [site for site in sites if site not in with_code]
+        moved = [site for site in with_code if (site.host, site.index) not in former_places]
+        supplies.give_kept(folder, source, new, moved)
     else:
         supplies.give_current(source, sites)
     supplies.give_environments(nodes)

@@ -87,9 +87,11 @@ def give_environments(nodes: list[Node]) -> None:
 
 def _first_on_each_host(action: Callable[[Node], None], nodes: list[Node]) -> None:
     """Do something for one node of each host, and then for the others, which reuse its work."""
-    firsts = {node.host: node for node in nodes}.values()
-    on_all(partial(persistently, action), list(firsts))
-    on_all(partial(persistently, action), [node for node in nodes if node not in firsts])
+    one_by_host = {node.host: node for node in nodes}
+    firsts = list(one_by_host.values())
+    others = [node for node in nodes if node not in firsts]
+    on_all(partial(persistently, action), firsts)
+    on_all(partial(persistently, action), others)
 
 
 def _give_code(source: Path, files: list[str], site: Node) -> None:

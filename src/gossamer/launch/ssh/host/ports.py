@@ -69,7 +69,8 @@ def port_behind(host: str, port: int, token: str) -> int | None:
             words = stream.readline(_GREETING_BYTES_MAX).split()
     except (OSError, UnicodeError):
         return None
-    return int(words[1]) if words[:1] == [token.encode()] else None
+    is_own_greeting = len(words) == 2 and words[0] == token.encode()
+    return int(words[1]) if is_own_greeting else None
 
 
 def can_dial(host: str, port: int) -> bool:

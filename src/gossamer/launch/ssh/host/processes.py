@@ -23,8 +23,15 @@ from gossamer.launch.ssh.host.folders import (
     try_lock,
 )
 
-# "killed" also stands for a node that was never started. Only a launcher finds one "unreachable".
-State = Literal["running", "killed", "finished", "stopped", "refused", "failed", "unreachable"]
+State = Literal[
+    "running",
+    "killed",  # by a signal or a reboot, or never started; a launcher starts it
+    "finished",
+    "stopped",  # on request
+    "refused",  # for a mistake of the user
+    "failed",
+    "unreachable",  # only a launcher finds a node so
+]
 FAILED: tuple[State, ...] = ("refused", "failed")
 ENDED: tuple[State, ...] = ("finished", "stopped", *FAILED)
 

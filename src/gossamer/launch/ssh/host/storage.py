@@ -84,7 +84,8 @@ def remove_unused(project: str, keeps_newest: bool) -> int:
         used = {link.resolve() for link in folder.glob(f"*/*/{USES}/*")}
         for kind in (folder / ENVIRONMENTS, *_folders_in(folder / DATA)):
             oldest_first = sorted(_folders_in(kind), key=os.path.getmtime)
-            for shared in oldest_first[:-1] if keeps_newest else oldest_first:
+            candidates = oldest_first[:-1] if keeps_newest else oldest_first
+            for shared in candidates:
                 if shared.resolve() not in used:
                     remove_tree(shared)
                     remove_tree(shared.with_suffix(".lock"))
