@@ -60,7 +60,7 @@ def give_kept(folder: Path, donor: Node, new: list[Node], moved: list[Node]) -> 
         files = [name for name in donor.call(code_copy.copied) if name not in record.data]
         with tempfile.TemporaryDirectory(dir=folder) as staging:
             if files:
-                transfer.fetch(donor, CODE, Path(staging), files=files)
+                persistently(lambda n: transfer.fetch(n, CODE, Path(staging), files=files), donor)
             on_all(partial(persistently, partial(_give_code, Path(staging), files)), new)
     _give_data(data, [*new, *moved])
 
