@@ -45,7 +45,7 @@ jobs:
       - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder
       - run: python -m pytest -n auto --dist loadfile --no-loadscope-reorder --tier extended
       - name: Launch over SSH, as root for the network namespaces
-        run: sudo "$(command -v python)" -m pytest tests/launch/test_over_ssh.py
+        run: sudo "$(command -v python)" -m pytest tests/launch/test_over_ssh.py tests/launch/test_rented_hosts.py
 
   macos:
     name: macOS
