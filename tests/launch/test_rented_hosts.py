@@ -82,6 +82,18 @@ def test_the_other_lines_of_authorized_keys_stay_whole(
     assert (tmp_path / "real").read_bytes().splitlines() == [*before.splitlines(), b"later"]
 
 
+@pytest.mark.parametrize(("exit_code", "stays"), [("0", False), ("3", False), ("137", True)])
+def test_only_the_key_of_a_killed_coordinator_stays_for_its_restart(
+    exit_code: str, stays: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    folder = tmp_path / "gossamer-runs/p/run/coordinator"
+    put(folder, {"exit": exit_code})
+    authorized_keys._add("gossamer:p/run", "ssh-ed25519 AAAA", 7700)
+    authorized_keys._main(folder)
+    assert ("gossamer:p/run" in (tmp_path / ".ssh/authorized_keys").read_text()) == stays
+
+
 @pytest.mark.extended
 @pytest.mark.processes
 def test_the_runs_key_gets_no_command_and_no_other_port(

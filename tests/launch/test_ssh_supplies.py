@@ -24,6 +24,7 @@ from gossamer.launch.ssh import (
     login,
     node,
     own_wheel,
+    results,
     startup,
     supplies,
     transfer,
@@ -34,12 +35,13 @@ from gossamer.launch.ssh.host import (
     environment,
     folders,
     host_packages,
+    shared_data,
     storage,
 )
 from gossamer.launch.ssh.host.dependency_files import dependency_files
 from gossamer.launch.ssh.host.processes import State
 from gossamer.launch.ssh.host_list import parse_hosts
-from gossamer.launch.ssh.inventory import Inventory
+from gossamer.launch.ssh.inventory import Inventory, RunOnHosts
 from gossamer.launch.ssh.node import Node, nodes_of
 from gossamer.launch.ssh.options import record_of
 from gossamer.launch.ssh.record import HostsRecord
@@ -167,6 +169,25 @@ def test_an_environment_is_not_reused_after_a_change(
     else:
         monkeypatch.setattr(host_packages, "identity", lambda: ["another"])
     assert not environment.reuse(site, setup)
+
+
+def test_the_environment_of_an_interrupted_setup_is_made_anew(
+    work: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(place: Path, *_: object) -> None:
+        put(place, {"half": ""})
+        raise KeyboardInterrupt
+
+    site = code_of("a").parent
+    (site / "code").mkdir(parents=True)
+    setup = environment.Setup(command="true", site=site.name, wheel_name="a.whl", variables={})
+    monkeypatch.setattr(environment, "_build", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        environment.make(site, setup, "")
+    assert not environment.reuse(site, setup)
+    monkeypatch.setattr(environment, "_build", lambda place, *_: put(place, {"whole": ""}))
+    environment.make(site, setup, "")
+    assert [path.name for path in folders.root().glob("project/environments/*/*")] == ["whole"]
 
 
 def test_an_edit_that_keeps_a_files_size_makes_another_version_of_data(work: Path) -> None:
@@ -575,6 +596,43 @@ def test_a_run_that_trains_takes_only_hosts_beside_all_of_its_own(
     with folders.wait_for_lock(there / "coordinator/lock"):
         assert cli.run(["launch", "--resume=runs/trains", "--hosts=new"]) == 2
     assert "only further hosts, as in --hosts localhost,NEW" in capsys.readouterr().err
+
+
+def test_clean_leaves_the_data_of_a_run_that_stays(work: Path) -> None:
+    for run in ("stays", "goes"):
+        put(folders.root(), {f"project/data/key/of-{run}/rows": run})
+        code_of(run).mkdir(parents=True)
+        shared_data.link_all(code_of(run).parent, {"rows": f"data/key/of-{run}/rows"})
+    storage.remove_run("project/goes")
+    storage.remove_unused("project", keeps_newest=False)
+    assert (code_of("stays") / "rows").read_text() == "stays"
+    assert not (folders.root() / "project/data/key/of-goes").exists()
+
+
+def test_a_run_stays_while_a_silent_host_may_have_its_model(work: Path) -> None:
+    record = HostsRecord(directory=work, hosts=parse_hosts("a,b"), indices=[0, 1])
+    part = storage.StoredRun(size_bytes=0, states={"coordinator": "killed"}, has_model=False)
+    run = RunOnHosts("project/run", work, record, {"a": part})
+    assert run.reason_to_keep() is None
+    run.silent_hosts = ["b"]
+    assert run.reason_to_keep() == "b may have its model, and does not answer"
+
+
+@needs_rsync
+@pytest.mark.extended
+@pytest.mark.processes
+@pytest.mark.parametrize(("delivered", "fetched"), [(None, [9]), (4, [9]), (9, [])])
+def test_stop_fetches_a_sites_round_only_if_it_is_newer_than_the_delivered_one(
+    delivered: int | None, fetched: list[int], supply: Supply, work: Path
+) -> None:
+    nodes = supply("a")
+    assert not results.fetch_checkpoints(work, nodes)
+    saved = [f"site-0/run/worker-000/round-{number:06}/state.json" for number in (8, 9)]
+    if delivered:  # at an earlier stop, or at this one
+        saved.append(f"coordinator/run/delivered/worker-000/round-{delivered:06}/state.json")
+    put(folders.root() / "project/a", dict.fromkeys(saved, ""))
+    assert results.fetch_checkpoints(work, nodes)
+    assert [int(path.name[-6:]) for path in work.glob("worker-000/round-*")] == fetched
 
 
 @pytest.mark.parametrize("link", ["project", "project/run", "project/data", "project/environments"])
