@@ -71,17 +71,18 @@ def test_a_lone_site_keeps_pefts_copies_or_a_small_frozen_part() -> None:
     assert likely_to_differ(own, 4000) == ["base.weight", COPY]
 
 
-@pytest.mark.standard
+@pytest.mark.standard("local_sgd")
 @pytest.mark.extended
+@pytest.mark.parametrize("method", [LOCAL_SGD, gm.DecoupledDiLoCo()], ids=lambda m: m.name)
 def test_all_sites_have_the_first_ones_values_also_after_a_resume(
-    notices: Notices, tmp_path: Path
+    method: Any, notices: Notices, tmp_path: Path
 ) -> None:
     first = [classifier(head=value) for value in (1, 2, 3)]
-    assert train(tmp_path, LOCAL_SGD, first, rounds=2) == [1, 1, 1]
+    assert train(tmp_path, method, first, rounds=2) == [1, 1, 1]
     assert {*notices.codes} & {"frozen_replaced", "state_not_averaged"} == {"frozen_replaced"}
     assert all(COPY in text and "worker 0" in text for text in notices.texts("frozen_replaced"))
     restarted = [classifier(head=value) for value in (4, 5, 6)]
-    assert train(tmp_path, LOCAL_SGD, restarted, rounds=4) == [1, 1, 1]
+    assert train(tmp_path, method, restarted, rounds=4) == [1, 1, 1]
 
 
 @pytest.mark.extended
