@@ -187,8 +187,11 @@ def test_each_step_each_evaluation_and_the_final_model_are_within_bounds(
     def excess(weight: Tensor, bias: Tensor) -> float:
         return max(float((weight.float().norm(dim=1) - 1).abs().max()), float(-bias.min()))
 
+    has_met = [False, False]
+
     def program(join, worker):
         model, seen = layer(0, WIDTH).to(dtype), []
+        model.weight.data[:, :2] = 0  # only its own site moves each of these columns
         optimizer = torch.optim.SGD(model.parameters(), 2.0)
 
         def evaluate(_: nn.Module) -> float:
@@ -202,12 +205,17 @@ def test_each_step_each_evaluation_and_the_final_model_are_within_bounds(
                 model.bias.data.clamp_(min=0)
                 run.step(1.0)
                 evaluate(model)
+                # By the merges, as their number in so many steps depends on the machine.
+                has_met[worker] |= bool(model.weight[:, 1 - worker].all())
+                if all(has_met) and run.rounds_completed >= 4:
+                    run.end_early()
         return max(seen), model.weight.detach()
 
-    (first_excess, first), (second_excess, second) = at_two_sites(tmp_path, method, program, 5)
+    results = at_two_sites(tmp_path, method, program, rounds=10_000)
+    (first_excess, first), (second_excess, second) = results
     stored = saved(tmp_path / "worker-001/model")
     assert torch.equal(first, second) and torch.equal(first, stored["weight"])
-    assert first[:, :2].min() > 0.3  # it has learnt from both sites
+    assert all(has_met) and first[:, :2].any(dim=0).all()  # it has learnt from both sites
     allowed = 2 * torch.finfo(dtype).eps
     assert max(first_excess, second_excess, excess(stored["weight"], stored["bias"])) <= allowed
 
