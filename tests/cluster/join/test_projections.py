@@ -77,7 +77,7 @@ class Loop:
 @pytest.fixture
 def loop(request: pytest.FixtureRequest):
     made = Loop(getattr(request, "param", torch.float32))
-    made.projections.begin([made.optimizer])
+    made.projections.begin()
     yield made
     made.projections.close()
 
@@ -120,14 +120,103 @@ def test_a_critics_clipping_is_found_before_a_compiled_generator_trains(loop: Lo
     assert len(graphs) == 1
 
 
-def test_a_clamp_in_the_optimizers_hook_is_found() -> None:
-    loop = Loop()
+def test_a_clamp_in_the_optimizers_hook_is_found(loop: Loop) -> None:
     loop.optimizer.register_step_post_hook(lambda *_: loop.model.weight.data.clamp_(min=0))
-    loop.projections.begin([loop.optimizer])
     loop.train(lambda _: None)
-    merged = loop.merge()
-    loop.projections.close()
-    assert torch.equal(merged.clamp(min=0), loop.model.weight)
+    assert torch.equal(loop.merge().clamp(min=0), loop.model.weight)
+
+
+def inheriting(weight: Tensor, change: Change) -> torch.optim.Optimizer:
+    class Inheriting(torch.optim.AdamW):
+        def step(self, closure=None):
+            super().step(closure)
+            change(weight)
+
+    return Inheriting([weight], 0.1)
+
+
+def wrapping(weight: Tensor, change: Change) -> torch.optim.Optimizer:
+    inner = torch.optim.SGD([weight], 0.1)
+
+    class Wrapping(torch.optim.Optimizer):
+        def step(self, closure=None):
+            inner.step(closure)
+            change(weight)
+
+    return Wrapping([weight], {})
+
+
+def handwritten(weight: Tensor, change: Change) -> torch.optim.Optimizer:
+    class Handwritten(torch.optim.Optimizer):
+        def step(self, closure=None):
+            closure and closure()
+            weight.data.mul_(0.9)
+            weight.data.sub_(torch.zeros_like(weight.data).add_(weight.grad).sign(), alpha=0.1)
+            change(weight)
+
+    return Handwritten([weight], {})
+
+
+OWN_STEPS = pytest.mark.parametrize("build", [inheriting, wrapping, handwritten])
+
+
+@OWN_STEPS
+@pytest.mark.parametrize("name", ["clamp", "new data", "magnitude"])
+@pytest.mark.parametrize("has_closure", [False, True])
+def test_a_projection_inside_an_optimizers_step_is_repeated_without_the_update(
+    build, name: str, has_closure: bool, loop: Loop, notices
+) -> None:
+    weight = loop.model.weight
+    optimizer = build(weight, PROJECTIONS[name])
+    for _ in range(3):
+        backward = weight.square().mean().backward
+        optimizer.step(backward if has_closure else backward())
+        loop.projections.stepped(steps_left=1000)
+    expected = nn.Parameter(loop.merge())
+    PROJECTIONS[name](expected)
+    assert torch.equal(weight, expected) and not notices.problems
+
+
+@OWN_STEPS
+@pytest.mark.parametrize("decay", [0.0, 1e-7, 0.1])
+def test_an_optimizers_weight_decay_is_no_bound(build, decay: float, loop: Loop, notices) -> None:
+    modes = []
+
+    def decay_weight(weight: Tensor) -> None:
+        weight.data.add_(weight.data, alpha=-decay)
+        modes.append(torch._C._len_torch_dispatch_stack())
+
+    loop.optimizer = build(loop.model.weight, decay_weight)
+    loop.train(lambda _: None, steps=40)
+    assert torch.equal(loop.merge(), loop.model.weight)
+    assert not (loop.projections.names or notices.problems or any(modes[2:]))
+
+
+@pytest.mark.parametrize("is_inside_step", [False, True])
+def test_a_clamp_of_master_weights_is_repeated_on_them_and_on_the_model(
+    is_inside_step: bool, notices
+) -> None:
+    model = layer(0, WIDTH).bfloat16()
+    master = model.weight.detach().float().requires_grad_()
+    values = UserParameters(model, lambda: {"weight": master}, ALONE)
+    projections, clamp = Projections(values, ALONE, lambda: True), PROJECTIONS["clamp"]
+    optimizer = inheriting(master, clamp) if is_inside_step else torch.optim.SGD([master], 0.1)
+    projections.begin()
+    for _ in range(3):
+        descend(optimizer, master - 1)
+        if not is_inside_step:
+            clamp(master)
+        model.weight.data.copy_(master.data)
+        projections.stepped(steps_left=1000)
+    projections.check()
+    merged = layer(1, WIDTH).weight.data
+    for weight in (master, model.weight):
+        weight.data.copy_(merged)
+    projections.note_merged([0])
+    projections.follow_merges()
+    projections.close()
+    assert torch.equal(master, merged.clamp(-0.1, 0.1)) and not notices.problems
+    assert torch.equal(model.weight, master.bfloat16())
 
 
 def test_a_bound_is_followed_from_its_late_beginning_to_its_end(loop: Loop, notices) -> None:

@@ -441,7 +441,7 @@ class UserEngine:
         self._steps = StepCheck(self.values.model, sees_overflows=sees_overflows)
         if self.optimizer is not None:
             self.optimizer.mark_points()
-        self.projections.begin(() if self.optimizer is None else self.optimizer.optimizers)
+        self.projections.begin()
         finish_queued(self.values.device)
         self.site.barrier()
 

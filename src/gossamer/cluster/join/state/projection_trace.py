@@ -66,12 +66,14 @@ class Projection:
     Attributes:
         inputs, results: the weights that it reads, and those that it changes, by parameter index.
         is_checked: it has left a site's own weights as they were.
+        is_of_masters: it was recorded on the master weights.
     """
 
     operations: list[_Operation] = field(default_factory=list)
     inputs: dict[int, _Weight] = field(default_factory=dict)
     results: dict[int, _View] = field(default_factory=dict)
     is_checked: bool = False
+    is_of_masters: bool = False
 
     @property
     def is_random(self) -> bool:
@@ -219,6 +221,9 @@ class Recorder(dispatch.TorchDispatchMode):
             if shard.is_cpu and slot not in self._samples:
                 self._samples[slot] = sampled(shard).clone()
 
+    def _is_imported(self, tensor: Any) -> bool:
+        return is_plain(tensor) and _key(tensor) in self._imported
+
     def _follow_import(self, source: Tensor, copy: Tensor) -> None:
         if _key(source) in self._imported and is_plain(copy):
             self._imported.add(_key(copy))
@@ -234,7 +239,7 @@ class Recorder(dispatch.TorchDispatchMode):
             if is_plain(output) and _key(output) not in self._numbers
             if not _is_among(output, arguments)
         }
-        writes = _storages_in([_mutated(function, *arguments), list(outputs.values())])
+        writes = storages_changed_by(function, arguments) | _storages_in(list(outputs.values()))
         if writes:
             self._operations.append(_Operation(function, arguments, reads, writes, outputs))
         self._is_recording = len(self._operations) < _OPERATIONS_MAX
@@ -249,8 +254,7 @@ class Recorder(dispatch.TorchDispatchMode):
                 continue
             slots = self._slots_in.get(target.storage, ())
             if any(self._weights[slot].view.shape == target.shape for slot in slots):
-                is_imported = is_plain(source) and _key(source) in self._imported
-                (self._hidden if is_imported else self._restored).add(target.storage)
+                (self._hidden if self._is_imported(source) else self._restored).add(target.storage)
 
     def _projections(self, results: Mapping[int, _View]) -> list[Projection]:
         """Return the operations that lead to `results`, in groups that share no storage.
@@ -314,6 +318,11 @@ def _key(tensor: Tensor) -> StorageWeakRef:
 
 def _storages_in(arguments: Any) -> frozenset[int]:
     return frozenset(leaf.storage for leaf in tree_leaves(arguments) if isinstance(leaf, _View))
+
+
+def storages_changed_by(function: Any, arguments: Any) -> frozenset[int]:
+    """Return the tracked storages that a recorded call changes in place."""
+    return _storages_in(_mutated(function, *arguments))
 
 
 def _is_among(output: Tensor, arguments: Any) -> bool:

@@ -2,7 +2,8 @@
 
 A loop enforces its bounds between `optimizer.step()` and `run.step`. A merge comes later, and may
 leave them: outer momentum overshoots, codecs round, and a mean of unit vectors is shorter. So that
-part of the loop is recorded now and then (`projection_trace`), and rerun on the merged weights.
+part of the loop is recorded now and then (`projection_trace`), and rerun on the merged weights. So
+is the end of an optimizer's own `step` (`step_trace`), and what either does to master weights.
 
 A recorded change counts as a *projection* only while it leaves the site's own weights as they are.
 That rules out weight decay and updates by hand, and masks or bounds that are out of date.
@@ -12,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from threading import get_ident
 from typing import Any
 
@@ -25,8 +27,8 @@ from torch.optim.optimizer import (
 from gossamer.cluster.join.ranks.site import Site, local_part, notify_of_site
 from gossamer.cluster.join.state.parameters import UserParameters
 from gossamer.cluster.join.state.projection_trace import Projection, Recorder
+from gossamer.cluster.join.state.step_trace import StepRecorder, has_own_step
 from gossamer.printing import tensors_named
-from gossamer.training.optimizer_state import layers_of
 
 _FIRST_STEPS = 2  # which are all recorded
 _SEARCH_EVERY_STEPS = 31  # a prime, so that a loop with several kinds of steps shows each
@@ -46,10 +48,12 @@ class Projections:
         self._site = site
         self._ends_turn = ends_turn
         self._weights: Mapping[int, Tensor] = {}
+        self._masters: Mapping[int, Tensor] = {}
         self._hooks: list[Any] = []
         self._thread = get_ident()
-        self._depth = 0  # of the optimizer steps under way, as one may wrap another
-        self._recorder: Recorder | None = None
+        self._stepping: list[object] = []  # the optimizers in their steps, as one may wrap another
+        self._recorders: list[Recorder] = []  # of the weights, and perhaps of their masters
+        self._step_has_bounds = False  # an optimizer's own step has made a projection
         self._step = 1  # the one under way, of this process's steps
         self._searches = True  # this step is recorded in any case
         self._is_near_end = False
@@ -61,16 +65,12 @@ class Projections:
         self._warned_of: set[int] = set()
         self._merged: set[int] = set()
 
-    def begin(self, optimizers: Iterable[Any]) -> None:
-        """Hook into all optimizers' steps, and into those of `optimizers` before their hooks."""
+    def begin(self) -> None:
+        """Hook into all optimizers' steps."""
         self._thread = get_ident()
         self._weights = self._values.tensors()
         self._hooks.append(register_optimizer_step_pre_hook(self._before_step))
         self._hooks.append(register_optimizer_step_post_hook(self._after_step))
-        for layer in [layer for optimizer in optimizers for layer in layers_of(optimizer)]:
-            if vars(layer).get("_optimizer_step_post_hooks"):  # one of them may clamp
-                self._hooks.append(layer.register_step_post_hook(self._before_hooks))
-                layer._optimizer_step_post_hooks.move_to_end(self._hooks[-1].id, last=False)
 
     def close(self) -> None:
         """Remove the hooks, and release the program's masks."""
@@ -78,6 +78,7 @@ class Projections:
             hook.remove()
         self.stop_recording()
         self._recorded = []
+        self._masters = {}
 
     @property
     def _known(self) -> list[Projection]:
@@ -93,36 +94,88 @@ class Projections:
     def _is_in_loop(self) -> bool:
         return not torch.compiler.is_compiling() and get_ident() == self._thread
 
-    def _before_step(self, *_: object) -> None:
-        if self._is_in_loop():
-            self._depth += 1
-            self.stop_recording()
+    def _before_step(self, optimizer: Any, args: Any, named: Any) -> tuple[Any, Any] | None:
+        if not self._is_in_loop():
+            return None
+        self.stop_recording()
+        self._stepping.append(optimizer)
+        self._precede_hooks(optimizer)
+        if not self._is_step_due():
+            return None
+        if callable(closure := named.get("closure")):
+            return args, named | {"closure": partial(self._call_unrecorded, closure)}
+        if len(args) == 2 and callable(args[1]):
+            return (args[0], partial(self._call_unrecorded, args[1])), named
+        self._record(StepRecorder)
+        return None
+
+    def _precede_hooks(self, optimizer: Any) -> None:
+        """Have `_before_hooks` called before an optimizer's own hooks, as one of them may clamp."""
+        hooks = optimizer._optimizer_step_post_hooks
+        if hooks and self._before_hooks not in hooks.values():
+            self._hooks.append(optimizer.register_step_post_hook(self._before_hooks))
+            hooks.move_to_end(self._hooks[-1].id, last=False)
+
+    def _call_unrecorded(self, closure: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        """Call an optimizer's closure, which runs the model, and record the rest of the step."""
+        self.stop_recording()
+        loss = closure(*args, **named)
+        self.stop_recording()
+        self._record(StepRecorder)
+        return loss
 
     def _before_hooks(self, *_: object) -> None:
-        if self._is_in_loop() and self._depth == 1:
+        if self._is_in_loop() and len(self._stepping) == 1:
             self._record_if_due()
 
     def _after_step(self, *_: object) -> None:
-        if self._is_in_loop():
-            self._depth -= 1
-            if not self._depth:
-                self._record_if_due()
+        if not self._is_in_loop():
+            return
+        del self._stepping[-1:]
+        if not self._stepping:
+            self._record_if_due()
+        elif self._is_step_due():
+            self.stop_recording()
+            self._record(StepRecorder)
+
+    def _is_step_due(self) -> bool:
+        """Return whether to record the innermost step under way, which slows it down much."""
+        is_due = self._step <= _FIRST_STEPS or (self._step_has_bounds and self._searches)
+        return is_due and has_own_step(self._stepping[-1])
+
+    def _is_recording_step(self) -> bool:
+        return bool(self._recorders) and isinstance(self._recorders[0], StepRecorder)
 
     def _record_if_due(self) -> None:
+        """Begin to record what follows an optimizer's step, if this step of the loop is due."""
+        if self._is_recording_step():
+            self.stop_recording()
         expects_changes = self._has_held or self._is_near_end or bool(self._recorded)
         is_due = self._searches or (expects_changes and self._ends_turn())
-        if is_due and self._recorder is None:
-            self._recorder = Recorder(self._weights)
-            self._recorder.start()
+        if is_due and not self._recorders:
+            self._record(Recorder)
+
+    def _record(self, kind: type[Recorder]) -> None:
+        self._recorders = [kind(self._weights)]
+        if self._masters:
+            self._recorders.append(kind(self._masters))
+        for recorder in self._recorders:
+            recorder.start()
 
     def stop_recording(self) -> None:
         """End a recording that is under way, and keep the changes that it has seen."""
-        if self._recorder is None:
+        if not self._recorders:
             return
-        trace = self._recorder.stop()
-        self._recorder = None
-        self._hidden.update(trace.hidden)
-        found = [projection for projection in trace.projections if not projection.is_random]
+        is_of_step = self._is_recording_step()
+        traces = [recorder.stop() for recorder in self._recorders]
+        self._recorders = []
+        found = []
+        for trace in traces:
+            self._hidden.update(trace.hidden)
+            for projection in trace.projections:
+                projection.is_of_masters = trace is not traces[0]
+            found += [projection for projection in trace.projections if not projection.is_random]
+        self._step_has_bounds |= is_of_step and bool(found)
         slots = _slots_of(found)
         self._recorded = [old for old in self._recorded if slots.isdisjoint(old.results)] + found
         self._recorded_at |= dict.fromkeys(slots, self._step)
@@ -131,11 +184,18 @@ class Projections:
         """End a step's recording, if it has one, and plan the next; call it in `run.step`."""
         self.stop_recording()
         self._thread = get_ident()
-        self._depth = 0  # also after a step that has raised an error
+        self._stepping = []  # also after a step that has raised an error
         self._needs_check |= self._searches or self._has_held or self._is_near_end
         self._is_near_end = steps_left <= _LAST_STEPS
         self._step += 1
         self._searches = self._step <= _FIRST_STEPS or self._step % _SEARCH_EVERY_STEPS == 0
+        if self._searches:
+            self._masters = self._master_weights()
+
+    def _master_weights(self) -> dict[int, Tensor]:
+        """Return the master weights that have the shapes of their parameters, by slot."""
+        masters, shapes = self._values.master_tensors(), self._values.shapes
+        return {slot: master for slot, master in masters.items() if master.shape == shapes[slot]}
 
     # ------------------------------------------------------------------------------------- checking
 
@@ -155,8 +215,7 @@ class Projections:
         failed = {slot for slot, num_ranks in recorded.items() if num_ranks < self._site.size}
         self._recorded.sort(key=lambda projection: min(projection.results))
         common = [own for own in self._recorded if failed.isdisjoint(own.results)]
-        weights = self._values.tensors()
-        moving = _slots_of([own for own in common if not _holds(own, weights)])
+        moving = _slots_of([own for own in common if not _holds(own, self._recorded_on(own))])
         failed.update(self._ranks_with(moving))
         self._recorded = [own for own in common if failed.isdisjoint(own.results)]
         for projection in self._recorded:
@@ -166,6 +225,9 @@ class Projections:
         current = {slot for slot in failed if self._recorded_at.get(slot) == self._step - 1}
         self._warn_of({*hidden, *current})
         self._hidden.clear()
+
+    def _recorded_on(self, projection: Projection) -> Mapping[int, Tensor]:
+        return self._masters if projection.is_of_masters else self._values.tensors()
 
     def _ranks_with(self, slots: Iterable[int]) -> dict[int, int]:
         """Return, for each slot that some rank names, the number of those ranks."""
@@ -198,12 +260,14 @@ class Projections:
     def follow_merges(self) -> None:
         """Project the parameters that were written since the last call."""
         if self._merged:
-            self._project([own for own in self._known if not self._merged.isdisjoint(own.inputs)])
+            due = [own for own in self._known if not self._merged.isdisjoint(own.inputs)]
+            self._project([own for own in due if own.is_of_masters], self._masters)
+            self._project(due, self._values.tensors())
             self._merged = set()
 
     def project_all(self) -> Collection[int]:
         """Project the model's weights, and return the slots that were written."""
-        self._project(self._known)
+        self._project(self._known, self._values.tensors())
         return _slots_of(self._known)
 
     @contextmanager
@@ -212,11 +276,10 @@ class Projections:
         with ExitStack() as restore:
             if self._known:
                 restore.enter_context(self._values.set_aside(_slots_of(self._known)))
-                self._project(self._known)
+                self._project(self._known, self._values.tensors())
             yield
 
-    def _project(self, projections: Sequence[Projection]) -> None:
-        weights = self._values.tensors()
+    def _project(self, projections: Sequence[Projection], weights: Mapping[int, Tensor]) -> None:
         for projection in projections:
             try:
                 results = projection(weights)
