@@ -49,13 +49,21 @@ def test_a_quiet_link_is_lost_after_two_keepalives_however_long_it_is_silent() -
     assert allowed_after(rule(), (1, QUIET), (7, silent(6)), (60, silent(59))) == 2 * KEEPALIVE_S
 
 
-@pytest.mark.parametrize(("round_trip_s", "keepalive_s"), [(7, 28), (100, GROWN_MAX_S)])
-def test_the_keepalive_is_four_round_trips(round_trip_s: float, keepalive_s: float) -> None:
+@pytest.mark.parametrize(("round_trip_s", "keepalive_s"), [(1, 4), (2, 24), (7, GROWN_MAX_S)])
+def test_the_keepalive_is_four_round_trips_or_twelve_in_a_full_queue(
+    round_trip_s: float, keepalive_s: float
+) -> None:
     queued = QUIET._replace(round_trip_s=round_trip_s)
     assert allowed_after(rule(), (1, queued)) == KEEPALIVE_S / 2 + 1.5 * keepalive_s
     assert (
         allowed_after(rule(carries_payload=True), (1, queued)) == KEEPALIVE_S / 2 + 4 * keepalive_s
     )
+
+
+def test_a_connection_outlasts_three_losses_in_a_row_in_a_full_queue() -> None:
+    round_trip_s, timeout_s = 5.0, 10.0  # TCP's, which doubles
+    queued = QUIET._replace(round_trip_s=round_trip_s)
+    assert allowed_after(rule(), (1, queued)) > KEEPALIVE_S + (1 + 2 + 4) * timeout_s + round_trip_s
 
 
 def test_a_silence_that_ends_is_a_delay_unless_this_process_was_frozen() -> None:
@@ -65,8 +73,8 @@ def test_a_silence_that_ends_is_a_delay_unless_this_process_was_frozen() -> None
 
 
 def test_a_delay_fades_only_while_the_peer_is_heard() -> None:
-    queued = 1, QUIET._replace(round_trip_s=7.0)
-    assert allowed_after(rule(), queued, (301, silent(300))) == KEEPALIVE_S / 2 + 1.5 * 28
+    queued = 1, QUIET._replace(round_trip_s=2.0)
+    assert allowed_after(rule(), queued, (301, silent(300))) == KEEPALIVE_S / 2 + 1.5 * 24
     assert allowed_after(rule(), queued, (301, QUIET)) == 2 * KEEPALIVE_S
 
 

@@ -15,6 +15,8 @@ from typing import ClassVar
 GROWN_MAX_S = 60.0
 _DELAYS = 4  # a timeout covers a round trip, and a packet that is lost twice
 _DELAY_LEAST_S = 0.5  # a shorter one may be that of a busy machine
+_FULL_QUEUE_S = 1.0  # no quiet link has so long a round trip
+_FULL_QUEUE_FACTOR = 3
 _HALF_LIFE_S = 30.0  # of a measured delay; a queue empties now and then, and fills again
 
 
@@ -45,6 +47,11 @@ class Keepalive:
         """Return the present keepalive."""
         return self.grown(self.least_s)
 
+    @property
+    def has_full_queue(self) -> bool:
+        """Return whether the link's recent delay is that of a full queue."""
+        return self.delay_s > _FULL_QUEUE_FACTOR * _FULL_QUEUE_S
+
     def grown(self, timeout_s: float) -> float:
         """Return a timeout, lengthened as this link's delay demands."""
         return grown_by(self.delay_s, timeout_s)
@@ -59,6 +66,14 @@ class Keepalive:
         """Note that the peer has sent bytes."""
         self.lost_after_s = None
         self.doubles_next_attempt = False
+
+
+def delay_of(round_trip_s: float) -> float:
+    """Return the delay to expect on a connection with this round trip.
+
+    A full queue drops a packet several times in a row, and TCP doubles its wait after each loss.
+    """
+    return round_trip_s * (_FULL_QUEUE_FACTOR if round_trip_s > _FULL_QUEUE_S else 1)
 
 
 def grown_by(delay_s: float, timeout_s: float) -> float:

@@ -23,7 +23,7 @@ import math
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
-from gossamer.cluster.net.keepalive import GROWN_MAX_S, Keepalive
+from gossamer.cluster.net.keepalive import GROWN_MAX_S, Keepalive, delay_of
 from gossamer.cluster.net.marked_sockets import MarkedSocket, can_read_sockets, marked_sockets
 
 _log = logging.getLogger(__name__)
@@ -116,7 +116,7 @@ class _Connection:
             silent_s = min(silent_s, reading.no_ack_s)
         if now_s - silent_s > self.heard_at_s + _TICKS_S:
             self.heard_at_s = now_s - silent_s
-            delay_s = reading.round_trip_s
+            delay_s = delay_of(reading.round_trip_s)
             if reading.has_data and not (self.rule.carries_payload or has_slept):
                 delay_s = max(delay_s, self.silent_s - self.rule.ping_after_s)
             self.keepalive.note_delay(delay_s, now_s)
