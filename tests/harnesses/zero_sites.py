@@ -144,6 +144,25 @@ def train(plan: Plan, out: Path, **joining: Any) -> dict[str, Any]:
     return result | {"weights": torch.load(out / "pytorch_model.bin")}
 
 
+def load_after_loop(plan: Plan, out: Path, **joining: Any) -> dict[str, Tensor]:
+    """Train, and then give the engine the returned weights, as a program does with its best."""
+    import deepspeed
+
+    torch.manual_seed(0)
+    engine = engine_of(Tied(), plan)
+    run = gm.join(model=engine, **joining)
+    for _ in run.steps(4):
+        engine.backward(loss := engine(batch_of(run)))
+        engine.step()
+        run.step(loss, num_samples=1)
+    torch.manual_seed(1)
+    best = {name: own.data for name, own in Tied().named_parameters() if own.requires_grad}
+    with deepspeed.zero.GatheredParameters(list(engine.module.parameters()), modifier_rank=0):
+        for name, values in best.items():
+            engine.module.get_parameter(name).data.copy_(values)
+    return best
+
+
 def train_with_merges(plan: Plan, out: Path, **joining: Any) -> dict[str, Any]:
     """Do as `train` does, with at least one update between the steps."""
     with merging_during_steps() as shifts:

@@ -20,6 +20,7 @@ from harnesses.zero_sites import (
     Tied,
     fine_tune,
     held_out_loss,
+    load_after_loop,
     run_sites,
     train_with_merges,
     write_weights,
@@ -164,3 +165,13 @@ def test_sharded_sites_train_alike_with_split_tensors(tmp_path: Path) -> None:
     torch.manual_seed(0)
     whole_gain, split_gain = held_out_loss(Tied()) - torch.tensor(losses)
     assert abs(split_gain - whole_gain) < 0.25 * whole_gain  # the merges' timing differs
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("method", [DILOCO, *scheduled(None)], ids=["diloco", "alone"])
+def test_weights_that_are_loaded_after_the_loop_are_the_model_in_stage_3(
+    method: Any, tmp_path: Path
+) -> None:
+    ((best, _),) = run_sites(tmp_path, method, [Plan(3, precision="bf16")], load_after_loop)
+    assert distance(best, load_file(tmp_path / "worker-000/model/model.safetensors")) == 0
+    assert distance(best, load_file(tmp_path / "worker-000/last_merge/model.safetensors")) > 0.1

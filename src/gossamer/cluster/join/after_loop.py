@@ -25,7 +25,7 @@ from torch import Tensor, nn
 from gossamer.cluster.export import by_folder
 from gossamer.cluster.join.loop_exit import call_at_exit
 from gossamer.cluster.join.ranks.site import named_parameters
-from gossamer.cluster.join.state.held_weights import HeldWeights, Reading
+from gossamer.cluster.join.state.held_weights import HeldWeights, Reading, is_shard
 from gossamer.cluster.join.state.models import models_by_folder
 from gossamer.cluster.storage.pretrained import saved_tensor
 from gossamer.cluster.storage.remote import Home
@@ -73,7 +73,7 @@ class Destination(NamedTuple):
 
 def is_sharded(model: nn.Module) -> bool:
     """Return whether all ranks must watch a model; otherwise rank 0 has all of it."""
-    return any(hasattr(own, "to_local") for own in named_parameters(model).values())
+    return any(map(is_shard, named_parameters(model).values()))
 
 
 def stop_watching(model: nn.Module) -> None:
@@ -217,9 +217,10 @@ class AfterLoop:
             whole = shards[0][1].new_empty(shape)
         else:
             whole = saved_tensor(self._destination.home.folder / PROGRAM_MODEL, name)
+        target = whole.view(-1) if len(own_offsets) == 1 else whole
         for offsets, shard in shards:
             ranges = zip(offsets, shard.shape, strict=True)
-            whole[tuple(slice(start, start + size) for start, size in ranges)] = shard
+            target[tuple(slice(start, start + size) for start, size in ranges)] = shard
         return whole
 
     # --------------------------------------------------------------------------------------- rank 0

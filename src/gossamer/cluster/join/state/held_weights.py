@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from gossamer.cluster.join.ranks.site import named_parameters
@@ -41,12 +42,10 @@ class _Entry:
         self._members = members  # outlives the module, and its place in the model
         self._key = key
         tensor = members[key]
-        self.whole_shape = tensor.shape
+        self.placement = _placement_of(tensor)
         self.dtype = tensor.dtype
-        self._shape = shard_of(tensor).shape
-        self._is_sharded = shard_of(tensor) is not tensor
-        self.offsets = tensor.__create_chunk_list__()[0].offsets if self._is_sharded else None
-        self._sample = sampled(tensor).to("cpu", copy=True)
+        self._shape = self._shard_of(tensor).shape
+        self._sample = sampled(self._shard_of(tensor)).to("cpu", copy=True)
 
     def values(self) -> Tensor | None:
         """Return this rank's shard as it is now; None if it is freed, quantised or reshaped."""
@@ -56,10 +55,17 @@ class _Entry:
         """Return whether `values` differ from those at the loop's end by more than a cast."""
         return not _is_cast_of(sampled(values).cpu(), self._sample)
 
+    def _shard_of(self, tensor: Any) -> Tensor:
+        if self.placement is None or getattr(tensor, "ds_tensor", None) is None:
+            return shard_of(tensor)
+        shape, (start,) = self.placement
+        unpadded: Tensor = tensor.ds_tensor[: max(0, shape.numel() - start)]
+        return unpadded
+
     def _usable(self, tensor: Tensor | None) -> Tensor | None:
-        if tensor is None or (shard_of(tensor) is not tensor) != self._is_sharded:
+        if tensor is None or is_shard(tensor) != (self.placement is not None):
             return None  # `fully_shard` leaves whole copies in a module after a forward pass
-        shard = shard_of(tensor)
+        shard = self._shard_of(tensor)
         is_alike = is_plain(shard) and shard.is_floating_point() == self.dtype.is_floating_point
         if not is_alike or shard.shape != self._shape:
             return None
@@ -73,7 +79,7 @@ class _LastingEntry(_Entry):
     def __init__(self, members: Any, key: str) -> None:
         super().__init__(members, key)
         self._original = members[key]
-        shard = shard_of(self._original).data
+        shard = self._shard_of(self._original).data
         # A cast replaces this memory. On a GPU the program may need it back.
         self._memory = shard if shard.is_cpu else None
 
@@ -91,7 +97,7 @@ class _TrainedEntry(_LastingEntry):
 
     def __init__(self, members: Any, key: str) -> None:
         super().__init__(members, key)
-        self._checksum = checksum(shard_of(self._original).data.reshape(-1))
+        self._checksum = checksum(self._shard_of(self._original).data.reshape(-1))
 
     def has_changed(self, values: Tensor) -> bool:
         is_as_sampled = values.dtype == self.dtype and sampled(values).cpu().equal(self._sample)
@@ -125,9 +131,7 @@ class HeldWeights:
             self._buffers[name] = _LastingEntry(members, key)
         entries = {**self._trained, **self._frozen, **self._buffers}
         self.placements = {
-            name: Placement(entry.whole_shape, entry.offsets)
-            for name, entry in entries.items()
-            if entry.offsets is not None
+            name: entry.placement for name, entry in entries.items() if entry.placement is not None
         }
         """Where this rank's shards lie in the sharded tensors, by name."""
 
@@ -154,10 +158,27 @@ class HeldWeights:
 
 
 class Placement(NamedTuple):
-    """The shape of a sharded tensor, and the index in it at which a rank's shard begins."""
+    """The shape of a sharded tensor, and the index in it at which a rank's shard begins.
+
+    ZeRO stage 3 shards the flattened tensor, so its index is a single number.
+    """
 
     shape: torch.Size
     offsets: torch.Size
+
+
+def is_shard(tensor: Tensor) -> bool:
+    """Return whether a rank has only a part of a tensor, as by `fully_shard` or ZeRO stage 3."""
+    return shard_of(tensor) is not tensor or getattr(tensor, "ds_tensor", None) is not None
+
+
+def _placement_of(tensor: Any) -> Placement | None:
+    if not is_shard(tensor):
+        return None
+    if hasattr(tensor, "ds_tensor"):
+        start = dist.get_rank(tensor.ds_process_group) * tensor.ds_tensor.ds_numel
+        return Placement(torch.Size(tensor.ds_shape), torch.Size([start]))
+    return Placement(tensor.shape, tensor.__create_chunk_list__()[0].offsets)
 
 
 def _members(model: nn.Module, kind: str) -> Iterator[tuple[str, Any, str]]:
@@ -170,8 +191,7 @@ def _members(model: nn.Module, kind: str) -> Iterator[tuple[str, Any, str]]:
             if tensor is None or id(tensor) in seen or key in unsaved:
                 continue
             seen.add(id(tensor))
-            is_placeholder = hasattr(tensor, "ds_tensor")  # of ZeRO stage 3
-            if is_plain(shard_of(tensor)) and not is_placeholder:
+            if is_plain(shard_of(tensor)):
                 yield plain_name(f"{prefix}.{key}".removeprefix(".")), members, key
 
 
