@@ -18,6 +18,7 @@ except ImportError:
 
 from gossamer.migrations.modules import keep_old_paths
 from gossamer.utils import grpc_environment  # noqa: F401 (sets variables before gRPC reads them)
+from gossamer.utils.exit_codes import note_exit_codes
 
 if TYPE_CHECKING:
     from gossamer.cluster.join.joining import join
@@ -80,6 +81,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.8.0"
 
+note_exit_codes()
 keep_old_paths()
 
 __all__ = [

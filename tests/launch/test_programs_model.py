@@ -34,8 +34,7 @@ def main():
     while not run.worker and os.path.exists("hold"):
         time.sleep(0.1)
     model.weight.data.fill_(3 + run.worker)
-    if code := int(sys.argv[1]):
-        sys.exit(code)
+    return int(sys.argv[1])
 sys.exit(main())
 """
 

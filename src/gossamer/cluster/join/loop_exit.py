@@ -9,7 +9,6 @@ that it has passed to `sys.exit`.
 
 from __future__ import annotations
 
-import builtins
 import concurrent.futures.process  # noqa: F401 - a save may import it, which fails at the exit
 import dis
 import inspect
@@ -19,12 +18,12 @@ import threading
 import traceback
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager
-from functools import cache, partial
 from types import FrameType
 
 import torch.distributed as dist
 
 from gossamer.errors import ConfigError, Interrupted
+from gossamer.utils.exit_codes import EXIT_CODES
 
 _DROPS_ITERATOR = ("POP_TOP", "POP_ITER")  # as `break` and `return` do; neither can raise
 
@@ -60,25 +59,6 @@ def is_clean_exit(error: BaseException | None) -> bool:
 def uncaught() -> BaseException | None:
     """Return the last exception that Python has printed because nothing caught it."""
     return getattr(sys, "last_value", None)
-
-
-@cache
-def _exit_codes() -> list[object]:
-    """Patch `sys.exit`, `exit` and `quit` once, and return the list of codes passed to them.
-
-    Only calls from the main thread are recorded.
-    """
-
-    def noting(leave: Callable[[object], None], code: object = None) -> None:
-        if threading.current_thread() is threading.main_thread():
-            codes.append(code)
-        leave(code)
-
-    codes: list[object] = []
-    for owner, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
-        if hasattr(owner, name):
-            setattr(owner, name, partial(noting, getattr(owner, name)))
-    return codes
 
 
 @contextmanager
@@ -131,13 +111,13 @@ class ExitHandler:
         """
         pid = os.getpid()
         earlier = uncaught()
-        num_codes = len(_exit_codes())
+        num_codes = len(EXIT_CODES)
 
         def at_exit() -> None:
             if os.getpid() != pid:  # a loader's forks inherit this call
                 return
             error = None if uncaught() is earlier else uncaught()
-            codes = _exit_codes()[num_codes:]
+            codes = EXIT_CODES[num_codes:]
             has_returned = not needs_return or _instruction(self.frame).startswith("RETURN")
             try:
                 end(error, error is None and (codes[-1] in (None, 0) if codes else has_returned))
@@ -159,8 +139,8 @@ class ExitHandler:
 def call_at_exit(end: Callable[[bool], None]) -> None:
     """Call `end(has_ended_well)` at the exit of a program whose run is over.
 
-    No other site depends on it any more, so a doubtful end counts as good. `sys.exit(main())` is
-    one: it has looked the function up before `main` could patch it.
+    No other site depends on it any more, so a doubtful end counts as good, as by
+    `raise SystemExit(main())`.
     """
     handler = ExitHandler()
     handler.register(lambda _, is_clean: end(is_clean), needs_return=False)
