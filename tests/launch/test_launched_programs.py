@@ -183,7 +183,7 @@ def test_programs_that_die_leave_no_advice_that_cannot_work(
     changed = ["--set", "cluster.restarts=0", "--out", "run"]
     assert cli.run(["launch", *ASKED, *changed, "--", "false"]) == 3
     told = capsys.readouterr().err
-    assert "died too often" in told and "gossamer.join" not in told
+    assert "is not restarted" in told and "gossamer.join" not in told
     assert "no checkpoint was saved in run" in told and "--resume" not in told
 
 
@@ -340,4 +340,4 @@ def test_a_run_that_can_never_begin_ends(
     )
     assert cli.run(["launch", *ASKED, "--restarts", "0", "--", "python", "train.py"]) != 0
     told = capsys.readouterr().err
-    assert "worker 1 has died too often, and the run cannot continue without it" in told, told
+    assert "worker 1 is not restarted, and the run cannot continue without it" in told, told

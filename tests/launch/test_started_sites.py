@@ -73,7 +73,7 @@ def test_only_a_crash_is_restarted(gossamer: Any, machines: Machines) -> None:
     for words, code, fact in (
         ((SITE, *program("nowhere")), 2, "state_on"),
         ((SITE, "--", "true"), 3, "gm.join"),
-        ((SITE, "--restarts=0", "--", "false"), 3, "too often"),
+        ((SITE, "--restarts=0", "--", "false"), 3, "is not restarted"),
         (("other/site-0.json", *program()), 2, "of another"),
         (("other/site-0.json", "--out", out, *program()), 2, out.name),
     ):

@@ -416,7 +416,7 @@ class ProgramSession(Session):
         if not self._finished:
             why = f"they did {self._fold.rounds_reported} of {status.num_rounds} rounds"
             if self._restarts_exhausted:
-                why = "they have died too often; see above, and worker-*/log.txt"
+                why = "see above for why, and worker-*/log.txt"
             elif not _workers(status) and self._plan.asked.attach:
                 why = NOT_ATTACHED
             elif not _workers(status):

@@ -168,7 +168,7 @@ class Session(ABC):
                     self._let_end()
                 elif missed := self._missing_process():
                     raise RunFailed(
-                        f"{missed} has died too often, and the run cannot continue without it: "
+                        f"{missed} is not restarted, and the run cannot continue without it: "
                         f"{note_of(self._coordinator.membership)}"
                     )
             if failed.done():

@@ -45,7 +45,7 @@ CHUNK_BYTES = 2**16
 DEATH_LINES = {
     "died": "has died ({exit}): {last_words}; restarting in {pause_s:g} s ({restarts_left} "
     "restarts left)",
-    "given_up": "has died too often ({exit}) and is not restarted: {last_words}",
+    "given_up": "has ended ({exit}) and is not restarted: {last_words}",
 }
 _IF_KILLED = " (if nobody killed the process, memory may have run out)"
 _CURSOR_UP = b"\x1b[A"
