@@ -70,6 +70,7 @@ from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn, Write
 
 _REPORT_S = 0.3  # between progress reports; a syncer tolerates a second without one
+_LOST_QUIETLY_S = 5.0  # of training, which a busy machine's stall may cost
 _COUNTS_PER_ROUND = 8  # minimum, if the run's token count sets the learning rate and the end
 
 
@@ -532,7 +533,7 @@ class DefaultLearner(Learner):
         for record, update in updates:
             p = record.index
             if update.replaced is None:
-                self.ctx.record(OVERWRITTEN_STEPS, float(state.steps[p]))
+                self._note_overwritten(p)
                 self._buffers.note_stale()
                 state.stale_steps = self.rule.schedule.period
             replaced = update.replaced or self._unmerged_work(p)
@@ -549,3 +550,16 @@ class DefaultLearner(Learner):
             num_settled = self._steps_here - (0 if is_lost else unmerged)
             self.ctx.replica.on_settled(num_settled, is_lost, state.versions.tolist())
         return [update.write for _, update in updates]
+
+    def _note_overwritten(self, p: int) -> None:
+        """Record that an update replaces a fragment's unmerged steps; warn if they took long."""
+        ctx, state = self.ctx, self.state
+        steps = int(state.steps[p])
+        ctx.record(OVERWRITTEN_STEPS, float(steps))
+        if state.train_s - state.settled_s[p] > _LOST_QUIETLY_S:
+            ctx.warn_once(
+                "steps overwritten",
+                f"worker {ctx.worker} has missed merges, and its last {steps} steps are now too "
+                f"old to be merged: its link to a syncer was down or too slow. On slow links take "
+                f"more inner steps",
+            )
