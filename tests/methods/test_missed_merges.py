@@ -10,28 +10,28 @@ from gossamer.sim.faults.settings import Faults, Outage
 from gossamer.sim.simulate import SimulationResult
 from harnesses.decoupled_runs import mean, total
 from harnesses.goodput_cases import LoadedLinks, marked_steps
-from harnesses.notices import Notices
+from harnesses.listeners import Warnings
 
 CASE = LoadedLinks(workers=2, inner_steps=12, rounds=8, tensors=3, busy=0.1)
 STEPS = 2 * 12 * 8
 
 
-def cut_off_for(seconds: float) -> SimulationResult:
-    return CASE.run(faults=Faults(outages=(Outage(worker=1, start=14.5, duration=seconds),)))
+def cut_off_for(seconds: float, listener: Warnings) -> SimulationResult:
+    faults = Faults(outages=(Outage(worker=1, start=14.5, duration=seconds),))
+    return CASE.run(faults=faults, listener=listener)
 
 
-def test_a_learner_that_misses_a_merge_keeps_its_steps(notices: Notices) -> None:
-    result = cut_off_for(14)
+def test_a_learner_that_misses_a_merge_keeps_its_steps() -> None:
+    result = cut_off_for(14, warnings := Warnings())
     assert mean(result, "merged_learners") < 2
-    assert marked_steps(result) == STEPS and "steps_overwritten" not in notices.codes
+    assert marked_steps(result) == STEPS and not warnings.said
 
 
-def test_long_work_beside_the_merges_is_overwritten_and_reported(notices: Notices) -> None:
-    result = cut_off_for(54)
+def test_long_work_beside_the_merges_is_overwritten_and_reported() -> None:
+    result = cut_off_for(54, warnings := Warnings())
     assert STEPS - marked_steps(result) == pytest.approx(total(result, OVERWRITTEN_STEPS) / 3)
     assert marked_steps(result) < STEPS
-    (text,) = notices.texts("steps_overwritten")
-    assert "worker 1 has missed merges" in text
+    assert any("worker 1 has missed merges" in text for text in warnings.said)
 
 
 @pytest.mark.extended
