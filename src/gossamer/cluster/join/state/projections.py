@@ -303,7 +303,7 @@ def _holds(projection: Projection, weights: Mapping[int, Tensor]) -> bool:
     for slot, values in results.items():
         shard = local_part(weights[slot])
         wide = torch.promote_types(shard.dtype, torch.float32)
-        allowed = max(_ROUNDING, torch.finfo(shard.dtype).eps)
+        allowed = max(_ROUNDING, 2 * torch.finfo(shard.dtype).eps)  # a norm, and each value
         moved = torch.linalg.vector_norm(values - shard, dtype=wide)
         if moved > allowed * torch.linalg.vector_norm(shard, dtype=wide):
             return False
