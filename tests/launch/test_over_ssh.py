@@ -50,6 +50,7 @@ with gm.join(model=model, optimizer=optimizer) as run:
         loss.backward()
         optimizer.step()
         run.step(loss)
+model.weight.data += 2 + run.worker  # as if it loaded its best epoch
 json.dump([sys.argv[2:], os.environ["MY_TOKEN"][::-1]], open("-my $result.json", "w"))
 open(os.environ["MY_HOST"], "w").close()
 """
@@ -641,7 +642,8 @@ def test_a_run_outlives_its_launcher_and_its_model_comes_back(hosts: SshHosts) -
     output = hosts.gossamer("launch", "--resume", out.name).output()
     assert "gossamer-runs" not in output  # the hosts' own advice would mislead here
 
-    assert load_file(out / "model/model.safetensors")["weight"].item() == pytest.approx(5, abs=0.01)
+    weight = load_file(out / "model/model.safetensors")["weight"].item()
+    assert weight == pytest.approx(5 + 2, abs=0.01)  # the first site's, from after its loop
     assert json.loads((out / "files/-my $result.json").read_text()) == [words, token[::-1]]
     assert sorted(path.name for path in out.glob("files/gpu*")) == ["gpu1", "gpu2"]
     assert "<html" in (out / "report.html").read_text()

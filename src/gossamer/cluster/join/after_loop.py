@@ -244,10 +244,11 @@ class AfterLoop:
                 remove(self._rank_file(rank, "json"))
                 remove(self._rank_file(rank, "safetensors"))
         upload_results(home)
+        own = home.folder.name  # the user may read this on another machine, which fetches the files
         notify(
             "model_revised",
-            f"{_CHANGED}, and these are now the run's model, in {home.folder / PROGRAM_MODEL}; "
-            f"{home.folder / LAST_MERGE} has those from the loop's end",
+            f"{_CHANGED}, and these are now the run's model, in {own}/{PROGRAM_MODEL}; "
+            f"{own}/{LAST_MERGE} has those from the loop's end",
             severity="info",
         )
         return True
