@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -82,10 +83,16 @@ class Checked:
     updates: int
     weights: list[float]
 
-    def waits_by_round(self) -> list[list[str]]:
-        """Return the waits of the loop's thread, without those of the first and the last round."""
-        rounds = sorted({round_ for round_, _ in self.steps})[1:-1]
-        return [[at for own, waits in self.steps if own == r for at in waits] for r in rounds]
+    def waits_by_round(self) -> list[tuple[list[str], int]]:
+        """Return the waits of the loop's thread, without those of the first and the last round.
+
+        Each comes with the rounds that it is of, as a slow site skips some within one `run.step`.
+        """
+        rounds = sorted({round_ for round_, _ in self.steps})[1:]
+        return [
+            ([at for own, waits in self.steps if own == first for at in waits], following - first)
+            for first, following in pairwise(rounds)
+        ]
 
 
 def run_sanitized(folder: Path, case: Case) -> tuple[list[Checked], list[float]]:

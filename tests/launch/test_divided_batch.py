@@ -14,7 +14,7 @@ from gossamer.cluster.storage.folder_settings import configurations_in
 
 EXAMPLES = 1800
 PROGRAM = f"""
-import json, os, signal, time, torch, gossamer as gm
+import glob, json, os, signal, time, torch, gossamer as gm
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.Adam(model.parameters(), 1e-6)
 scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, {EXAMPLES} // 6)
@@ -22,6 +22,7 @@ run = gm.join(model=model, optimizer=optimizer)
 accumulate = run.accumulation(6)
 loader, scheduler = run.prepare(torch.utils.data.DataLoader(range({EXAMPLES})), scheduler)
 seen = open(f"seen-{{run.num_workers}}", "a", buffering=1)
+merges = set()  # that the syncer has saved, beside its first weights
 for _ in run.epochs(1):
     for number, example in enumerate(loader, 1):
         model(example.float()).sum().backward()
@@ -31,7 +32,9 @@ for _ in run.epochs(1):
             optimizer.step()
             optimizer.zero_grad()
             scheduler.step()
-            time.sleep(0.01)
+            merges |= set(glob.glob("run/syncer-000/merge-*[1-9]*"))
+            is_early = run.progress > 0.45 and len(merges) < 2  # to be killed, on a busy machine
+            time.sleep(0.5 if is_early and run.num_workers == 2 else 0.01)
             run.step(1.0 + run.worker)
         if run.num_workers == 2 and run.progress > 0.7:
             os.kill(os.getpid(), signal.SIGKILL)

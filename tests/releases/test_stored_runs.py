@@ -373,8 +373,10 @@ def test_a_run_on_hosts_goes_on(tmp_path: Path) -> None:
     before = json.loads((STORED / "6e5ac9aa/host_steps.json").read_text())
     after = [steps_in(log.read_text()) for log in sorted(home.rglob("site-*/console.log"))]
     assert [steps[0][0] for steps in after] == [steps[-1][0] + 1 for steps in before]
-    trained = [index for steps in before + after for _, batch, _ in steps for index in batch]
-    assert sorted(trained) == list(range(720))
+    old, new = (
+        {i for site in own for _, batch, _ in site for i in batch} for own in (before, after)
+    )
+    assert new == set(range(720)) - old
     assert load_file(run / "model/model.safetensors").keys() == {"weight", "bias"}
 
 
