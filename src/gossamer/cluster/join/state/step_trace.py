@@ -28,7 +28,7 @@ def has_own_step(optimizer: object) -> bool:
     return not str(getattr(step, "__module__", "")).startswith("torch.")
 
 
-class StepRecorder(Recorder):
+class StepRecorder(Recorder):  # type: ignore[no-untyped-call]  # torch leaves it untyped
     """A `Recorder` for the inside of `optimizer.step()`."""
 
     def __init__(self, weights: Mapping[int, Tensor]) -> None:
