@@ -19,7 +19,7 @@ from gossamer.codec import codec_of, kernels
 from gossamer.codec.payloads import block_codec_of
 from gossamer.comm.coding import Encoding
 from gossamer.comm.rules import Rules
-from gossamer.comm.syncers.answers import advance_anchor, encode_answer, merged_weights
+from gossamer.comm.syncers.answers import AnswerDraft, advance_anchor, encode_answer, merged_weights
 from gossamer.comm.syncers.block_merge import EncodedMean
 from gossamer.comm.syncers.downlink import UpdateSender
 from gossamer.comm.syncers.messages import WHOLE_RUN
@@ -307,6 +307,34 @@ def test_the_guard_measures_a_copy_alike(group: ShardGroup, *, is_sharded: bool)
             assert 1e18 < distance({-1: 3e38}) < math.inf
             assert math.isnan(distance({-1: math.inf}))
             assert math.isnan(distance({0: 3e38, -1: math.nan}))
+
+
+@settings(max_examples=by_tier(60))
+@given(cases(), st.booleans())
+def test_an_answer_is_measured_as_it_is_encoded(
+    group: ShardGroup, case: Case, is_sharded: bool
+) -> None:
+    anchor = case.values(case.size, 0)
+    weights = case.values(case.size, 1)
+    difference = gather(anchor - weights, case.slices)
+    if is_sharded:
+        anchor, weights = sharded(group, anchor), sharded(group, weights)
+    draft = AnswerDraft(anchor, case.slices, gather(weights, case.slices), case.name)
+    with using_kernels():
+        assert draft.measure() == pytest.approx(float(difference.double().norm()), rel=1e-4)
+        commands = group.num_calls, group.num_posts
+        payload = draft.payload(case.name)
+        assert (group.num_calls, group.num_posts) == commands
+        precise = draft.payload("int8:16")
+    assert bits(payload) == bits(codec_of(case.name).encode(difference))
+    assert bits(precise) == bits(codec_of("int8:16").encode(difference))
+
+
+@pytest.mark.parametrize("value", [*UNENCODABLE, 1e30])
+def test_the_guard_itself_measures_an_answer_whose_squares_are_not_finite(value: float) -> None:
+    draft = AnswerDraft(torch.zeros(2), [slice(0, 2)], torch.tensor([1.0, value]), "ternary")
+    with using_kernels():
+        assert draft.measure() is None
 
 
 def test_a_site_moves_only_the_blocks_at_its_shards_edges(

@@ -10,6 +10,7 @@ This module checks all sizes before it passes addresses to `gossamer.codec.loops
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Iterable, Sequence
 from functools import cache
@@ -101,12 +102,19 @@ class Kernels:
         self._module = loops
         self._loops = loops.compiled(is_cached=is_cached)
 
-    def encode(self, values: Runs, into: Sections, *, less: Runs = ()) -> bool:
-        """Write the payload of `values - less`; return false if the codec cannot hold a value."""
+    def encode(self, values: Runs, into: Sections) -> bool:
+        """Write the payload of `values`; return false if the codec cannot hold a value."""
+        return not math.isnan(self.encode_difference(values, (), into))
+
+    def encode_difference(self, values: Runs, less: Runs, into: Sections) -> float:
+        """Write the payload of `values - less`, and return their `squared_distance`.
+
+        The result is NaN if the codec cannot hold a value.
+        """
         numel = into.numel
         subtrahend = _table(less, numel if less else 0)
         given = self._payload(into), _table(values, numel), subtrahend
-        return all(self._run("encode", numel, into.block, given))
+        return float(sum(self._run("encode", numel, into.block, given)))
 
     def decode(self, payload: Sections, out: Tensor, *, factor: float = 1.0) -> None:
         """Write a payload's values to `out`, with its scales multiplied by `factor`."""
@@ -159,7 +167,8 @@ class Kernels:
             _table(momentum, numel if momentum else 0),
             0 if error is None else error.data_ptr(),
         )
-        ranges = _ranges(numel, update.block, _THREAD_VALUES)
+        is_alone = torch.get_num_threads() == 1
+        ranges = _ranges(numel, update.block, _CALL_VALUES if is_alone else _THREAD_VALUES)
 
         def merge_share(share: slice) -> list[Any]:
             return self._run_ranges("merge", ranges[share], update.block, given)

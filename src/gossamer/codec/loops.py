@@ -37,7 +37,8 @@ _SMALLEST = float32(2.0**-126)
 _TERNARY, _INT4 = 5, 2  # values in a byte
 _BIN_SHARE = float32(1 / 100.5)  # of a block's largest magnitude; see `gossamer.codec.ternary`
 _FIRST_SENT_BIN = 20
-_UPPER_THIRD = 43
+_UPPER_THIRD = 43 << 24  # of a signed byte, at the top of an int32
+_USUAL_WIDTH = 64  # bytes of a block; as a constant it makes decoding a third faster
 
 # Entry points for Python and C would double the time to compile.
 _INTERNAL = {"no_cpython_wrapper": True, "no_cfunc_wrapper": True, "error_model": "numpy"}
@@ -192,6 +193,16 @@ def _subtract(minuend, subtrahend, count, difference):
         out[i] = left[i] - right[i]
 
 
+@njit(fastmath={"reassoc"}, **_INTERNAL)
+def _sum_of_squares(address, count):
+    """Return a block's sum of squares; its last bits depend on the CPU."""
+    values = _pointer(address, float32)
+    total = float32(0)
+    for i in range(count):
+        total += values[i] * values[i]
+    return total
+
+
 @_inlined
 def _sum_of_words(address, count):
     """Return what a block adds to `gossamer.comm.checks.checksum`."""
@@ -287,16 +298,33 @@ def _encode_block(address, payload, index, room):
 
 
 @_inlined
-def _decode_ternary(codes, count, scale, address):
+def _highest_digit(fraction, scale):
+    """Return the level of a byte's highest digit times `scale`; the byte is an int32's top."""
+    value = scale if fraction >= _UPPER_THIRD else float32(0) * scale
+    return -scale if fraction <= -_UPPER_THIRD else value
+
+
+@_inlined
+def _decode_full_bytes(codes, width, scale, out):
+    for i in range(width):
+        fraction = int32(codes[i] << 24)
+        for digit in range(_TERNARY - 1, -1, -1):
+            out[digit * width + i] = _highest_digit(fraction, scale)
+            fraction = int32(3 * fraction)
+
+
+@_inlined
+def _decode_ternary(codes, count, scale, out):
     width = (count + _TERNARY - 1) // _TERNARY
-    shift = int8(1)  # makes a digit the highest one
+    if count == _TERNARY * _USUAL_WIDTH:
+        _decode_full_bytes(codes, _USUAL_WIDTH, scale, out)
+        return
+    shift = int32(1 << 24)  # makes a digit the highest one
     for digit in range(_TERNARY - 1, -1, -1):
-        out = _pointer(address + digit * width * _VALUE_BYTES, float32)
-        for i in range(min(width, count - digit * width)):
-            shifted = int8(codes[i] * shift)
-            level = int8(int8(shifted >= _UPPER_THIRD) - int8(shifted <= -_UPPER_THIRD))
-            out[i] = float32(level) * scale
-        shift = int8(3 * shift)
+        first = digit * width
+        for i in range(min(width, count - first)):
+            out[first + i] = _highest_digit(int32(codes[i] * shift), scale)
+        shift = int32(3 * shift)
 
 
 @_inlined
@@ -316,7 +344,7 @@ def _decode_block(payload, index, factor, address):
     codes = _pointer(_codes_of(payload, index), int8)
     out = _pointer(address, float32)
     if payload.values_per_byte == _TERNARY:
-        _decode_ternary(codes, count, scale, address)
+        _decode_ternary(codes, count, scale, out)
     elif payload.values_per_byte == _INT4:
         _decode_int4(codes, count, scale, out)
     else:
@@ -328,7 +356,11 @@ def _decode_block(payload, index, factor, address):
 
 
 def encode(first, last, rooms, payload, values, subtrahend):
-    """Encode `values`, less `subtrahend` if that has runs. Return whether the codec holds them."""
+    """Encode `values`, less `subtrahend` if that has runs.
+
+    Return the sum of the differences' squares, or NaN if the codec cannot hold a value.
+    """
+    squares = 0.0
     for index in range(first, last):
         start = index * payload.block
         count = _count_in(payload, index)
@@ -336,9 +368,10 @@ def encode(first, last, rooms, payload, values, subtrahend):
         if len(subtrahend):
             _subtract(block, _open(subtrahend, start, count, rooms[1]), count, rooms[2])
             block = rooms[2]
+            squares += _sum_of_squares(block, count)
         if _encode_block(block, payload, index, rooms[3]) != 0:
-            return False
-    return True
+            return np.nan
+    return squares
 
 
 def decode(first, last, rooms, payload, factor, out):
@@ -457,17 +490,6 @@ def merge(first, last, rooms, update, answers, shares, given, coefficients, poin
     return total, float32(0)
 
 
-@njit(fastmath={"reassoc"}, **_INTERNAL)
-def _squared_distance_of_block(one, other, count):
-    left = _pointer(one, float32)
-    right = _pointer(other, float32)
-    total = float32(0)
-    for i in range(count):
-        difference = left[i] - right[i]
-        total += difference * difference
-    return total
-
-
 def squared_distance(first, last, rooms, numel, block, one, other):
     """Return the sum of two vectors' squared differences; its last bits depend on the CPU."""
     total = 0.0
@@ -476,7 +498,8 @@ def squared_distance(first, last, rooms, numel, block, one, other):
         count = min(block, numel - start)
         left = _open(one, start, count, rooms[0])
         right = _open(other, start, count, rooms[1])
-        total += _squared_distance_of_block(left, right, count)
+        _subtract(left, right, count, rooms[2])
+        total += _sum_of_squares(rooms[2], count)
     return total
 
 

@@ -696,11 +696,16 @@ class WorkerContext(Outlet, Mail):
             await self._parts.refresh(slices)
         return await self.compute(gather, self.replica.parameters, slices, out)
 
-    async def is_suspect(self, slices: Sequence[slice], values: Tensor) -> bool:
+    async def is_suspect(
+        self,
+        slices: Sequence[slice],
+        values: Tensor,
+        measure: Callable[[], float | None] | None = None,
+    ) -> bool:
         """See `gossamer.comm.syncers.letters.LetterContext`."""
         if self._guard is None:
             return not await self.compute(is_finite, values)
-        return await self._guard.suspects_copy(slices, values)
+        return await self._guard.suspects_copy(slices, values, measure)
 
     async def gradient(self) -> Tensor:
         if self._guard is not None:

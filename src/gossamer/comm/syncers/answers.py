@@ -5,14 +5,17 @@ Many fragments are in transit at once, and a learner has no memory for a copy of
 syncer has received are the *anchor* (the global weights as the learner last received them) minus
 the decoded payload, and the anchor is unchanged until the update arrives.
 
-An update takes two passes. The first changes nothing, and gives the checksum that shows damage.
-Each pass is a kernel (`gossamer.codec.kernels`), or else plain PyTorch on copies. In a site it is
-one command, in which each rank does the same on its own blocks.
+An answer takes one pass, which also gives the update guard its norm. An update takes two passes:
+the first changes nothing, and gives the checksum that shows damage. Each pass is a kernel
+(`gossamer.codec.kernels`), or else plain PyTorch on copies. In a site it is one command, in which
+each rank does the same on its own blocks.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import torch
 from torch import Tensor
@@ -53,6 +56,41 @@ def encode_answer(anchor: Tensor, slices: Sequence[slice], weights: Tensor, name
     if group is None:
         return _encode(base, [weights], name)
     return call(group, _encode_on_ranks, base, weights, name)
+
+
+@dataclass
+class AnswerDraft:
+    """An answer that is encoded while the update guard measures it; see `encode_answer`."""
+
+    anchor: Tensor
+    slices: Sequence[slice]
+    weights: Tensor
+    name: str
+    _payload: Tensor | None = None
+
+    @as_one_call
+    def measure(self) -> float | None:
+        """Return the norm of the pseudo-gradient; None unless kernels find a finite one."""
+        base = views_of(self.anchor, self.slices)
+        group = _group_for(self.name, self.anchor, self.weights)
+        if group is None:
+            payload, squares = _encode_by_kernel(base, [self.weights], self.name)
+        elif group.device.type == "cpu" and kernels_with(self.name, []):
+            blocks = block_placement(_placement_of([self.weights]), self.name)
+            payload = new_sharded(group, payload_placement(blocks, self.name), torch.uint8)
+            squares = sum(group.call(_measure_on_ranks, base, self.weights, self.name, payload))
+        else:
+            return None
+        if not math.isfinite(squares):
+            return None
+        self._payload = payload
+        return math.sqrt(squares)
+
+    def payload(self, name: str) -> Tensor:
+        """Return the answer in the codec `name`, which may have changed since `measure`."""
+        if self._payload is not None and name == self.name:
+            return self._payload
+        return encode_answer(self.anchor, self.slices, self.weights, name)
 
 
 @as_one_call
@@ -107,14 +145,23 @@ def advance_anchor(
 
 
 def _encode(base: Runs, weights: Runs, name: str) -> Tensor:
-    if found := kernels_with(name, base, weights):
-        kernels, codec = found
-        numel = numel_of(base)
-        payload = codec.new_payload(base[0], numel)
-        if kernels.encode(base, codec.sections(payload, numel), less=weights):
-            return payload
+    payload, _ = _encode_by_kernel(base, weights, name)
+    if payload is not None:
+        return payload
     # This form also names a value that the codec cannot hold.
     return encoded(concatenated(base).sub_(in_one_piece(weights)), name)
+
+
+def _encode_by_kernel(base: Runs, weights: Runs, name: str) -> tuple[Tensor | None, float]:
+    """Return the payload of `base - weights` and their squared distance; or None and NaN."""
+    found = kernels_with(name, base, weights)
+    if found is None:
+        return None, math.nan
+    kernels, codec = found
+    numel = numel_of(base)
+    payload = codec.new_payload(base[0], numel)
+    squares = kernels.encode_difference(base, weights, codec.sections(payload, numel))
+    return None if math.isnan(squares) else payload, squares
 
 
 def _subtract(base: Runs, update: Tensor, name: str, out: Runs) -> int | None:
@@ -176,6 +223,19 @@ def _encode_on_ranks(
     blocks = block_placement(weights.placement, name)
     with borrowed(group, anchor, blocks) as base, borrowed(group, [weights], blocks) as values:
         return LocalShard(payload_placement(blocks, name), _encode(base, values, name))
+
+
+@on_ranks
+@moves_values
+def _measure_on_ranks(
+    group: ShardGroup, anchor: list[LocalShard], weights: LocalShard, name: str, out: LocalShard
+) -> float:
+    blocks = block_placement(weights.placement, name)
+    with borrowed(group, anchor, blocks) as base, borrowed(group, [weights], blocks) as values:
+        payload, squares = _encode_by_kernel(base, values, name)
+    if payload is not None:
+        out.local.copy_(payload)
+    return squares
 
 
 @on_ranks

@@ -29,7 +29,7 @@ from torch import Tensor
 
 from gossamer.comm.reuse import reusing_fragments
 from gossamer.comm.shown import check_finite
-from gossamer.comm.syncers.answers import advance_anchor, encode_answer
+from gossamer.comm.syncers.answers import AnswerDraft, advance_anchor
 from gossamer.comm.syncers.buffer_merges import LearnerBuffers
 from gossamer.comm.syncers.codec_costs import costs_with
 from gossamer.comm.syncers.fragment_record import (
@@ -165,7 +165,7 @@ class DefaultLearner(Learner):
             self._begin_answer(record, record.answer.pull)
             values = await self.ctx.compute(gather, self.ctx.replica.parameters, slices)
             await self.ctx.compute(check_finite, self.ctx, values, "fragment")
-            await self._send(record, values)
+            await self._send(record, self._draft(record.answer, values))
         self._has_suspect = False
 
     # ------------------------------------------------------------------------------- the last merge
@@ -421,23 +421,28 @@ class DefaultLearner(Learner):
     async def _send_answers(self) -> None:
         """Send the copied fragments to the syncers; stop at a copy that may be an outlier."""
         for record in list(self._copying):
-            if (answer := record.answer) and answer.weights is not None and not self._has_suspect:
-                slices = self.fragments[record.index].slices
-                self._has_suspect = await self.ctx.is_suspect(slices, answer.weights)
-                if not self._has_suspect:
-                    await self._send(record, answer.weights)
+            answer = record.answer
+            if answer is None or answer.weights is None or self._has_suspect:
+                continue
+            draft = self._draft(answer, answer.weights)
+            measure = draft.measure if self.ctx.encoding.keeps_error else None
+            self._has_suspect = await self.ctx.is_suspect(draft.slices, draft.weights, measure)
+            if not self._has_suspect:
+                await self._send(record, draft)
 
-    async def _send(self, record: FragmentRecord, weights: Tensor) -> None:
-        answer, part = record.answer, self.fragments[record.index]
+    def _draft(self, answer: PendingAnswer, weights: Tensor) -> AnswerDraft:
+        slices = self.fragments[answer.pull.part].slices
+        return AnswerDraft(self.state.anchor, slices, weights, self._codec_for(answer))
+
+    async def _send(self, record: FragmentRecord, draft: AnswerDraft) -> None:
+        answer = record.answer
         assert answer is not None
         await self.ctx.spend(MergeWork.ENCODE, part.numel)
         if self.ctx.encoding.keeps_error:
-            anchor, codec = self.state.anchor, self._codec_for(answer)
-            sent = payload = await self.ctx.compute(
-                encode_answer, anchor, part.slices, weights, codec
-            )
+            sent = payload = await self.ctx.compute(draft.payload, self._codec_for(answer))
         else:
-            sent, payload = weights, await self._payload_of(part, weights)
+            sent = draft.weights
+            payload = await self._payload_of(self.fragments[record.index], sent)
         self._send_answer(answer.pull.sender, answer.message, payload)
         if answer.message.version >= answer.pull.version:  # an older version is never merged
             self.state.residuals[f"{SENT}{record.index}"] = sent

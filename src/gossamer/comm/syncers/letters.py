@@ -20,7 +20,7 @@ For messages that are waited for, see `gossamer.comm.context`.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
@@ -174,11 +174,20 @@ class LetterContext(Context, Mail, Protocol):
     async def copy_parameters(self, slices: Sequence[slice], out: Tensor | None) -> Tensor:
         """Copy slices of the parameters while no step runs; check the copy with `is_suspect`."""
 
-    async def is_suspect(self, slices: Sequence[slice], values: Tensor) -> bool:
+    async def is_suspect(
+        self,
+        slices: Sequence[slice],
+        values: Tensor,
+        measure: Callable[[], float | None] | None = None,
+    ) -> bool:
         """Return whether copied parameters are not finite or may be an outlier, so unfit to send.
 
         Training may continue during the check. After True, `refresh_parameters` decides whether the
         parameters are restored.
+
+        Args:
+            measure: returns their distance from the state's `update_base`, or None if it cannot.
+                It saves a pass over memory if it has other work with them. It may not be called.
         """
 
     def warn_once(self, topic: str, message: str) -> None:

@@ -182,11 +182,20 @@ class UpdateGuard:
             await self.check_parameters()
             self._base = base  # the next steps may be in parts too
 
-    async def suspects_copy(self, slices: Sequence[slice], values: Tensor) -> bool:
-        """Return whether a copy of slices needs `check_slices`; it reads no parameter."""
+    async def suspects_copy(
+        self,
+        slices: Sequence[slice],
+        values: Tensor,
+        measure: Callable[[], float | None] | None = None,
+    ) -> bool:
+        """Return whether a copy of slices needs `check_slices`; see `LetterContext.is_suspect`."""
         base = getattr(self._state, self._state.update_base)
         self._checks_copies = True
-        norm = partial(_distance_of_copy, values, base, slices)
+
+        def norm() -> float:
+            measured = None if measure is None else measure()
+            return _distance_of_copy(values, base, slices) if measured is None else measured
+
         return bool(await self._verdict(self._suspects(norm, values.numel(), base)))
 
     async def checked_gradient(self, gradient: Tensor, learning_rate: float) -> Tensor:
