@@ -27,6 +27,7 @@ from contextlib import ExitStack, contextmanager
 from types import CodeType
 from typing import Any
 from unittest.mock import patch
+from weakref import WeakValueDictionary
 
 import torch
 from torch.cuda._sanitizer import FACTORY_FUNCTION_REGEX, zip_arguments
@@ -40,6 +41,7 @@ CPU = torch.device("cpu")
 _kept: list[object] = []  # registrations end with their library
 _sanitizer: Sanitizer | None = None
 _stream_numbers = itertools.count()
+_pinned_storages = WeakValueDictionary[int, torch.UntypedStorage]()
 _STAGED_BYTES = 1 << 16  # CUDA uploads so much of ordinary memory without a wait
 _WITH_CUDA_BRANCHES = ("gossamer.training.", "gossamer.utils.", "gossamer.cluster.")
 _TOY_NAMES = {"cuda": "toy", "is_cuda": "is_toy"}
@@ -52,6 +54,9 @@ unset_threads: set[str] = set()
 
 crossings: list[int] = []
 """The bytes of each copy between the device and host memory, in either direction."""
+
+staged: list[int] = []
+"""The bytes of each copy that `pin_memory` has made."""
 
 
 class Stream:
@@ -220,7 +225,7 @@ def sanitized() -> Iterator[Sanitizer]:
             ):
                 stack.callback(setattr, function, "__code__", function.__code__)
                 function.__code__ = _for_toy(function.__code__)
-        pinning = {"pin_memory": lambda own: _pinned(own.clone()), "is_pinned": _is_pinned}
+        pinning = {"pin_memory": _pin_memory, "is_pinned": _is_pinned}
         stack.enter_context(patch.multiple(torch.Tensor, **pinning))
         for name in ("empty", "empty_like", "zeros"):
             stack.enter_context(patch.object(torch, name, _pinning(getattr(torch, name))))
@@ -250,12 +255,23 @@ def _for_toy(value: Any) -> Any:
 
 
 def _pinned(tensor: torch.Tensor) -> torch.Tensor:
-    tensor.untyped_storage().pinned_for_toy = True
+    storage = tensor.untyped_storage()
+    _pinned_storages[id(storage)] = storage
     return tensor
 
 
 def _is_pinned(tensor: torch.Tensor) -> bool:
-    return hasattr(tensor.untyped_storage(), "pinned_for_toy")
+    """Return whether a tensor lies in pinned memory, by its address, as CUDA does."""
+    address = tensor.untyped_storage().data_ptr() if tensor.is_cpu else -1
+    storages = filter(None, (reference() for reference in _pinned_storages.valuerefs()))
+    return any(0 <= address - own.data_ptr() < own.nbytes() for own in storages)
+
+
+def _pin_memory(tensor: torch.Tensor) -> torch.Tensor:
+    if _is_pinned(tensor):
+        return tensor
+    staged.append(tensor.nbytes)
+    return _pinned(tensor.clone())
 
 
 def _pinning(factory: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:

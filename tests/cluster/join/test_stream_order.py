@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harnesses.sanitized_site import Case, run_sanitized
+from harnesses.sanitized_site import WIDTH, Case, run_sanitized
 from harnesses.tiers import scheduled
 
 pytestmark = [pytest.mark.extended, pytest.mark.processes, pytest.mark.usefixtures("warm_python")]
@@ -15,7 +15,7 @@ THREE_LEVELS = {"fragments": 2, "codec": "ternary", "codec_down": "ternary"}  # 
 CASES = {
     "default, rejoin": Case(rejoins=True, rounds=8),
     "default, fsdp": Case(settings=THREE_LEVELS, ranks=2, fsdp=True, saves=True),
-    "default, host": Case(settings={"fragments": 2}, state_on="host"),
+    "default, host": Case(settings={"fragments": 2}, state_on="host", rounds=8),
     "paper": Case("decoupled_diloco", settings={"fragments": 2, "quorum": 2, "due_steps": 1}),
     "factored_gossip": Case("factored_gossip", inner_steps=2, rounds=3, ranks=2),
     "gasloc": Case("gasloc", inner_steps=2, rounds=3, saves=True),
@@ -23,7 +23,7 @@ CASES = {
 }
 FURTHER_CASES = {
     "default, two ranks": Case(ranks=2),
-    "default, fsdp, host": Case(ranks=2, fsdp=True, state_on="host"),
+    "default, fsdp, host": Case(ranks=2, fsdp=True, state_on="host", rounds=8),
     "diloco, fsdp, rejoin": Case("diloco", ranks=2, fsdp=True, rejoins=True, rounds=8),
 }
 
@@ -38,6 +38,8 @@ def test_no_streams_race(name: str, tmp_path: Path) -> None:
         assert rank.streams > 1 or case.state_on == "host"
         assert rank.updates > 1  # the last may be the final average
         assert rank.weights == of_other_site
+        if case.state_on == "host":  # later updates are decoded into pinned memory
+            assert min(rank.staged[:-1]) < WIDTH**2 / 10 < rank.staged[0]
         first_round, _ = rank.steps[0]
         assert first_round > 0 or not case.rejoins
 

@@ -38,8 +38,10 @@ from gossamer.sharding import (
     new_sharded,
     on_ranks,
     placed,
+    posted,
 )
 from gossamer.training.layout import concatenated, in_one_piece, new_like, views_of
+from gossamer.utils.pinned import pinned_blocks
 from gossamer.utils.tensors import as_one_call
 
 
@@ -107,9 +109,9 @@ def merged_weights(
     Coding(name).of(like).check_size(update)
     base = views_of(anchor, slices)
     if isinstance(anchor, ShardedTensor):
-        merged: Tensor = new_sharded(anchor.group, _placement_of(base), anchor.dtype)
+        merged: Tensor = posted(anchor.group, _allocate_on_ranks, anchor[:1], _placement_of(base))
     else:
-        merged = new_like(like)
+        merged = _memory_for_update(anchor, like.numel())
     group = _group_for(name, anchor)
     if group is None:
         sums = [_subtract(base, update, name, [merged])]
@@ -142,6 +144,12 @@ def advance_anchor(
 
 
 # ----------------------------------------------------------------------------------- in one process
+
+
+def _memory_for_update(like: Tensor, numel: int) -> Tensor:
+    """Return memory on the device of `like`; pinned, if the model is on a GPU and `like` is not."""
+    pinned = pinned_blocks.borrow(numel, like.dtype) if like.is_cpu else None
+    return new_like(like.new_empty(()).expand(numel)) if pinned is None else pinned
 
 
 def _encode(base: Runs, weights: Runs, name: str) -> Tensor:
@@ -213,6 +221,11 @@ def _on_blocks(payload: Tensor, name: str, values: Tensor) -> Tensor:
     assert isinstance(values, ShardedTensor)
     blocks = block_placement(values.placement, name)
     return placed(values.group, payload, payload_placement(blocks, name))
+
+
+@on_ranks
+def _allocate_on_ranks(group: ShardGroup, like: LocalShard, placement: Placement) -> LocalShard:
+    return LocalShard(placement, _memory_for_update(like.local, placement.local_numel(group.rank)))
 
 
 @on_ranks

@@ -24,6 +24,7 @@ from gossamer.cluster.join.ranks.site import (
 from gossamer.cluster.join.state.parameters import ParameterPart, UserParameters, add_change_
 from gossamer.training.layout import BLOCK_VALUES, SHARDED_BLOCK_VALUES, blocks_of, new_like
 from gossamer.utils.heartbeat import beat
+from gossamer.utils.pinned import pinned_blocks
 from gossamer.utils.streams import queue_copy
 from gossamer.utils.tensors import as_one_call
 
@@ -66,10 +67,16 @@ class Exchange:
         self._by_slot = values.tensors()
         self._masters = values.master_tensors()
         self._later: list[Callable[[], object]] = []
+        self._uploaded: list[Tensor] = []  # pinned memory, which the device reads until `finish`
 
     @as_one_call
     def write(self, parts: Sequence[ParameterPart], values: Tensor, *, replaces: bool) -> None:
         """Add `values`, this rank's flat shards, to the parameters `parts`, or overwrite them."""
+        if values.is_cpu and self._device.type == "cuda":
+            if values.is_pinned():
+                self._uploaded.append(values)
+            else:  # this update is staged below; later ones are decoded into pinned memory
+                pinned_blocks.provide(values.nbytes)
         for batch, given in self._batches(parts, values):
             shapes = tuple(batch.shapes)
             if not batch.sources:
@@ -115,6 +122,7 @@ class Exchange:
 
     def finish(self) -> None:
         """Do the deferred work in host memory, once the device has finished; from any thread."""
+        self._uploaded.clear()
         deferred, self._later = self._later, []
         with torch.inference_mode():  # the loop may have made the tensors in that mode
             for work in deferred:

@@ -33,6 +33,7 @@ from gossamer.errors import ConfigError
 from gossamer.runtime.participant import Stopped
 from gossamer.training.replica import TrainReport
 from gossamer.training.turn import Turn
+from gossamer.utils.pinned import pinned_blocks
 from gossamer.utils.streams import (
     finish_queued,
     mark_queued,
@@ -116,6 +117,10 @@ class TurnEngine(UserEngine):
         self._device = self.replica.model_device or _HOST
         self._checks = WriteChecks(self.values, self.site, self._to_host)
         self._known_parts: dict[Ranges, list[ParameterPart]] = {}
+
+    def close(self) -> None:
+        super().close()
+        pinned_blocks.clear()
 
     def _command_for(self, asked: EngineRequest) -> SiteCommand:
         if not asked.is_turn:
